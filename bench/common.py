@@ -56,7 +56,7 @@ class Goal:
     plus: float = 0.0
 
     def text(self) -> str:
-        bounds = [] if self.ratio is None else [f"{self.ratio:g} × {self.theirs}{self._more()}"]
+        bounds = [] if self.ratio is None else [f"{self.ratio:.3g} × {self.theirs}{self._more()}"]
         bounds += [] if self.absolute is None else [f"{self.absolute:g}"]
         return ", ".join(f"{'≥' if self.at_least else '≤'} {bound}" for bound in bounds)
 

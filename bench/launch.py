@@ -72,9 +72,8 @@ def measure(starter: str, with_torch: bool) -> dict[str, float]:
 
 def compare(with_torch: bool, turns: int, names: list[str]) -> common.Figures:
     sides = [Side(name, functools.partial(measure, name, with_torch)) for name in names]
-    ratio, absolute = (0.4, None) if with_torch else (1.0, 1.0)
     metrics = ("first line, s", "first line of all, s", "exit, s")
-    goals = [Goal(m, "runtime", "torchrun", ratio, absolute=absolute) for m in metrics]
+    goals = [Goal(m, "runtime", "torchrun", 1 / 3) for m in metrics]
     title = f"launch: {WORKERS} workers, {'with' if with_torch else 'without'} `import torch`"
     return common.take_turns(title, sides, turns, goals)
 

@@ -14,18 +14,58 @@ TYPE_CHECKING = False  # not typing's: importing that takes longer than all else
 __version__ = "0.1.0"
 
 if TYPE_CHECKING:
+    from runtime.builder import DLJobBuilder as DLJobBuilder
+    from runtime.builder import JobBuilder as JobBuilder
+    from runtime.checkpoint.backends import LocalBackend as LocalBackend
+    from runtime.checkpoint.backends import S3Backend as S3Backend
+    from runtime.checkpoint.backends import StorageBackend as StorageBackend
+    from runtime.checkpoint.handing import SaveHandle as SaveHandle
+    from runtime.checkpoint.latest import RecoveryInfo as RecoveryInfo
+    from runtime.checkpoint.latest import latest_checkpoint as latest_checkpoint
+    from runtime.checkpoint.latest import latest_checkpoint_async as latest_checkpoint_async
+    from runtime.checkpoint.latest import notify_checkpoint as notify_checkpoint
+    from runtime.checkpoint.latest import notify_checkpoint_async as notify_checkpoint_async
     from runtime.checkpoint.manager import CheckpointManager as CheckpointManager
-    from runtime.control.public import Member as Member
+    from runtime.checkpoint.manager import CheckpointWriter as CheckpointWriter
+    from runtime.cluster.batches import BatchedDataDict as BatchedDataDict
+    from runtime.cluster.calls import MultiWorkerFuture as MultiWorkerFuture
+    from runtime.cluster.crew import WorkerBuilder as WorkerBuilder
+    from runtime.cluster.group import ResourceUsage as ResourceUsage
+    from runtime.cluster.group import WorkerGroup as WorkerGroup
+    from runtime.cluster.sharding import NamedSharding as NamedSharding
+    from runtime.cluster.virtual import VirtualCluster as VirtualCluster
+    from runtime.config import Config as Config
+    from runtime.control.client import Member as Member
     from runtime.control.public import barrier as barrier
     from runtime.control.public import barrier_async as barrier_async
     from runtime.control.public import kv as kv
+    from runtime.control.public import lock as lock
+    from runtime.control.public import lock_async as lock_async
     from runtime.control.public import master as master
     from runtime.control.public import master_async as master_async
     from runtime.control.public import members as members
     from runtime.control.public import members_async as members_async
-    from runtime.data.offload import DataLoaderIter as DataLoaderIter
+    from runtime.coordinator.orchestrator import TrainingOrchestrator as TrainingOrchestrator
+    from runtime.coordinator.service import CoordinatorService as CoordinatorService
     from runtime.data.queue import DataQueue as DataQueue
     from runtime.data.queue import Leased as Leased
+    from runtime.dataflow import Dispatcher as Dispatcher
+    from runtime.dataflow import Environment as Environment
+    from runtime.dataflow import LocalEnvironment as LocalEnvironment
+    from runtime.dataflow import Packet as Packet
+    from runtime.dataflow import Result as Result
+    from runtime.dataflow import StopSignal as StopSignal
+    from runtime.dataflow import TaskContext as TaskContext
+    from runtime.dataflow.graph import Stream as Stream
+    from runtime.datasets.dataset import ShardedDataset as ShardedDataset
+    from runtime.datasets.iterator import Shard as Shard
+    from runtime.datasets.iterator import ShardIterator as ShardIterator
+    from runtime.datasets.offload import DataLoaderIter as DataLoaderIter
+    from runtime.datasets.offload import patch_dataloader as patch_dataloader
+    from runtime.datasets.registry import DatasetRegistry as DatasetRegistry
+    from runtime.datasets.registry import ShardAssignment as ShardAssignment
+    from runtime.datasets.ring import ConsistentHash as ConsistentHash
+    from runtime.datasets.shares import ShardManager as ShardManager
     from runtime.embedding import init as init
     from runtime.embedding import shutdown as shutdown
     from runtime.errors import ArgumentError as ArgumentError
@@ -35,6 +75,8 @@ if TYPE_CHECKING:
     from runtime.errors import CheckpointError as CheckpointError
     from runtime.errors import Closed as Closed
     from runtime.errors import ConfigError as ConfigError
+    from runtime.errors import DataflowError as DataflowError
+    from runtime.errors import DatasetError as DatasetError
     from runtime.errors import Empty as Empty
     from runtime.errors import Failure as Failure
     from runtime.errors import Full as Full
@@ -51,8 +93,18 @@ if TYPE_CHECKING:
     from runtime.errors import VersionConflict as VersionConflict
     from runtime.errors import WireError as WireError
     from runtime.errors import WorkerFailureError as WorkerFailureError
+    from runtime.handle import JobHandle as JobHandle
+    from runtime.handle import Run as Run
+    from runtime.handle import attach as attach
+    from runtime.handle import attach_async as attach_async
+    from runtime.handle import start as start
+    from runtime.handle import start_async as start_async
     from runtime.job import ActorInfo as ActorInfo
     from runtime.job import JobInfo as JobInfo
+    from runtime.job import JobSpec as JobSpec
+    from runtime.job import Resource as Resource
+    from runtime.job import Restart as Restart
+    from runtime.job import RoleSpec as RoleSpec
     from runtime.node import Node as Node
     from runtime.peer.actor import RoleActor as RoleActor
     from runtime.peer.batch import Whole as Whole
@@ -65,13 +117,24 @@ if TYPE_CHECKING:
     from runtime.peer.proxy import export_rpc_method as export_rpc_method
     from runtime.peer.sequence import FutureSequence as FutureSequence
     from runtime.peer.stub import remote as remote
+    from runtime.roles import add_roles as add_roles
+    from runtime.roles import add_roles_async as add_roles_async
+    from runtime.roles import remove_role as remove_role
+    from runtime.roles import remove_role_async as remove_role_async
+    from runtime.status.records import JobStatus as JobStatus
+    from runtime.status.records import WorkerStatus as WorkerStatus
     from runtime.worker import Worker as Worker
     from runtime.worker import current_worker as current_worker
 
 _NAMES_BY_MODULE = {
-    "runtime.checkpoint.manager": ("CheckpointManager",),
+    "runtime.checkpoint.manager": (
+        "CheckpointWriter",
+        "CheckpointManager",
+    ),
+    "runtime.control.client": ("Member",),
     "runtime.control.public": (
-        "Member",
+        "lock",
+        "lock_async",
         "barrier",
         "barrier_async",
         "kv",
@@ -80,10 +143,15 @@ _NAMES_BY_MODULE = {
         "members",
         "members_async",
     ),
-    "runtime.data.offload": ("DataLoaderIter",),
+    "runtime.datasets.offload": (
+        "patch_dataloader",
+        "DataLoaderIter",
+    ),
     "runtime.data.queue": ("DataQueue", "Leased"),
     "runtime.embedding": ("init", "shutdown"),
     "runtime.errors": (
+        "DataflowError",
+        "DatasetError",
         "ArgumentError",
         "BarrierBroken",
         "CallGroupError",
@@ -108,7 +176,44 @@ _NAMES_BY_MODULE = {
         "WireError",
         "WorkerFailureError",
     ),
-    "runtime.job": ("ActorInfo", "JobInfo"),
+    "runtime.job": ("ActorInfo", "JobInfo", "JobSpec", "Resource", "Restart", "RoleSpec"),
+    "runtime.builder": ("DLJobBuilder", "JobBuilder"),
+    "runtime.handle": ("JobHandle", "Run", "attach", "attach_async", "start", "start_async"),
+    "runtime.status.records": ("JobStatus", "WorkerStatus"),
+    "runtime.roles": ("add_roles", "add_roles_async", "remove_role", "remove_role_async"),
+    "runtime.checkpoint.handing": ("SaveHandle",),
+    "runtime.checkpoint.backends": ("LocalBackend", "S3Backend", "StorageBackend"),
+    "runtime.checkpoint.latest": (
+        "RecoveryInfo",
+        "latest_checkpoint",
+        "latest_checkpoint_async",
+        "notify_checkpoint",
+        "notify_checkpoint_async",
+    ),
+    "runtime.datasets.ring": ("ConsistentHash",),
+    "runtime.datasets.shares": ("ShardManager",),
+    "runtime.datasets.registry": ("DatasetRegistry", "ShardAssignment"),
+    "runtime.datasets.iterator": ("Shard", "ShardIterator"),
+    "runtime.datasets.dataset": ("ShardedDataset",),
+    "runtime.coordinator.service": ("CoordinatorService",),
+    "runtime.coordinator.orchestrator": ("TrainingOrchestrator",),
+    "runtime.config": ("Config",),
+    "runtime.cluster.virtual": ("VirtualCluster",),
+    "runtime.cluster.group": ("WorkerGroup", "ResourceUsage"),
+    "runtime.cluster.crew": ("WorkerBuilder",),
+    "runtime.cluster.calls": ("MultiWorkerFuture",),
+    "runtime.cluster.sharding": ("NamedSharding",),
+    "runtime.cluster.batches": ("BatchedDataDict",),
+    "runtime.dataflow": (
+        "Environment",
+        "LocalEnvironment",
+        "Packet",
+        "StopSignal",
+        "TaskContext",
+        "Dispatcher",
+        "Result",
+    ),
+    "runtime.dataflow.graph": ("Stream",),
     "runtime.node": ("Node",),
     "runtime.peer.actor": ("RoleActor",),
     "runtime.peer.batch": ("Whole",),
@@ -131,6 +236,8 @@ __all__ = sorted([*_MODULE_OF, "__version__"])
 
 
 def __getattr__(name: str) -> object:
+    if name in ("data", "cluster", "dataflow"):
+        return import_module(f"runtime.{name}")
     module = _MODULE_OF.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

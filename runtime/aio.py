@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, suppress
 from random import Random
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -256,3 +257,16 @@ class Backoff:
     async def wait(self) -> None:
         """Sleep for `next()` seconds."""
         await asyncio.sleep(self.next())
+
+
+def first_done(*some: Future[Any]) -> asyncio.Event:
+    """Is set when one of them is done, well or not. A waiter that gives up cancels none."""
+    done, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    def tell(_: object) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(done.set)
+
+    for future in some:
+        future.add_done_callback(tell)
+    return done

@@ -1,4 +1,4 @@
-"""The node on a thread of its own: what synchronous programs and notebooks use it through.
+"""Event loops on threads of their own, for synchronous programs and notebooks: the node's, and `Aside`.
 
 The *peer thread* runs one asyncio loop with one `Node` in it, beside the user's main thread. It is a
 daemon: a program that ends does not wait for it, `stop` ends it in a bounded time. Nothing that user
@@ -17,10 +17,11 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from runtime.aio import background
-from runtime.errors import Closed, MisuseError, Timeout
+from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.peer import context
 from runtime.peer.mailbox import FORKED
 from runtime.peer.threads import ThreadRunner
@@ -34,9 +35,9 @@ T = TypeVar("T")
 
 _NAME = "runtime-peer"
 _SWITCH_INTERVAL_S = 0.0005
-_USUAL_GC = (700, 10, 10)
-"""Python's own setting: nobody has chosen another one."""
-_PEER_GC = (10_000, 10, 10)
+_USUAL_GC = 2000 if sys.version_info >= (3, 13) else 700
+"""Python's own threshold: nobody has chosen another one."""
+_PEER_GC = 10_000
 _STARTED_S = 60.0
 _POOL_THREADS = 16
 _WIND_UP_S = 1.0
@@ -71,6 +72,72 @@ class _DaemonThreads(concurrent.futures.ThreadPoolExecutor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         self._runner.stop()
+
+
+class Aside(Generic[T]):
+    """Runs one coroutine on a thread and a loop of its own: the caller may be inside a running loop."""
+
+    def __init__(self, work: Coroutine[Any, Any, T], name: str) -> None:
+        self._loop = asyncio.SelectorEventLoop()
+        self._loop.set_default_executor(_DaemonThreads())
+        # Not in the caller's context: a notebook would show all that is printed in the cell that began it.
+        self._task = self._loop.create_task(work, name=name, context=Context())
+        self.future: concurrent.futures.Future[T] = concurrent.futures.Future()
+        """Done when the loop is closed. Cancelling it does nothing: see `cancel`."""
+        self.future.set_running_or_notify_cancel()
+        threading.Thread(target=self._main, name=name, daemon=True).start()
+
+    def call(self, function: Callable[[], object]) -> None:
+        """Run `function` on the loop, unless the work is over."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function)
+
+    def submit(self, work: Coroutine[Any, Any, Any]) -> concurrent.futures.Future[Any]:
+        """Run more work on its loop; that is cancelled when the loop ends."""
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    def cancel(self) -> None:
+        """Cancel the work, and wait until it has cleaned up."""
+        self.call(self._task.cancel)
+        if asyncio._get_running_loop() is not self._loop:  # a finalizer runs on any thread
+            self.future.exception()
+
+    def result(self) -> T:
+        """What the work gives. What interrupts the caller cancels it."""
+        try:
+            return self.future.result()
+        except RuntimeFault as error:
+            raise error.with_traceback(
+                None
+            ) from error.__cause__  # our frames tell the user nothing
+        finally:
+            self.cancel()
+
+    def _main(self) -> None:
+        with contextlib.closing(self._loop):
+            self._loop.run_until_complete(asyncio.wait({self._task}))
+            _wind_up(self._loop)
+        if self._task.cancelled():
+            self.future.set_exception(Closed(f"{self._task.get_name()} was cancelled"))
+        elif (error := self._task.exception()) is not None:
+            self.future.set_exception(error)
+        else:
+            self.future.set_result(self._task.result())
+
+
+def _wind_up(loop: asyncio.AbstractEventLoop) -> None:
+    """Cancel what was submitted to the loop after its work had ended: somebody waits for it."""
+
+    async def cancel_all() -> None:
+        await asyncio.sleep(0)  # now all of it are tasks
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks, timeout=_WIND_UP_S)
+
+    with contextlib.suppress(SystemExit, KeyboardInterrupt):
+        loop.run_until_complete(cancel_all())
 
 
 class BlockingNode:
@@ -126,9 +193,9 @@ class BlockingNode:
             sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
             # A call makes some ten objects that the collector counts: with its default it looks through
             # a thousand outstanding calls again and again, a fifth of what they take.
-            if gc.get_threshold() == _USUAL_GC:
-                gc.set_threshold(*_PEER_GC)
-            os.register_at_fork(after_in_child=self._forget)
+            if gc.get_threshold()[0] == _USUAL_GC:
+                gc.set_threshold(_PEER_GC)
+            _begun.add(self)
             self._thread = threading.Thread(target=self._main, name=_NAME, daemon=True)
             self._thread.start()
 
@@ -222,12 +289,13 @@ class BlockingNode:
         finally:
             with self._lock:
                 self._loop = None
-            self._wind_up(loop)
+            _wind_up(loop)
             self._ready.set()
             if self._on_failure is not None and not self._stopped:
                 self._on_failure()
             asyncio.set_event_loop(None)
             loop.close()
+            _begun.discard(self)
 
     async def _live(self, loop: asyncio.AbstractEventLoop) -> None:
         self._stopping = asyncio.Event()
@@ -244,29 +312,21 @@ class BlockingNode:
         finally:
             await node.close()
 
-    @staticmethod
-    def _wind_up(loop: asyncio.AbstractEventLoop) -> None:
-        """Cancel what was submitted to the loop after its node had ended: somebody waits for it."""
-
-        async def cancel_all() -> None:
-            await asyncio.sleep(0)  # now all of it are tasks
-            tasks = asyncio.all_tasks() - {asyncio.current_task()}
-            for task in tasks:
-                task.cancel()
-            if tasks:
-                await asyncio.wait(tasks, timeout=_WIND_UP_S)
-
-        with contextlib.suppress(SystemExit, KeyboardInterrupt):
-            loop.run_until_complete(cancel_all())
-
     def _failed(self, error: Exception) -> None:
         if self._ready.is_set():
             logger.error("the node of this process failed: %s", error, exc_info=error)
         self._error = error
 
-    def _forget(self) -> None:
-        # In a forked child the thread does not exist; what it held stays referenced here, so that no
-        # destructor of a socket runs in the wrong process.
-        self._lock = threading.Lock()
+
+_begun: set[BlockingNode] = set()
+
+
+def _after_fork() -> None:
+    """The thread does not exist in a child. What it held stays referenced, so that no socket's destructor runs there."""
+    for node in _begun:
+        node._lock = threading.Lock()
         context.install(None)
         context.on_first_use(None, FORKED)
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,8 +1,4 @@
-"""`python -m runtime`: look at the jobs that this user has launched from here, read what they print, end them.
-
-A job is found through its private file (`launcher/jobs.py`) and asked through its agents (`cluster/client.py`).
-Of one that has ended, its files tell, here or on its hosts (`launcher/afar.py`). ZeroMQ is imported only to ask a
-job that runs.
+"""`peer-runtime status|logs|stop|list|join|ckpt`: look at this user's jobs and checkpoints, end a job, add a host.
 
 Exit codes: 0 done, 1 no such job, or it cannot be reached (a line says which), 2 usage, 130 Ctrl-C.
 """
@@ -14,34 +10,37 @@ import asyncio
 import json
 import os
 import shutil
+import signal
 import sys
-from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
-from contextlib import aclosing
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from runtime import aio
 from runtime.errors import RuntimeFault
-from runtime.launcher import jobs, logfiles, report, screens, spawn
-from runtime.launcher.records import Ended, JobEndpoint, JobStatus, Missing
+from runtime.launcher import queries
+from runtime.launcher.flags import BY_NAME
+from runtime.processes import spawn
+from runtime.status import jobs, logfiles, report, screens
+from runtime.status.logprint import LogPrinter
+from runtime.status.records import Ended, JobEndpoint, JobStatus, Missing
+from runtime.status.report import own_command
 
-if TYPE_CHECKING:
-    from runtime.cluster.client import JobClient
-
-_WATCH_S = 1.0
 _TOLD_EVERY_S = 2.0
 _REASON = "stopped by `python -m runtime stop`"
-_STOP_MARGIN_S = 8.0
-"""What a job may take to end beyond the time that its workers were given."""
-_GONE_S = 5.0
+_KEPT_S = 14 * 86400.0
+_KEPT_UNKNOWN = 4
+"""A job that may still run is kept so many times as long."""
 _SHOWN_ENDED = 20
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command with `argv` (default: the process's) and give the exit code."""
+    spawn.fill_standard_streams()
     arguments = _parser().parse_args(sys.argv[1:] if argv is None else argv)
     try:
-        code: int = arguments.run(arguments)
+        work = arguments.run(arguments)
+        code: int = work if isinstance(work, int) else asyncio.run(work)
         sys.stdout.flush()
     except KeyboardInterrupt:
         return 130
@@ -55,20 +54,20 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m runtime", description="See and end jobs of `python -m runtime.launch`."
-    )
+    parser = argparse.ArgumentParser(prog=own_command(), description="Start, see and end jobs.")
+    parser.add_argument("--version", action="version", version=sys.modules["runtime"].__version__)
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
 
-    def command(name: str, run: Callable[[argparse.Namespace], int], text: str) -> Any:
+    def command(name: str, run: Callable[[argparse.Namespace], object], text: str) -> Any:
         made = commands.add_parser(name, help=text, description=text)
         made.set_defaults(run=run)
         if name != "list":
             made.add_argument("job", nargs="?", metavar="JOB", help="its id or the beginning of it, or "
-                              "its name (default: the newest one that runs)")  # fmt: skip
+                              f"its name (default: the {'only' if name == 'stop' else 'newest'} one that runs)")  # fmt: skip
         made.add_argument("--json", action="store_true", help="as JSON")
         return made
 
+    commands.add_parser("launch", help="start a job (`launch --help` lists the options)")
     status = command("status", _status, "what a job does: its stage, hosts and workers")
     status.add_argument("--watch", action="store_true", help="again each second, until it ends")
     logs = command("logs", _logs, "what the workers of a job printed")
@@ -84,7 +83,81 @@ def _parser() -> argparse.ArgumentParser:
     stop = command("stop", _stop, "end a job, and see that nothing of it is left")
     stop.add_argument("--force", action="store_true", help="kill it, and agents that hang")
     command("list", _list, "jobs that run, and those that ended lately")
+    _add_join(commands)
+    _add_ckpt(commands)
+    text = "serve datasets and barriers to workers that are no job, until Ctrl-C"
+    coordinator = commands.add_parser("coordinator", help=text, description=text)
+    coordinator.set_defaults(run=_coordinator)
+    coordinator.add_argument(
+        "--address",
+        metavar="HOST:PORT",
+        help="where to listen (127.0.0.1:50051); 0.0.0.0 for other hosts",
+    )
+    coordinator.add_argument("--config", metavar="FILE", help="in place of runtime.toml")
     return parser
+
+
+def _add_join(commands: Any) -> None:
+    text = "make this machine a host of a job, until the job ends or Ctrl-C"
+    join = commands.add_parser("join", help=text, description=text)
+    join.set_defaults(run=_join)
+    join.add_argument("join", metavar="JOB", help="its id, or its name")
+    way = join.add_mutually_exclusive_group()
+    way.add_argument(
+        "--host",
+        dest="hosts",
+        metavar="HOST",
+        help="the host of the job's master, at first its first one, which is asked by ssh (needless with a shared home directory)",
+    )
+    way.add_argument(
+        "--rdzv-endpoint", metavar="HOST:PORT", help="ask there instead, with RUNTIME_JOB_KEY"
+    )
+    for name in (
+        "--nproc-per-node",
+        "--iface",
+        "--port-range",
+        "--ssh-port",
+        "--ssh-config",
+        "--ssh-args",
+    ):
+        flag = BY_NAME[name]
+        join.add_argument(
+            name, type=flag.convert or str, metavar=flag.metavar, help="as for launch"
+        )
+
+
+def _add_ckpt(commands: Any) -> None:
+    ckpt = commands.add_parser("ckpt", help="list, verify, export and remove checkpoints")
+    ckpt.set_defaults(run=_ckpt)
+    verbs = ckpt.add_subparsers(dest="verb", required=True, metavar="COMMAND")
+
+    def verb(name: str, text: str) -> Any:
+        made = verbs.add_parser(name, help=text, description=text)
+        made.add_argument(
+            "path",
+            metavar="PATH",
+            help="a folder, or s3://bucket/prefix; PATH/NAME for a series that has a name",
+        )
+        made.add_argument("--endpoint-url", metavar="URL", help="of an S3 server")
+        return made
+
+    verb("ls", "the steps that there are").add_argument(
+        "--json", action="store_true", help="as JSON"
+    )
+    verb("verify", "read all bytes and check them").add_argument(
+        "steps", nargs="*", type=int, metavar="STEP", help="default: all"
+    )
+    export = verb("export", "write one step into one file, with whole tensors")
+    export.add_argument("out", metavar="FILE", help="for torch.load, or *.safetensors")
+    export.add_argument("--step", type=int, help="default: the newest")
+    export.add_argument("--key", help="only this entry of the state, such as model")
+    verb("rm", "remove steps").add_argument("steps", nargs="+", type=int, metavar="STEP")
+
+
+def _ckpt(arguments: argparse.Namespace) -> int:
+    from runtime.checkpoint.commands import run
+
+    return run(arguments)
 
 
 def _lines(text: str) -> int | None:
@@ -96,37 +169,29 @@ def _lines(text: str) -> int | None:
 # Commands
 
 
-def _status(arguments: argparse.Namespace) -> int:
-    job = jobs.find(arguments.job)
+async def _status(arguments: argparse.Namespace) -> int:
+    job = await queries.find(arguments.job)
 
-    def show(status: JobStatus | Ended | Missing) -> None:
+    def show(status: JobStatus | Ended | Missing) -> bool:
         if isinstance(status, JobStatus):
             text = screens.status_text(status, _now(), _width(), colour=_colour())
         else:
             text = screens.ended_text(job, status, _now(), _width(), colour=_colour())
             status = screens.ended_status(job, status)
         if arguments.json:
-            return _print(json.dumps(screens.plain(status)))
-        if arguments.watch and sys.stdout.isatty():
-            _print("\x1b[H\x1b[2J", end="")
+            text = json.dumps(screens.plain(status)) + "\n"
+        elif arguments.watch and sys.stdout.isatty():
+            text = "\x1b[H\x1b[2J" + text
         _print(text, end="")
+        return True
 
-    async def work(client: JobClient) -> None:
-        show(await client.status())
-        while arguments.watch and not await client.wait_for_end(_WATCH_S):
-            show(await client.status())
-
-    if _ask(job, work) is _ENDED or arguments.watch:
-        end = _end_of(job)
-        show(end)
-        return int(isinstance(end, Missing))
-    return 0
+    last = await queries.look(job, show if arguments.watch else None)
+    show(last)
+    return int(isinstance(last, Missing))
 
 
-def _logs(arguments: argparse.Namespace) -> int:
-    from runtime.launcher.logprint import LogPrinter
-
-    job = jobs.find(arguments.job)
+async def _logs(arguments: argparse.Namespace) -> int:
+    job = await queries.find(arguments.job)
     streams = (arguments.stream,) if arguments.stream else logfiles.STREAMS
     query = logfiles.Query(arguments.role, arguments.rank, streams, arguments.lines)
     printer = LogPrinter(
@@ -134,76 +199,76 @@ def _logs(arguments: argparse.Namespace) -> int:
     )
     silent: list[str] = []
 
-    async def show(source: AsyncGenerator[tuple[str, logfiles.Piece | RuntimeFault], None]) -> None:
-        async with (
-            aio.background(printer.show_unfinished(), "unfinished lines"),
-            aclosing(source) as found,
-        ):
-            async for host, item in found:
-                if isinstance(item, RuntimeFault):
-                    _tell(f"no (more) output of {host}: {item}")
-                    silent.append(host)
-                else:
-                    printer.show(host, item)
+    async def show(host: str, item: logfiles.Piece | RuntimeFault) -> None:
+        if isinstance(item, RuntimeFault):
+            _tell(f"no (more) output of {host}: {item}")
+            silent.append(host)
+        else:
+            printer.show(host, item)
 
-    if _ask(job, lambda client: show(client.logs(query, follow=arguments.follow))) is _ENDED:
-        from runtime.launcher import afar
-
-        asyncio.run(show(afar.logs(job, query)))
-    if not printer.end() and not silent:
+    async with aio.background(printer.show_unfinished(), "unfinished lines"):
+        await queries.logs(job, query, show, follow=arguments.follow)
+    shown = printer.end()
+    if not shown and not silent:
         _tell(f"job {job.job_id} has printed nothing of that kind")
-    return int(len(silent) == len(job.hosts))
+    return int(bool(silent) and not shown)
 
 
-def _stop(arguments: argparse.Namespace) -> int:
-    job, force = jobs.find(arguments.job), bool(arguments.force)
-    try:
-        found: Any = _ask(job, lambda client: _stopped(job, client, force))
-    except RuntimeFault as error:
+async def _stop(arguments: argparse.Namespace) -> int:
+    job, force = await queries.find(arguments.job, only=True), bool(arguments.force)
+    seen = await queries.look(job)
+    if isinstance(seen, Ended):
+        _tell(f"job {job.job_id} has ended before: {seen.outcome.reason or seen.stage}")
+        if arguments.json:
+            _print(json.dumps({"job_id": job.job_id, "left": {}}))
+        return 0
+    if isinstance(seen, Missing):
+        _tell(f"job {job.job_id} is {seen.stage}: {seen.reason}")
         if not force:
-            raise RuntimeFault(f"{error}; `stop --force` kills it") from None
-        _tell(str(error))
-        found = dict.fromkeys(job.names, error)
-    if found is _ENDED:
-        end = _end_of(job)
-        if isinstance(end, Ended) or not force:
-            status = screens.ended_status(job, end)
-            ended = "has ended before" if isinstance(end, Ended) else f"is {end.stage}"
-            _tell(f"job {job.job_id} {ended}: {status.reason or status.stage}")
-            return int(isinstance(end, Missing))
-        found = _killed(job, dict.fromkeys(job.names, RuntimeFault(end.reason)))
-    elif force:
-        found = _killed(job, found)
-        if isinstance(found[job.names[0]], list):  # who would have said how it ended is gone, too
-            how = report.Outcome("stopped", job.job_id, job.name, detail=_REASON)
-            jobs.remember(job, how)
-    left = _in_words(found)
+            _tell("`stop --force` kills what is left of it")
+            return 1
+    limit = queries.stop_limit(job, force)
+    _tell(
+        f"killing job {job.job_id}"
+        if force
+        else f"stopping job {job.job_id}, for at most {limit:g} s"
+    )
+    async with aio.background(_tell_who_is_left(job), "who is left"):
+        left = await queries.stop(job, _REASON, force=force)
     if arguments.json:
         _print(json.dumps({"job_id": job.job_id, "left": left}))
     for host, words in left.items():
         for word in words:
             _tell(f"{host}: {word}")
-    if any(left.values()):
-        return 1
-    if not arguments.json:
+    if not arguments.json and not any(left.values()):
         _print(f"job {job.job_id} has ended: nothing of it is left on {', '.join(left)}")
-    return 0
+    return int(any(left.values()))
 
 
-def _list(arguments: argparse.Namespace) -> int:
+async def _tell_who_is_left(job: JobEndpoint) -> None:
+    def tell(status: JobStatus) -> bool:
+        names = [w.name for role in status.roles.values() for w in role if w.state == "running"]
+        if names:
+            _tell(report.waiting_for(sorted(names)))
+        return True
+
+    await asyncio.sleep(_TOLD_EVERY_S)
+    await queries.look(job, tell, _TOLD_EVERY_S)
+
+
+async def _list(arguments: argparse.Namespace) -> int:
     now = _now()
-    jobs.clean(now)
-    endpoints, refused = jobs.known()
-    runs = {job.job_id for job in jobs.running(endpoints)}
-    listed, ended, unknown = [], 0, 0
-    for job in endpoints:
-        if job.job_id in runs:
+    endpoints, refused = await queries.records(jobs.known)
+    listed, ended = [], 0
+    for job, seen in zip(endpoints, await queries.look_at_all(endpoints), strict=True):
+        if isinstance(seen, JobStatus):
             listed.append(screens.Listed(job, "running"))
+        elif job.started < now - _KEPT_S * (_KEPT_UNKNOWN if seen.stage == "unknown" else 1):
+            jobs.forget(job.job_id)
         elif arguments.json or (ended := ended + 1) <= _SHOWN_ENDED:
-            end = jobs.outcome(job)
-            stage = end.stage if end else "lost" if jobs.is_here(job, job.hosts[0]) else "unknown"
-            unknown += stage == "unknown"
-            listed.append(screens.Listed(job, stage, end))
+            listed.append(
+                screens.Listed(job, seen.stage, seen if isinstance(seen, Ended) else None)
+            )
     for reason in refused:
         _tell(reason)
     if arguments.json:
@@ -212,8 +277,38 @@ def _list(arguments: argparse.Namespace) -> int:
         _print(screens.list_text(listed, now, _width(), colour=_colour()), end="")
     else:
         _tell("no job was launched from here by this user in the last two weeks")
-    if unknown:
-        _tell("unknown: how they ended is not known here; `status JOB` asks its hosts")
+    if any(item.stage == "unknown" for item in listed):
+        _tell("unknown: it cannot be asked; `status JOB` says why")
+    return 0
+
+
+async def _join(arguments: argparse.Namespace) -> int:
+    from runtime.launcher.around import look_around
+    from runtime.launcher.options import LaunchOptions
+    from runtime.launcher.run import Run
+    from runtime.launcher.terminal import in_terminal
+
+    given = {
+        key: value for key, value in vars(arguments).items() if value is not None and key != "run"
+    }
+    options = LaunchOptions(**given, colour=_colour())
+    return await in_terminal(Run(options, look_around(options)))
+
+
+async def _coordinator(arguments: argparse.Namespace) -> int:
+    from runtime.config import read_config
+    from runtime.coordinator import access, service
+    from runtime.observe.logs import configure_logging
+
+    settings, stopped = read_config(arguments.config), asyncio.Event()
+    configure_logging(settings.log, sys.stderr)
+    service.logger.setLevel("INFO")
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
+    async with service.CoordinatorService(settings, address=arguments.address) as coordinator:
+        _print(
+            f"the coordinator listens at {coordinator.address}; workers need its key, {access.key_file()}"
+        )
+        await stopped.wait()
     return 0
 
 
@@ -222,121 +317,8 @@ def _listed_json(item: screens.Listed) -> dict[str, Any]:
     end = {"exit_code": item.end.code, "ended": item.end.at} if item.end else {}
     return {
         "job_id": job.job_id, "name": job.name, "started": job.started, "hosts": job.names,
-        "stage": item.stage, "log_dir": job.log_dir, "detached": job.detached, **end,
+        "stage": item.stage, "log_dir": job.log_dir, "detached": job.detached, "command": job.command, **end,
     }  # fmt: skip
-
-
-# Asking
-
-
-_ENDED = object()
-"""In place of an answer: the job does not run (any more), as far as can be seen from here."""
-
-
-def _ask(job: JobEndpoint, work: Callable[[JobClient], Coroutine[Any, Any, Any]]) -> Any:
-    """What `work` gives, with a client of `job`. `_ENDED` if the job has ended, also in the midst of it."""
-    if not jobs.running([job]):
-        return _ENDED
-    from runtime.cluster.client import JobClient  # the first import of zmq
-
-    async def ask() -> Any:
-        async with JobClient(job) as client:
-            try:
-                return await work(client)
-            finally:
-                if client.outcome is not None:
-                    await asyncio.to_thread(jobs.remember, job, client.outcome)
-
-    try:
-        return asyncio.run(ask())
-    except RuntimeFault:  # whatever it was: if the job is over, it was that
-        if not jobs.running([job]):
-            return _ENDED
-        raise
-
-
-def _end_of(job: JobEndpoint) -> Ended | Missing:
-    """How a job ended that does not answer. What its hosts say is remembered here."""
-    if (known := jobs.outcome(job)) is not None:
-        return known
-    from runtime.launcher import afar
-
-    end = asyncio.run(afar.how_it_ended(job))
-    if isinstance(end, Ended):
-        jobs.remember(job, *end)
-    return end
-
-
-# To stop
-
-
-_Left = dict[str, list[str] | RuntimeFault]
-"""By host, in words, what is left of a job there, or why that is not known."""
-
-
-async def _stopped(job: JobEndpoint, client: JobClient, force: bool) -> _Left:
-    """Stop the job, or kill it, and wait for its end."""
-    from runtime.launcher import afar
-
-    limit = (0.0 if force else job.shutdown_timeout_s) + _STOP_MARGIN_S
-    before = await client.stop(_REASON, force=force)
-    here = _local_processes(job, before)
-    _tell(f"{'killing' if force else 'stopping'} job {job.job_id}, for at most {limit:g} s")
-    hung = [host.host for host in before.hosts if host.problem] if force else []
-    async with aio.background(_tell_who_is_left(client), "who is left"):
-        ends, killed = await asyncio.gather(client.ended(limit), afar.end(job, hung))
-    left: _Left = {
-        host: end
-        if isinstance(end, RuntimeFault)
-        else [f"process {pid} ({name}) does not die" for pid, name, _ in end["left"]]
-        for host, end in ends.items()
-    }
-    for info in await asyncio.to_thread(afar.outliving, here, _GONE_S):
-        if isinstance(words := left[job.names[0]], list):
-            words.append(f"process {info.pid} ({info.name}) is still there")
-    left |= killed
-    return left
-
-
-async def _tell_who_is_left(client: JobClient) -> None:
-    while True:
-        await asyncio.sleep(_TOLD_EVERY_S)
-        try:
-            status = await client.status()
-        except RuntimeFault:  # it is ending
-            continue
-        names = [w.name for role in status.roles.values() for w in role if w.state == "running"]
-        if names:
-            _tell(report.waiting_for(sorted(names)))
-
-
-def _local_processes(job: JobEndpoint, status: JobStatus) -> list[spawn.ProcessInfo]:
-    """The job's processes on this machine, if it is the first host: the agent and its workers."""
-    if not jobs.is_here(job, job.hosts[0]):
-        return []
-    first = status.hosts[0]
-    workers = [w.pid for role in status.roles.values() for w in role if w.host == first.host]
-    return [info for pid in (first.pid, *workers) if pid and (info := spawn.look_at(pid))]
-
-
-def _killed(job: JobEndpoint, found: _Left) -> _Left:
-    """Where it is not known, kill what is left, without the help of the job's agents."""
-    unknown = [host for host, left in found.items() if isinstance(left, RuntimeFault)]
-    if not unknown:
-        return found
-    from runtime.launcher import afar
-
-    killed: _Left = asyncio.run(afar.end(job, unknown))
-    return found | killed
-
-
-def _in_words(found: _Left) -> dict[str, list[str]]:
-    return {
-        host: [f"{left}; what is left there is not known"]
-        if isinstance(left, RuntimeFault)
-        else left
-        for host, left in found.items()
-    }
 
 
 # The terminal

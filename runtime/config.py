@@ -9,11 +9,12 @@ that is not allowed, is a `ConfigError` that names file and key.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from runtime.errors import ConfigError, nearest
+from runtime.textfile import parse_toml, read_text
 
 DEFAULT_FILE = "runtime.toml"
 
@@ -24,6 +25,8 @@ class Coordinator:
 
     heartbeat_interval_ms: int = 1000
     heartbeat_timeout_ms: int = 30_000
+    address: str = "127.0.0.1:50051"
+    """Of a standing coordinator."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +36,26 @@ class Checkpoint:
     interval_steps: int = 1000
     keep_last_n: int = 5
     compression: str = "none"
+
+
+@dataclass(frozen=True)
+class Storage:
+    """Where checkpoints go unless the program says so. `timeout_s`: how long S3 may be silent in one request."""
+
+    backend: str = "local"
+    path: str = ""
+    bucket: str = ""
+    region: str = ""
+    endpoint_url: str = ""
+    timeout_s: int = 60
+
+
+@dataclass(frozen=True)
+class Dataset:
+    """Samples in a shard, and how many shards are fetched from S3 before they are needed."""
+
+    default_shard_size: int = 10_000
+    prefetch_shards: int = 2
 
 
 @dataclass(frozen=True)
@@ -51,6 +74,8 @@ class Config:
     checkpoint: Checkpoint = field(default_factory=Checkpoint)
     log: LogSpec = field(default_factory=LogSpec)
     source: str = ""
+    storage: Storage = field(default_factory=Storage)
+    dataset: Dataset = field(default_factory=Dataset)
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Config:
@@ -86,6 +111,14 @@ def own_rank() -> int:
     return 0
 
 
+def own_world_size() -> int:
+    """How many ranks that launcher has started; 1 outside of a job."""
+    for name in ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS"):
+        if (text := os.environ.get(name, "").strip()).isdecimal():
+            return max(1, int(text))
+    return 1
+
+
 def own_role() -> tuple[str, Sequence[str]] | None:
     """The role that our launcher started this process for, and all roles of the job."""
     role = os.environ.get("RUNTIME_ROLE")
@@ -94,75 +127,39 @@ def own_role() -> tuple[str, Sequence[str]] | None:
 
 def _read(name: str) -> str:
     try:
-        with open(name, encoding="utf-8") as file:
-            return file.read()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not UTF-8 text"
-        raise ConfigError(f"config file {name}: {reason}") from None
+        return read_text(name)
+    except OSError as error:
+        raise ConfigError(f"config file {name}: {error.strerror}") from None
 
 
-# What each key may hold. A converter takes what TOML gave, or a variable's text.
-
-
-class _Variable(str):
-    """Text of a variable: unlike a file's, it may mean a number."""
-
-    __slots__ = ()
-
-
-def _at_least(low: int) -> Callable[[Any], int]:
-    def convert(value: Any) -> int:
-        if isinstance(value, _Variable) and value.isdecimal():
-            value = int(value)
-        if type(value) is not int or value < low:
-            raise ValueError(f"must be a whole number of at least {low}")
-        return value
-
-    return convert
-
-
-def _one_of(*names: str) -> Callable[[Any], str]:
-    def convert(value: Any) -> str:
-        if value not in names:
-            raise ValueError(f"must be one of {', '.join(names)}")
-        return str(value)
-
-    return convert
-
-
-_SECTIONS: dict[str, dict[str, Callable[[Any], Any]]] = {
-    "coordinator": {
-        "heartbeat_interval_ms": _at_least(1),
-        "heartbeat_timeout_ms": _at_least(1),
-    },
+_SECTIONS: dict[str, dict[str, tuple[str, ...] | None]] = {
+    "coordinator": {"heartbeat_interval_ms": (), "heartbeat_timeout_ms": (), "address": None},
     "checkpoint": {
-        "interval_steps": _at_least(1),
-        "keep_last_n": _at_least(1),
-        "compression": _one_of("none", "gzip", "zstd", "lz4"),
+        "interval_steps": (),
+        "keep_last_n": (),
+        "compression": ("none", "gzip", "zstd", "lz4"),
+    },
+    "dataset": {"default_shard_size": (), "prefetch_shards": ()},
+    "storage": {
+        "backend": ("local", "s3"),
+        **dict.fromkeys(("path", "bucket", "region", "endpoint_url")),
+        "timeout_s": (),
     },
 }
+"""The words that each key may hold. A key without any holds a whole number of at least 1; None: any text."""
 
 
 def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
     """Settings from a file's text and an environment. Raises one `ConfigError` for all mistakes."""
-    import tomllib  # only a process that reads settings needs it
-
-    try:
-        tables = tomllib.loads(document)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{source}: this is not TOML: {error}") from None
+    tables = parse_toml(document, source) if document else {}
     problems: list[str] = []
-    values: dict[str, dict[str, Any]] = {section: {} for section in _SECTIONS}
-    for section, table in tables.items():
-        _take_section(section, table, source, values, problems)
-    for section, keys in _SECTIONS.items():
-        for key in keys:
-            name = f"RUNTIME_{section}_{key}".upper()
-            if env.get(name, "").strip():
-                text = _Variable(env[name].strip())
-                _take(keys[key], text, name, (values[section], key), problems)
+    values = _values(tables, source, env, problems)
     config = Config(
-        Coordinator(**values["coordinator"]), Checkpoint(**values["checkpoint"]), source=source
+        Coordinator(**values["coordinator"]),
+        Checkpoint(**values["checkpoint"]),
+        source=source,
+        dataset=Dataset(**values["dataset"]),
+        storage=Storage(**values["storage"]),
     )
     problems += _contradictions(config)
     try:
@@ -174,45 +171,48 @@ def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
     return config
 
 
-def _take_section(
-    section: str,
-    table: Any,
-    source: str,
-    values: dict[str, dict[str, Any]],
-    problems: list[str],
-) -> None:
-    if section not in _SECTIONS:
-        allowed = ", ".join(f"[{name}]" for name in _SECTIONS)
-        problems.append(
-            f"{source}: {section}: unknown section{nearest(section, _SECTIONS)}; "
-            f"allowed are {allowed}"
-        )
-    elif not isinstance(table, dict):
-        problems.append(f"{source}: {section}: must be a section, [{section}]")
-    else:
+def _values(
+    tables: Mapping[str, Any], source: str, env: Mapping[str, str], problems: list[str]
+) -> dict[str, dict[str, Any]]:
+    """By section and key, what the file and then the variables say. Mistakes go to `problems`."""
+    values: dict[str, dict[str, Any]] = {section: {} for section in _SECTIONS}
+
+    def take(section: str, key: str, value: Any, where: str, *, variable: bool = False) -> None:
         keys = _SECTIONS[section]
-        for key, value in table.items():
-            if key not in keys:
-                problems.append(
-                    f"{source}: [{section}] {key}: unknown key{nearest(key, keys)}; "
-                    f"allowed are {', '.join(keys)}"
-                )
-            else:
-                where = f"{source}: [{section}] {key}"
-                _take(keys[key], value, where, (values[section], key), problems)
+        words = keys.get(key)
+        meant = int(value) if variable and words == () and value.isdecimal() else value
+        meant = meant.lower() if words and isinstance(meant, str) else meant
+        if key not in keys:
+            problems.append(
+                f"{where}: unknown key{nearest(key, keys)}; allowed are {', '.join(keys)}"
+            )
+        elif words is None and not isinstance(meant, str):
+            problems.append(f"{where} = {value!r}: must be a text in quotes")
+        elif words and meant not in words:
+            problems.append(f"{where} = {value!r}: must be one of {', '.join(words)}")
+        elif words == () and (type(meant) is not int or meant < 1):
+            problems.append(f"{where} = {value!r}: must be a whole number of at least 1")
+        else:
+            values[section][key] = meant
 
-
-def _take(
-    convert: Callable[[Any], Any],
-    value: Any,
-    where: str,
-    target: tuple[dict[str, Any], str],
-    problems: list[str],
-) -> None:
-    try:
-        target[0][target[1]] = convert(value)
-    except ValueError as error:
-        problems.append(f"{where} = {value!r}: {error}")
+    for section, table in tables.items():
+        if section not in _SECTIONS:
+            allowed = ", ".join(f"[{name}]" for name in _SECTIONS)
+            problems.append(
+                f"{source}: {section}: unknown section{nearest(section, _SECTIONS)}; "
+                f"allowed are {allowed}"
+            )
+        elif not isinstance(table, dict):
+            problems.append(f"{source}: {section}: must be a section, [{section}]")
+        else:
+            for key, value in table.items():
+                take(section, key, value, f"{source}: [{section}] {key}")
+    for section, keys in _SECTIONS.items():
+        for key in keys:
+            name = f"RUNTIME_{section}_{key}".upper()
+            if text := env.get(name, "").strip():
+                take(section, key, text, name, variable=True)
+    return values
 
 
 def _contradictions(config: Config) -> list[str]:

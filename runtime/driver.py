@@ -13,11 +13,11 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
+from functools import partial
 
 from runtime.aio import Service
 from runtime.errors import RuntimeFault
-from runtime.machine import Call, Effect, Fail, Machine, Message
+from runtime.machine import Call, Driven, Effect, Fail, Message
 
 logger = logging.getLogger(__name__)
 
@@ -26,19 +26,8 @@ _TURNS_PER_PASS = 64
 
 _STEP_S = 1e-6
 
-
-class _Handle(NamedTuple):
-    message: Message
-    call: Call | None
-
-
-class _Cancelled(NamedTuple):
-    call: Call
-
-
-class _Lost(NamedTuple):
-    peer: str
-    cause: str
+_Entry = Callable[[float], list[Effect]]
+"""Something to hand to the machine, given the time."""
 
 
 class Driver(Service):
@@ -51,7 +40,7 @@ class Driver(Service):
 
     def __init__(
         self,
-        machine: Machine,
+        machine: Driven,
         perform: Callable[[Effect], None],
         *,
         clock: Callable[[], float] | None = None,
@@ -59,27 +48,28 @@ class Driver(Service):
     ) -> None:
         super().__init__(name)
         self._machine, self._perform, self._clock = machine, perform, clock
-        self._inbox: deque[_Handle | _Cancelled | _Lost] = deque()
+        self._inbox: deque[_Entry] = deque()
         self._arrived = asyncio.Event()
 
     @property
-    def machine(self) -> Machine:
-        """The machine: to be read (`why`, `dump`) between turns, never to be changed."""
+    def machine(self) -> Driven:
+        """The machine: to be read between turns, never to be changed."""
         return self._machine
 
-    def handle(self, message: Message, call: Call | None = None) -> None:
-        """Post a message. An error of ours that the machine raises becomes a `Fail` of `call`."""
-        self._post(_Handle(message, call))
+    def handle(self, message: Message, call: Call | None = None, *, wake: bool = True) -> None:
+        """Post a message. An error of ours that the machine raises becomes a `Fail` of `call`. Without `wake` it
+        waits for the next turn."""
+        (self._post if wake else self._inbox.append)(partial(self._handle, message, call))
 
     def cancelled(self, call: Call) -> None:
         """Post that the caller gave up."""
-        self._post(_Cancelled(call))
+        self._post(partial(self._machine.cancelled, call))
 
     def lost(self, peer: str, cause: str) -> None:
         """Post that a process is gone for good."""
-        self._post(_Lost(peer, cause))
+        self._post(partial(self._machine.lost, peer, cause))
 
-    def _post(self, entry: _Handle | _Cancelled | _Lost) -> None:
+    def _post(self, entry: _Entry) -> None:
         self._inbox.append(entry)
         self._arrived.set()
 
@@ -96,7 +86,7 @@ class Driver(Service):
             if ticks:
                 self._perform_all(self._machine.tick(now))
             if self._inbox:
-                self._perform_all(self._take(self._inbox.popleft(), now))
+                self._perform_all(self._inbox.popleft()(now))
             elif not ticks:
                 # No less than a step: of a fake clock, rounding may leave less than it ever moves by.
                 await self._wait(None if due is None else max(due - now, _STEP_S))
@@ -114,20 +104,14 @@ class Driver(Service):
         except TimeoutError:
             pass  # The deadline: the next turn ticks.
 
-    def _take(self, entry: _Handle | _Cancelled | _Lost, now: float) -> list[Effect]:
-        match entry:
-            case _Cancelled(call):
-                return self._machine.cancelled(call, now)
-            case _Lost(peer, cause):
-                return self._machine.lost(peer, cause, now)
-            case _Handle(message, call):
-                try:
-                    return self._machine.handle(message, call, now)
-                except RuntimeFault as error:
-                    if call is None:
-                        logger.warning("%s refused %s: %s", self._name, message.get("op"), error)
-                        return []
-                    return [Fail(call, error)]
+    def _handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+        try:
+            return self._machine.handle(message, call, now)
+        except RuntimeFault as error:
+            if call is None:
+                logger.warning("%s refused %s: %s", self._name, message.get("op"), error)
+                return []
+            return [Fail(call, error)]
 
     def _perform_all(self, effects: list[Effect]) -> None:
         for effect in effects:

@@ -1,7 +1,7 @@
 """`runtime.init()`: a rank of a job that torchrun, srun or mpirun has started becomes a worker of ours.
 
 The ranks find each other at torch's store (`meeting.py`); the first rank of each host starts that host's agent, which
-watches the ranks and leaves with the last (`cluster/adopted.py`). After that a rank is as any worker: calls, queues,
+watches the ranks and leaves with the last (`host/adopted.py`). After that a rank is as any worker: calls, queues,
 barriers, kv and checkpoints work. The script, its process groups and its end stay its own.
 
 This module is imported by nothing but the two public names.
@@ -17,31 +17,27 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Coroutine
+from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from secrets import token_hex
 from typing import Any, Literal, NamedTuple
 
+from runtime.blocking import Aside
 from runtime.config import read_config
 from runtime.entrypoint import top_level_rpc_names
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
-from runtime.job import Entry, JobSpec, RoleSpec, actor_name
-from runtime.launcher import spawn
+from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, actor_name
 from runtime.launcher.around import own_names
-from runtime.launcher.assignment import (
-    Assignment,
-    Embedded,
-    choose_job_dir,
-    remove_job_dir,
-    spec_file,
-)
-from runtime.launcher.channel import Channel, Kind
-from runtime.launcher.plan import Host, Launch, Plan, WorkerSpec
 from runtime.launcher.torchrun import Outer, find
-from runtime.launcher.watch import Watch
 from runtime.meeting import Meeting
+from runtime.plan.assignment import Assignment, Embedded
+from runtime.plan.plan import WorkerSpec
+from runtime.processes import spawn
+from runtime.processes.channel import Channel, Kind
+from runtime.processes.jobdir import choose_job_dir, remove_job_dir, spec_file
+from runtime.processes.watch import Watch
 from runtime.transport.address import parse
 from runtime.transport.security import Security
 from runtime.transport.sockets import mint
@@ -52,7 +48,7 @@ _AGENT_S = 30.0
 _POLL_S = 0.05
 _OUTSIDE = (
     "runtime.init() joins a job that torchrun, srun or mpirun has started, and this process is in none: start "
-    "it with `torchrun --nproc-per-node 2 script.py`, or by ourselves with `python -m runtime.launch script.py`"
+    "it with `torchrun --nproc-per-node 2 script.py`, or with `python -m runtime.launch script.py`"
 )
 
 
@@ -116,6 +112,8 @@ def init(
         outer = _outer()
         if outer is None:
             return current_worker()
+        if unfit := spawn.why_unsupported():
+            raise ConfigError(unfit)
         meeting = Meeting(outer, timeout)
         spec = _join(outer, settings, meeting)
         guest = Guest(spec, _own_rpc_names())
@@ -184,7 +182,8 @@ def _join(outer: Outer, settings: _Settings, meeting: Meeting) -> WorkerSpec:
     ranks = meeting.gather(_about_us(outer, keys, meeting.way))
     nodes = _by_node(ranks)
     mine = next(index for index, node in enumerate(nodes) if outer.rank in node)
-    if keys is not None:
+    local_rank = nodes[mine].index(outer.rank)
+    if keys is not None and local_rank == 0:
         assignment = _assignment(outer, settings, ranks, nodes)
         if len(nodes) > 1:
             assignment = _secured(assignment, keys, ranks, nodes)
@@ -194,7 +193,7 @@ def _join(outer: Outer, settings: _Settings, meeting: Meeting) -> WorkerSpec:
         for index, node in enumerate(nodes)
     ]
     meeting.finish()
-    return _read_spec(spec_file(folders[mine], outer.local_rank))
+    return _read_spec(spec_file(folders[mine], local_rank))
 
 
 def _about_us(outer: Outer, keys: Security | None, way: tuple[str, str]) -> dict[str, Any]:
@@ -205,6 +204,7 @@ def _about_us(outer: Outer, keys: Security | None, way: tuple[str, str]) -> dict
         "local_rank": outer.local_rank,
         "role": outer.role,
         "role_rank": outer.role_rank,
+        "restart": outer.restart,
     }
     if keys is not None:
         record |= {"key": keys.public.hex(), "address": way[0], "first": way[1]}
@@ -220,7 +220,9 @@ def _by_node(ranks: list[dict[str, Any]]) -> list[list[int]]:
     for node in nodes.values():
         node.sort(key=lambda rank: int(ranks[rank]["local_rank"]))
         found = [ranks[rank]["local_rank"] for rank in node]
-        if found != list(range(len(node))):
+        # `torchrun --virtual-local-rank` gives 0 to all; they then count in the order of their ranks.
+        virtual = ranks[node[0]]["node"] and not any(found)
+        if not virtual and found != list(range(len(node))):
             host = ranks[node[0]]["host"]
             raise RendezvousError(
                 f"the ranks {node} on {host} have the local ranks {found}; each host must have 0, 1, ... once"
@@ -232,8 +234,14 @@ def _assignment(
     outer: Outer, settings: _Settings, ranks: list[dict[str, Any]], nodes: list[list[int]]
 ) -> Assignment:
     own = next(index for index, node in enumerate(nodes) if outer.rank in node)
+    actors = _actors(ranks, nodes)
+    job = JobSpec(outer.run_id, {info.role: info.spec for info in actors if info.spec})
+    hosts = [ranks[node[0]]["host"] for node in nodes]
     return Assignment(
-        plan=_plan(outer, ranks, nodes),
+        job_id=outer.run_id,
+        job=job,
+        first=hosts[0],
+        entry={} if own else _begin(actors, hosts),
         host=ranks[outer.rank]["host"],
         job_dir=choose_job_dir(token_hex(4), os.environ),
         log_dir="",
@@ -244,34 +252,43 @@ def _assignment(
         port_range=settings.port_range,
         settings=read_config(),
         node_rank=own,
-        embedded=Embedded(tuple(ranks[rank]["pid"] for rank in nodes[own]), outer.restart),
+        embedded=Embedded(tuple(ranks[rank]["pid"] for rank in nodes[own]), actors),
     )
 
 
-def _plan(outer: Outer, ranks: list[dict[str, Any]], nodes: list[list[int]]) -> Plan:
+def _begin(actors: tuple[ActorInfo, ...], hosts: list[str]) -> dict[str, Any]:
+    """The job, as the control plane is told of it."""
+    placed: dict[str, list[tuple[int, int]]] = {}
+    for info in sorted(actors, key=lambda info: info.rank):
+        placed.setdefault(info.role, []).append((info.node_rank, info.restart_count))
+    return {
+        "settings": {"embedded": True},
+        "nodes": [{"name": host} for host in hosts],
+        "roles": [{"name": role, "driver": True} for role in placed],
+        "placed": placed,
+    }
+
+
+def _actors(ranks: list[dict[str, Any]], nodes: list[list[int]]) -> tuple[ActorInfo, ...]:
     entry = Entry("script", sys.argv[0] or "-", tuple(sys.argv[1:]))
-    sizes = {role: [r["role"] for r in ranks].count(role) for role in {r["role"] for r in ranks}}
+    sizes = Counter(record["role"] for record in ranks)
     roles = {role: RoleSpec(role, "elastic", entry, total=size) for role, size in sizes.items()}
-    of_rank = {rank: index for index, node in enumerate(nodes) for rank in node}
-    launches = [
-        Launch(
-            record["host"],
-            record["role"],
-            record["role_rank"],
-            record["local_rank"],
-            (),
-            {
-                "RUNTIME_ACTOR": actor_name(record["role"], record["role_rank"]),
-                "NODE_RANK": str(of_rank[rank]),
-                "WORLD_SIZE": str(sizes[record["role"]]),
-                "LOCAL_WORLD_SIZE": str(len(nodes[of_rank[rank]])),
-            },
+    node_of = {rank: index for index, node in enumerate(nodes) for rank in node}
+    actors = []
+    for number, record in enumerate(ranks):
+        role, rank, node = record["role"], record["role_rank"], node_of[number]
+        where = node, nodes[node].index(number), sizes[role], len(nodes[node]), record["host"]
+        actors.append(
+            ActorInfo(
+                actor_name(role, rank),
+                role,
+                rank,
+                *where,
+                restart_count=record["restart"],
+                spec=roles[role],
+            )
         )
-        for rank, record in enumerate(ranks)
-    ]
-    job = JobSpec(outer.run_id, roles)
-    hosts = tuple(Host(ranks[node[0]]["host"], len(node)) for node in nodes)
-    return Plan(outer.run_id, job, hosts, tuple(launches))
+    return tuple(actors)
 
 
 def _secured(
@@ -312,7 +329,7 @@ def _lead(assignment: Assignment, meeting: Meeting) -> None:
     """Start the agent of this host, and say how it went."""
     place = f"host/{assignment.node_rank}"
     try:
-        _run_aside(_start_agent(assignment, meeting))
+        Aside(_start_agent(assignment, meeting), "runtime-init").result()
     except (OSError, RuntimeFault) as error:
         told = {"error": f"the agent of {assignment.host} was not started: {error}"}
         if assignment.node_rank == 0:
@@ -320,24 +337,6 @@ def _lead(assignment: Assignment, meeting: Meeting) -> None:
         meeting.put(place, told)
         raise
     meeting.put(place, assignment.job_dir)
-
-
-def _run_aside(work: Coroutine[Any, Any, None]) -> None:
-    """On a loop in a thread: the caller may be inside of a running one. What interrupts him cancels the work."""
-    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
-
-    def serve() -> None:
-        with runner:
-            runner.get_loop().run_forever()
-
-    loop = runner.get_loop()
-    thread = threading.Thread(target=serve, name="runtime-init")
-    thread.start()
-    try:
-        asyncio.run_coroutine_threadsafe(work, loop).result()
-    finally:
-        loop.call_soon_threadsafe(loop.stop)  # the runner then cancels what is left
-        thread.join()
 
 
 async def _start_agent(assignment: Assignment, meeting: Meeting) -> None:

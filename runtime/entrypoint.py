@@ -21,14 +21,15 @@ import io
 import json
 import logging
 import os
+import pickle
+import pkgutil
 import sys
 import threading
 import traceback
 import types
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from importlib.machinery import ModuleSpec, SourceFileLoader
-from pathlib import Path
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from typing import Any, NamedTuple
 
 from runtime.errors import MisuseError, RuntimeFault
@@ -36,7 +37,7 @@ from runtime.job import Entry
 
 logger = logging.getLogger(__name__)
 
-_FLUSH_S = 0.3
+_FLUSH_S, _DISK_S = 0.3, 5.0
 _PACKAGE_FOLDER = os.path.dirname(os.path.abspath(__file__)) + os.sep
 _MACHINERY = (
     "<frozen importlib",
@@ -82,6 +83,12 @@ def prepare_script(entry: Entry) -> Program:
     Raises `MisuseError` naming the path when there is no such file; `SyntaxError` as Python does.
     """
     path = os.path.abspath(entry.target)
+    sys.argv = [entry.target, *entry.args]
+    if importer := pkgutil.get_importer(path):  # a folder or a zip application
+        _search_first(path, always=True)
+        if (found := importer.find_spec("__main__")) is None:
+            raise MisuseError(f"cannot run {entry.target!r}: it has no __main__.py")
+        return _module_program(found, entry)
     try:
         with io.open_code(path) as file:
             source = file.read()
@@ -89,9 +96,8 @@ def prepare_script(entry: Entry) -> Program:
         raise MisuseError(
             f"cannot read the script {entry.target!r}: {error.strerror} (looked for {path})"
         ) from None
-    sys.argv = [entry.target, *entry.args]
-    _set_path_0(os.path.dirname(os.path.realpath(path)))
-    code = compile(source, path, "exec", dont_inherit=True)
+    _search_first(os.path.dirname(os.path.realpath(path)))
+    code = pkgutil.read_code(io.BytesIO(source)) or compile(source, path, "exec", dont_inherit=True)
     main = new_main()
     vars(main).update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
     return _program(code, main, source)
@@ -102,11 +108,16 @@ def prepare_module(entry: Entry) -> Program:
 
     Raises `MisuseError` saying what is missing.
     """
-    _set_path_0(os.getcwd())
+    _search_first(os.getcwd())
     sys.argv = ["-m", *entry.args]
     found = _find_module(entry.target)
     if found.submodule_search_locations is not None:
         found = _find_module(f"{entry.target}.__main__")
+    sys.argv[0] = found.origin or entry.target
+    return _module_program(found, entry)
+
+
+def _module_program(found: ModuleSpec, entry: Entry) -> Program:
     get_code = getattr(found.loader, "get_code", None)
     code = get_code(found.name) if get_code is not None else None
     if code is None:
@@ -119,8 +130,8 @@ def prepare_module(entry: Entry) -> Program:
         __loader__=found.loader,
         __package__=found.parent,
     )
-    sys.argv[0] = found.origin or entry.target
-    source = Path(found.origin).read_bytes() if found.origin and found.has_location else b""
+    get_data = getattr(found.loader, "get_data", None)
+    source = get_data(found.origin) if get_data and found.has_location else b""
     return _program(code, main, source)
 
 
@@ -182,9 +193,25 @@ def _is_part_of(missing: str | None, wanted: str) -> bool:
     return missing is not None and f"{wanted}.".startswith(f"{missing}.")
 
 
-def _set_path_0(folder: str) -> None:
-    # Our own start has left no entry of its own there (see `launcher.child.restore_path`).
-    sys.path.insert(0, folder)
+def _search_first(folder: str, *, always: bool = False) -> None:
+    """Put the program's folder first on the path, as Python does. If `import runtime` then means a package of the
+    program's own, ours makes room: all that a worker needs of it is loaded."""
+    if always or not sys.flags.safe_path:
+        sys.path.insert(0, folder)
+    if _namesake():
+        for name in [name for name in sys.modules if name.partition(".")[0] == "runtime"]:
+            del sys.modules[name]
+    elif os.path.isdir(own := os.path.join(folder, "runtime")):  # it has no __init__.py
+        sys.modules["runtime"].__path__.append(own)
+
+
+def _namesake() -> str | None:
+    """The file of another package called runtime, if the path leads to that first."""
+    found = PathFinder.find_spec("runtime")
+    if found is None or not found.origin:
+        return None
+    ours = os.path.exists(f"{os.path.dirname(found.origin)}/processes/zygote.py")  # any copy of it
+    return None if ours else found.origin
 
 
 def _searched() -> str:
@@ -205,13 +232,23 @@ def load_target(entry: Entry) -> Target:
         raise MisuseError(
             f"entry {entry.target!r}: expected \"package.module:object\", as in 'pkg.mod:run'"
         )
-    _set_path_0(os.getcwd())
+    sys.path.insert(0, os.getcwd())
     sys.argv = [entry.target, *entry.args]
     new_main()
+    if entry.code:
+        from runtime.plan import by_value  # few workers need cloudpickle
+
+        by_value.use()
+        # The program itself exports its top-level `@rpc` functions.
+        return Target(types.ModuleType("__main__"), pickle.loads(entry.code))
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         if not _is_part_of(error.name, module_name):
+            if (error.name or "").startswith("runtime.") and (file := _namesake()):
+                error.add_note(
+                    f"{file} is hidden by peer-runtime's package: rename it, or run a script or module"
+                )
             raise
         raise MisuseError(
             f"entry {entry.target!r}: no module named {error.name!r} in {_searched()}"
@@ -230,7 +267,9 @@ def load_target(entry: Entry) -> Target:
 
 def _no_attribute(target: str, owner: Any, name: str) -> str:
     where = f"module {owner.__name__!r}" if inspect.ismodule(owner) else f"{owner!r}"
-    near = difflib.get_close_matches(name, [n for n in dir(owner) if not n.startswith("_")], 3)
+    names = [n for n in dir(owner) if not n.startswith("_")]
+    # Only close names are fetched: a lazy module imports something for each.
+    near = [n for n in difflib.get_close_matches(name, names) if callable(getattr(owner, n, None))]
     hint = f"; did you mean {' or '.join(map(repr, near))}?" if near else ""
     return f"entry {target!r}: {where} has no {name!r}{hint}"
 
@@ -265,7 +304,7 @@ def check_constructor(cls: Callable[..., Any], target: str) -> None:
     except TypeError as error:
         raise MisuseError(
             f"entry {target!r}: a class entry is constructed without arguments, but its constructor "
-            f"says: {error}"
+            f"says: {error}; the job's config is current_worker().job_info.user_config"
         ) from None
     except ValueError:  # no signature to look at
         pass
@@ -292,8 +331,11 @@ def is_failure(error: BaseException | None) -> bool:
     return error is not None
 
 
-def report_error(error: BaseException, error_file: str, step: int | None = None) -> None:
-    """Print the error as an uncaught one, without our own frames, and write the error file."""
+def report_error(
+    error: BaseException, error_file: str, step: int | None = None, *, final: bool = False
+) -> None:
+    """Print the error as an uncaught one, without our own frames, and write the error file. `final`: no
+    restart would help."""
     if isinstance(error, SystemExit):
         text = message = f"{error.code}"
         with contextlib.suppress(OSError, ValueError):  # stderr may be closed
@@ -306,7 +348,12 @@ def report_error(error: BaseException, error_file: str, step: int | None = None)
             sys.excepthook(type(error), error, frames)
         except Exception:  # noqa: BLE001 - the hook may be the program's own, and stderr closed
             sys.__excepthook__(type(error), error, frames)
-    _write_error_file(error_file, type(error), message, text, step)
+    record = error_file, type(error), message, text, {"step": step, "final": final}
+    writer = threading.Thread(target=_write_error_file, args=record, daemon=True)
+    with contextlib.suppress(RuntimeError):  # no thread is to be had
+        writer.start()
+        return writer.join(_DISK_S)
+    _write_error_file(*record)
 
 
 def user_frames(error: BaseException) -> types.TracebackType | None:
@@ -350,16 +397,16 @@ def _is_the_programs(frame: types.TracebackType) -> bool:
 
 
 def _write_error_file(
-    path: str, kind: type[BaseException], message: str, text: str, step: int | None
+    path: str, kind: type[BaseException], message: str, text: str, ours: dict[str, Any]
 ) -> None:
     if not path:
         return
-    # The shape is torchelastic's, which tools around torchrun read; `type` and `step` are ours.
+    # The shape is torchelastic's, which tools around torchrun read; `type`, `step` and `final` are ours.
     extra = {"py_callstack": text, "timestamp": str(int(datetime.now(UTC).timestamp()))}
     record = {
         "message": {"message": message, "extraInfo": extra},
         "type": f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."),
-        "step": step,
+        **ours,
     }
     unfinished = f"{path}.{os.getpid()}"
     try:

@@ -236,6 +236,24 @@ class CheckpointCorrupt(CheckpointError):
     """The bytes that were found are not those that were written."""
 
 
+class DatasetError(RuntimeFault, ValueError):
+    """A dataset cannot be read. `.path`, `.row` where known."""
+
+    def __init__(self, reason: str, path: str = "", row: int | None = None) -> None:
+        super().__init__(reason)
+        self.path, self.row = path, row
+
+
+class DataflowError(RuntimeFault):
+    """An operator or service of a pipeline has failed: `.operator`, `.replica`, and the `.packet` if there was one."""
+
+    def __init__(
+        self, reason: str, operator: str = "", replica: int = 0, packet: object = None
+    ) -> None:
+        super().__init__(reason)
+        self.operator, self.replica, self.packet = operator, replica, packet
+
+
 class WireError(RuntimeFault, ValueError):
     """Bytes of a peer that are not our protocol. The connection they came by ends; no other does.
 

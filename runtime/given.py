@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from collections.abc import Mapping
 from numbers import Real
 from typing import Any
 
@@ -32,3 +33,18 @@ def seconds(what: str, value: Any, *, above_0: bool = False) -> float | None:
         least = "above 0" if above_0 else "from 0 on"
         raise MisuseError(f"{what}={value!r}: allowed are seconds {least}, or None for no limit")
     return float(value) if value < _FOR_EVER_S else None
+
+
+def as_json(metadata: Mapping[str, Any] | None) -> str:
+    """Small facts as JSON; tensors and arrays become numbers and lists. Raises `MisuseError`."""
+    import json
+
+    try:
+        text = json.dumps(dict(metadata or {}), default=lambda value: value.tolist())
+    except (TypeError, ValueError, AttributeError):
+        raise MisuseError(
+            f"metadata={metadata!r:.80}: must be a dict of texts, numbers, lists and dicts"
+        ) from None
+    if len(text) > 1 << 16:
+        raise MisuseError(f"metadata has {len(text):,} bytes as JSON; 65,536 are allowed")
+    return text

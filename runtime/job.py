@@ -3,14 +3,16 @@
 `JobSpec` is a plain value: built by `JobBuilder`, read from a `job.toml`, or made by the launcher
 from a command line; it is validated once, where it is made, and never changed. Every mistake found
 stands in one `ConfigError`, a line each. `job_toml` reads and writes files; how the job is put on
-hosts is `launcher.plan`'s business.
+hosts is `plan.plan`'s business.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from importlib import import_module
 from typing import Any, Literal
 
 from runtime.errors import ConfigError, nearest
@@ -31,6 +33,8 @@ class Entry:
     form: Literal["object", "script", "module", "program"]
     target: str
     args: tuple[str, ...] = ()
+    code: bytes = field(default=b"", repr=False)
+    """Of an object that travels by value: its pickle. `target` is only its name then."""
 
     def __str__(self) -> str:
         import shlex  # only messages and files need it
@@ -48,6 +52,10 @@ class Resource:
     disk: float = 0
     accelerator: float = 0
     extra: Mapping[str, float] = field(default_factory=dict)
+    implied: bool = field(default=False, compare=False, repr=False)
+    """`accelerator` follows from a collocation alone, so the job is not refused for it."""
+    no_device: bool = field(default=False, compare=False, repr=False)
+    """The job has said `accelerator = 0`: the role sees no GPU. One that says nothing sees all."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +67,8 @@ class Restart:
 
     policy: Policy = "one"
     max: int = 3
+    only_killed: bool = field(default=False, compare=False)
+    """The job says nothing of restarts: a worker that raised, or exited with an error code, is not restarted."""
 
 
 @dataclass(frozen=True)
@@ -73,12 +83,12 @@ class RoleSpec:
     driver: bool = True
     env: Mapping[str, str] = field(default_factory=dict)
     resource: Resource = field(default_factory=Resource)
-    restart: Restart = field(default_factory=Restart)
+    restart: Restart = field(default_factory=lambda: Restart(only_killed=True))
     comm_auto_setup_process_group: bool = True
     comm_pre_check: bool = True
     group: str | None = None
-    nnodes: tuple[int, int] = (1, 1)
-    """Fewest and most nodes of an elastic role (`--nnodes MIN:MAX`)."""
+    nnodes: tuple[int, int] | None = None
+    """Fewest and most nodes of an elastic role (`--nnodes MIN:MAX`); None: as many as it needs."""
     nproc_per_node: int | None = None
     """Instances on one node; None: as the plan finds room."""
     python: str | None = None
@@ -88,6 +98,13 @@ class RoleSpec:
     start_method: Literal["fork", "spawn"] = "fork"
     init_process_group: bool = False
     """Scripts and modules only: set up the process group before they run (`--init-process-group`)."""
+    auto_visible_device: bool = True
+    rank_based_gpu_selection: bool = False
+    """A simple role's workers take the GPU of their local rank, as an elastic role's do."""
+    sub_stage: tuple[str | int, ...] = ()
+    """For the role's own code to read."""
+    node_group_failover: tuple[str, float] | None = None
+    """A label, which is only recorded, and how many seconds the role waits for a host to replace a lost one."""
 
     @property
     def sets_up_process_group(self) -> bool:
@@ -112,7 +129,7 @@ class JobSpec:
     name: str
     roles: Mapping[str, RoleSpec]
     collocations: tuple[frozenset[str], ...] = ()
-    config: Mapping[str, Any] = field(default_factory=dict)
+    config: Any = field(default_factory=dict)
     global_env: Mapping[str, str] = field(default_factory=dict)
     node_num: int | None = None
     device_per_node: int | None = None
@@ -129,6 +146,33 @@ class JobSpec:
         from runtime.job_toml import job_to_toml  # that module reads and writes these records
 
         return job_to_toml(self)
+
+    def submit(
+        self,
+        name: str | None = None,
+        hosts: str | Sequence[str] | None = None,
+        blocking: bool = True,
+        detach: bool = False,
+        **options: Any,
+    ) -> Any:
+        """Run the job and give its exit code; unless `blocking`, give its `Run` at once. The job ends with this program.
+
+        `detach`: it goes on by itself instead, and its `Run` is given when all workers run. `hosts`, `options`, and what is
+        raised: see `runtime.start`.
+        """
+        handle = import_module("runtime.handle")  # the top layer: this record knows none of it
+        return handle.submit(
+            self, name, blocking and not detach, hosts=hosts, detach=detach, **options
+        )
+
+    @property
+    def driver_role(self) -> str:
+        """The role of programs that have started the job or attach to it."""
+        return "_driver" if "driver" in self.roles else "driver"
+
+
+class OpenJob(JobSpec):
+    """A job that may begin without roles: the program that drives it adds them."""
 
 
 @dataclass(frozen=True)
@@ -162,6 +206,18 @@ def actor_name(role: str, rank: int) -> str:
     return f"{role}-{rank}"
 
 
+def ranks_of(role: str, hosts: Sequence[str], spec: RoleSpec | None) -> list[ActorInfo]:
+    """The instances of a role, given the host of each."""
+    sizes, before, actors = Counter(hosts), Counter[str](), []
+    nodes = {host: number for number, host in enumerate(sizes)}
+    spec = spec and replace(spec, total=len(hosts))
+    for rank, host in enumerate(hosts):
+        where = nodes[host], before[host], len(hosts), sizes[host], host
+        actors.append(ActorInfo(actor_name(role, rank), role, rank, *where, spec=spec))
+        before[host] += 1
+    return actors
+
+
 # Entries
 
 # Compiled when first used: a launch of a script needs none of them.
@@ -188,8 +244,12 @@ def parse_entry(text: str) -> Entry:
         if not rest or not re.fullmatch(_DOTTED, rest[0]):
             raise ConfigError(f"entry {text!r}: -m needs the dotted name of a module")
         return Entry("module", rest[0], rest[1:])
-    if first.endswith(".py") or ("/" in first and ":" not in first):
+    if first.endswith((".py", ".pyz", ".pex")) or ("/" in first and ":" not in first):
         return Entry("script", first, rest)
+    if file := re.fullmatch(r"(?:\./)?(.+)\.py:(\w+)", first):
+        raise ConfigError(
+            f'entry {text!r}: name the module, not its file: "{file[1].replace("/", ".")}:{file[2]}"'
+        )
     target = _object_target(first)
     if target is None:
         raise ConfigError(f"entry {text!r} is not understood: say {ENTRY_FORMS}")
@@ -223,6 +283,8 @@ IDENTITY_ENV = frozenset(
 )
 """Variables that say who a worker is. No job may set them; inherited values are replaced."""
 
+WITNESS = "@witness"
+"""In place of a role: a host that is kept for this only votes."""
 _ROLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,63}")
 _POLICIES: dict[str, tuple[Policy, ...]] = {
     "elastic": ("gang", "never"),
@@ -272,7 +334,7 @@ def role_problems(role: RoleSpec) -> list[str]:
 
 
 def _counts_are_sane(role: RoleSpec, check: Callable[[bool, str, object, str], None]) -> bool:
-    low, high = role.nnodes
+    low, high = role.nnodes or (1, 1)
     check(role.total >= 1, "total", role.total, "must be at least 1")
     check(role.per_group >= 1, "per_group", role.per_group, "must be at least 1")
     check(1 <= low <= high, "nnodes", f"{low}:{high}", "must be N or MIN:MAX with 1 <= MIN <= MAX")
@@ -285,7 +347,7 @@ def _check_shape(role: RoleSpec, check: Callable[[bool, str, object, str], None]
     """The numbers of a role must fit each other."""
     allowed = f"must be a multiple of per_group = {role.per_group}"
     check(role.total % role.per_group == 0, "total", role.total, allowed)
-    nodes, nproc = role.nnodes[1], role.nproc_per_node
+    nodes, nproc = (role.nnodes or (1, 1))[1], role.nproc_per_node
     if role.kind == "simple":
         return
     if nproc is not None:
@@ -310,12 +372,8 @@ def _env_problems(where: str, env: Mapping[str, str]) -> list[str]:
 def job_problems(job: JobSpec, doubtful: frozenset[str] = frozenset()) -> list[str]:
     """What is wrong between roles. Numbers of `doubtful` roles are not looked at."""
     found = _env_problems("global_env", job.global_env)
-    if not job.roles:
+    if not job.roles and not isinstance(job, OpenJob):
         found.append("roles: a job needs at least one role")
-    elif not any(role.driver for role in job.roles.values()):
-        found.append(
-            "roles: none is a driver, so the job would end at once; give one driver = true"
-        )
     for key in ("node_num", "device_per_node"):
         value = getattr(job, key)
         if value is not None and value < 1:
@@ -325,7 +383,7 @@ def job_problems(job: JobSpec, doubtful: frozenset[str] = frozenset()) -> list[s
         found += _collocation_problems(job, together, seen, doubtful)
         seen |= together
     if not found and not doubtful:
-        found += _device_problems(job)
+        found += device_problems(job)
     return found
 
 
@@ -353,13 +411,13 @@ def _collocation_problems(
     return found
 
 
-def _device_problems(job: JobSpec) -> list[str]:
+def device_problems(job: JobSpec) -> list[str]:
     """Devices that roles ask for by name, against what the job says its nodes have."""
     if job.node_num is None or job.device_per_node is None:
         return []
     asked = {n: r.total * r.resource.accelerator for n, r in job.roles.items()}
     have = job.node_num * job.device_per_node
-    if sum(asked.values()) <= have:
+    if round(sum(asked.values()), 6) <= have:
         return []
     detail = ", ".join(f"{name} {amount:g}" for name, amount in asked.items() if amount)
     return [

@@ -8,8 +8,8 @@ what is allowed.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import fields
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, fields, is_dataclass, replace
 from typing import Any, Literal, get_args
 
 from runtime.errors import ConfigError, nearest
@@ -22,11 +22,13 @@ from runtime.job import (
     Resource,
     Restart,
     RoleSpec,
+    device_problems,
     job_problems,
     parse_entry,
     raise_together,
     role_problems,
 )
+from runtime.textfile import parse_toml
 
 # Reading. A converter returns the value or raises ValueError with what is allowed.
 
@@ -34,13 +36,13 @@ _Convert = Callable[[Any], Any]
 
 
 def _whole(value: Any) -> int:
-    if type(value) is not int:
+    if isinstance(value, bool) or not hasattr(value, "__index__"):
         raise ValueError("must be a whole number")
-    return value
+    return int(value)
 
 
 def _number(value: Any) -> float:
-    if type(value) not in (int, float):
+    if isinstance(value, bool) or not hasattr(value, "__float__"):
         raise ValueError("must be a number")
     return float(value)
 
@@ -68,12 +70,12 @@ def _numbers(value: Any) -> dict[str, float]:
 
 
 def _one_of(kind: Any) -> _Convert:
-    names = get_args(kind)
+    names = {name.lower(): name for name in get_args(kind)}
 
     def convert(value: Any) -> Any:
-        if value not in names:
-            raise ValueError(f"must be one of {', '.join(names)}")
-        return value
+        if str(value).lower() not in names:
+            raise ValueError(f"must be one of {', '.join(names.values())}")
+        return names[str(value).lower()]
 
     return convert
 
@@ -87,7 +89,9 @@ def _env(value: Any) -> dict[str, str]:
 
 def _names(value: Any) -> tuple[str, ...]:
     given = [value] if isinstance(value, str) else value
-    if not isinstance(given, list) or not all(isinstance(name, str) and name for name in given):
+    if not isinstance(given, list | tuple) or not all(
+        isinstance(name, str) and name for name in given
+    ):
         raise ValueError("must be a list of names")
     return () if given == ["none"] else tuple(given)
 
@@ -101,7 +105,7 @@ def _nnodes(value: Any) -> tuple[int, int]:
 
 def _entry(value: Any) -> Entry:
     try:
-        return parse_entry(_text(value))
+        return value if isinstance(value, Entry) else parse_entry(_text(value))
     except ConfigError as error:
         raise ValueError(error.reason) from None
 
@@ -110,6 +114,19 @@ def _collocation(value: Any) -> tuple[frozenset[str], ...]:
     if not isinstance(value, list) or not all(isinstance(names, list) for names in value):
         raise ValueError('must be a list of lists of roles, as [["actor", "rollout"]]')
     return tuple(frozenset(_names(names)) for names in value)
+
+
+def _stages(value: Any) -> tuple[str | int, ...]:
+    if not isinstance(value, list | tuple) or not all(isinstance(v, str | int) for v in value):
+        raise ValueError("must be a list of names or numbers")
+    return tuple(value)
+
+
+def _failover(value: Any) -> tuple[str, float]:
+    match value:
+        case [str(label), int(seconds) | float(seconds)] if seconds > 0:
+            return label, float(seconds)
+    raise ValueError('must be a label and seconds above 0, as ["rack", 300]')
 
 
 _JOB_KEYS: dict[str, _Convert] = {
@@ -143,7 +160,14 @@ _ROLE_KEYS: dict[str, _Convert] = {
     "comm_pre_check": _truth,
     "init_process_group": _truth,
     "group": _text,
+    "auto_visible_device": _truth,
+    "rank_based_gpu_selection": _truth,
+    "sub_stage": _stages,
+    "node_group_failover": _failover,
 }
+_OF_SHAPE = r"^\S+\.(kind|total|per_group|nnodes|nproc_per_node) ="
+"""Mistakes after which the other numbers of a role cannot be judged."""
+_CALLED = dict.fromkeys(("gpu", "gpus", "num_gpus"), "accelerator")
 _RESTART_KEYS: dict[str, _Convert] = {"policy": _one_of(Policy), "max": _whole}
 _RESOURCE_KEYS: dict[str, _Convert] = {
     "cpu": _number,
@@ -160,13 +184,12 @@ def job_from_toml(text: str, source: str = "job.toml") -> JobSpec:
     Raises one `ConfigError` with a line for every mistake: unknown keys, wrong types, missing
     entries, and what `validate` finds.
     """
-    import tomllib
+    return job_from_table(parse_toml(text, source), [], source)
 
-    try:
-        document = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{source}: this is not TOML: {error}") from None
-    problems: list[str] = []
+
+def job_from_table(document: Mapping[str, Any], problems: list[str], source: str = "") -> JobSpec:
+    """The job that a file, or a `JobBuilder` (no `source`), describes. `problems` were found before; they are raised
+    together with those found here."""
     values = _read(document, "", _JOB_KEYS, problems)
     roles: dict[str, RoleSpec] = {}
     doubtful: set[str] = set()
@@ -175,15 +198,31 @@ def job_from_toml(text: str, source: str = "job.toml") -> JobSpec:
         roles[name] = _role_from_toml(name, table, problems)
         if len(problems) > before:
             doubtful.add(name)
-        else:
+        if not any(re.search(_OF_SHAPE, line) for line in problems[before:]):
             problems += role_problems(roles[name])
     name = values.pop("name", source.rpartition("/")[2].removesuffix(".toml") or "job")
     collocations = values.pop("collocation", ())
     job = JobSpec(name, roles, collocations, **values)
-    if roles or "roles" not in document:
+    shared = _sharing(job)
+    # A file is not refused for shares that it has not asked for.
+    if not source or not device_problems(shared):
+        job = shared
+    if roles or not document.get("roles"):
         problems += job_problems(job, frozenset(doubtful))
     raise_together(problems, source)
     return job
+
+
+def _sharing(job: JobSpec) -> JobSpec:
+    """Collocated roles that ask for no device get an equal share of one."""
+    shares = {name: 1 / len(together) for together in job.collocations for name in together}
+    roles = dict(job.roles)
+    for name, role in job.roles.items():
+        if name in shares and not role.resource.accelerator and not role.resource.no_device:
+            roles[name] = replace(
+                role, resource=replace(role.resource, accelerator=shares[name], implied=True)
+            )
+    return replace(job, roles=roles)
 
 
 def _read(
@@ -194,7 +233,7 @@ def _read(
     for key, value in table.items():
         if key not in keys:
             problems.append(
-                f"{where}{key}: unknown key{nearest(key, keys)}; allowed are {', '.join(keys)}"
+                f"{where}{key}: unknown key{nearest(_CALLED.get(key, str(key).lower()), keys)}; allowed are {', '.join(keys)}"
             )
             continue
         try:
@@ -223,10 +262,14 @@ def _role_from_toml(name: str, table: Any, problems: list[str]) -> RoleSpec:
     kind: Kind = values.pop("kind", "simple")
     entry = values.pop("entry", Entry("object", "unknown:unknown"))
     restart = _read(values.pop("restart", {}), f"{where}restart.", _RESTART_KEYS, problems)
+    restart["only_killed"] = not restart
     restart.setdefault("policy", "gang" if kind == "elastic" else "one")
     resource = _read(values.pop("resource", {}), f"{where}resource.", _RESOURCE_KEYS, problems)
-    if kind == "elastic" and "total" not in values and "nproc_per_node" in values:
-        values["total"] = values["nproc_per_node"] * values.get("nnodes", (1, 1))[1]
+    resource["no_device"] = resource.get("accelerator") == 0
+    if kind == "elastic" and ("nproc_per_node" in values or "nnodes" in values):
+        each = max(1, values.get("nproc_per_node") or values.get("per_group", 1))
+        nodes = max(1, values.get("total", 1) // each)
+        values.setdefault("total", each * values.setdefault("nnodes", (nodes, nodes))[1])
     return RoleSpec(
         name, kind, entry, restart=Restart(**restart), resource=Resource(**resource), **values
     )
@@ -245,19 +288,32 @@ def job_to_toml(job: JobSpec) -> str:
         lines.append(f"collocation = {_toml_value([sorted(names) for names in job.collocations])}")
     for key in ("config", "global_env"):
         lines += ["", f"[{key}]"]
-        lines += [f"{_toml_key(k)} = {_toml_value(v)}" for k, v in getattr(job, key).items()]
+        lines += [
+            f"{_toml_key(k)} = {_toml_value(v)}" for k, v in _as_table(getattr(job, key)).items()
+        ]
     for role in job.roles.values():
+        if role.entry.form == "program":
+            raise ConfigError(
+                f"role {role.name}: a job.toml has no notation for programs (--no-python)"
+            )
+        if role.entry.code:
+            raise ConfigError(
+                f"role {role.name}: a job.toml can only name what is in a module, not {role.entry}"
+            )
         lines += ["", f"[roles.{_toml_key(role.name)}]"]
-        lines += [f"{key} = {_toml_value(value)}" for key, value in _role_values(role).items()]
+        lines += [f"{key} = {_toml_value(value)}" for key, value in role_table(role).items()]
     return "\n".join(lines) + "\n"
 
 
-def _role_values(role: RoleSpec) -> dict[str, Any]:
+def _as_table(value: Any) -> Mapping[Any, Any]:
+    """A config may be a dataclass, or the namespace of argparse."""
+    if isinstance(value, Mapping):
+        return value
+    return asdict(value) if is_dataclass(type(value)) else vars(value)
+
+
+def role_table(role: RoleSpec) -> dict[str, Any]:
     """What a job.toml says about `role`: the needed keys, and those that differ from the default."""
-    if role.entry.form == "program":
-        raise ConfigError(
-            f"role {role.name}: a job.toml has no notation for programs (--no-python)"
-        )
     plain = RoleSpec(role.name, role.kind, role.entry)
     values = {"entry": str(role.entry), "kind": role.kind, "total": role.total}
     for item in fields(role):
@@ -269,11 +325,13 @@ def _role_values(role: RoleSpec) -> dict[str, Any]:
         ):
             values[item.name] = value
     values["restart"] = {"policy": role.restart.policy, "max": role.restart.max}
-    if "nnodes" in values:
+    if role.restart.only_killed:
+        del values["restart"]
+    if role.nnodes:
         values["nnodes"] = f"{role.nnodes[0]}:{role.nnodes[1]}"
-    if role.resource != plain.resource:
-        kept = {item.name: getattr(role.resource, item.name) for item in fields(role.resource)}
-        values["resource"] = {key: value for key, value in kept.items() if value}
+    amounts = {key: amount for key in _RESOURCE_KEYS if (amount := getattr(role.resource, key))}
+    if amounts or role.resource.no_device:
+        values["resource"] = ({"accelerator": 0} if role.resource.no_device else {}) | amounts
     return values
 
 
@@ -291,7 +349,7 @@ def _toml_value(value: Any) -> str:
     if isinstance(value, str):
         # JSON's notation is TOML's, apart from DEL, which TOML wants escaped.
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-    if isinstance(value, list | tuple):
+    if isinstance(value, Sequence) and not isinstance(value, bytes):
         return f"[{', '.join(map(_toml_value, value))}]"
     if isinstance(value, Mapping):
         pairs = ", ".join(f"{_toml_key(k)} = {_toml_value(v)}" for k, v in value.items())

@@ -10,25 +10,31 @@ import os
 import signal
 import sys
 
+_early: list[LocalAgent] = []
+"""The agent that was started in advance, until the job takes it."""
+
+
+def _stop_early(number: int, frame: object) -> None:
+    while _early:
+        _early.pop().discard()
+    name = "Ctrl-C" if number == signal.SIGINT else "SIGTERM"
+    try:
+        os.write(2, f"runtime: stopped by {name} before the job had begun\n".encode())
+    finally:
+        os._exit(128 + number)
+
+
 if __name__ == "__main__":
     # Before any other import: nobody wants to see the traceback of one after Ctrl-C.
-    signal.signal(signal.SIGINT, lambda *_: os._exit(130))
+    signal.signal(signal.SIGINT, _stop_early)
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence  # noqa: E402
+from typing import TYPE_CHECKING, NoReturn  # noqa: E402
 
 if TYPE_CHECKING:
-    from runtime.config import Config
-    from runtime.launcher.addresses import Chosen
-    from runtime.launcher.assignment import Assignment
-    from runtime.launcher.link import AgentLink
-    from runtime.launcher.options import LaunchOptions
-    from runtime.launcher.output import OutputSettings
-    from runtime.launcher.plan import Facts, Host, Plan
-    from runtime.launcher.spawn import LocalAgent
+    from runtime.processes.spawn import LocalAgent
 
 USAGE = 2
-_DEFAULT_LOG_DIR = "~/.runtime/logs"
 _NO_AGENT_FOR = frozenset(
     ("-h", "--help", "--dry-run", "--dry_run", "--detach", "--hosts", "--hostfile", "-H")
 )
@@ -37,248 +43,95 @@ _NO_AGENT_FOR = frozenset(
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the launcher with `argv` (default: the process's) and give the exit code."""
+    from runtime.processes import spawn
+
     argv = sys.argv[1:] if argv is None else argv
+    given = {word.partition("=")[0] for word in argv}
+    spawn.fill_standard_streams()
+    stdin = os.dup(0)
+
+    def agent() -> LocalAgent:
+        return _early.pop() if _early else spawn.start_agent(pass_fds=[stdin])
+
+    if not _NO_AGENT_FOR & given and not spawn.why_unsupported():
+        _early.append(agent())
+    from runtime.errors import RuntimeFault  # after the agent has been started
+
     try:
-        return _start(argv)
+        return _launch(argv, agent, stdin)
     except KeyboardInterrupt:  # before the job has begun
         return 130
+    except RuntimeFault as error:
+        for line in str(error).splitlines():
+            sys.stderr.write(f"runtime.launch: error: {line}\n")
+        return getattr(error, "code", USAGE)
     finally:
-        # An agent without an assignment ends with its input, that is, with this process.
+        while _early:
+            _early.pop().discard()
+        os.close(stdin)
         sys.stderr.flush()
 
 
-def _start(argv: Sequence[str]) -> int:
-    from runtime.launcher import spawn
-
-    given = {word.partition("=")[0] for word in argv}
-    agent = None if _NO_AGENT_FOR & given else spawn.start_agent()
-    spawn.become_subreaper()
-    from runtime.errors import ConfigError  # after the agent has been started
-
-    try:
-        return _launch(argv, agent)
-    except ConfigError as error:
-        _complain(error)
-        spawn.kill_descendants()  # the agent would go on importing for nothing
-        return USAGE
-
-
-def _detached_agent(job_id: str) -> LocalAgent:
-    """An agent that holds nothing of this terminal, and has a guard, since we will not be there."""
-    from runtime.launcher import jobs, spawn
-
-    fd = jobs.open_log(job_id)
-    try:
-        return spawn.start_agent(spawn.guarded_agent(), fd)
-    finally:
-        os.close(fd)
-
-
-def _complain(error: Exception) -> None:
-    for line in str(error).splitlines():
-        sys.stderr.write(f"runtime.launch: error: {line}\n")
-
-
-def _launch(argv: Sequence[str], agent: LocalAgent | None) -> int:
+def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | None = None) -> int:
     import asyncio
+    from contextlib import closing
+    from dataclasses import replace
 
-    from runtime.config import read_config
-    from runtime.launcher import slurm
+    from runtime.launcher import byhand, slurm
     from runtime.launcher.around import look_around
     from runtime.launcher.options import help_text, parse_options
-    from runtime.launcher.plan import to_json, to_text
-    from runtime.launcher.prepare import hosts_from_options, prepare
-    from runtime.launcher.sources import FoundSources
-    from runtime.launcher.spawn import start_agent
+    from runtime.launcher.run import Run, planned
+    from runtime.launcher.terminal import in_terminal
+    from runtime.plan.plan import to_json, to_text
 
     options = parse_options(argv, os.environ)
     if options.help:
-        sys.stdout.write(help_text())
+        _print(help_text())
         return 0
-    config = read_config(options.config_file).louder(options.verbosity)
+    colour = os.isatty(1) and os.isatty(2) and "NO_COLOR" not in os.environ
     facts = look_around(options)
+    run = Run(replace(options, colour=colour, stdin_fd=stdin), facts, agent)
     if slurm.is_follower(options, facts.env):
+        second = facts.env.get("SLURM_PROCID") == "1"  # one of many tasks says it
+        if (options.node_rank or second) and options.verbosity >= 0:
+            sys.stderr.write(
+                "runtime: nothing to do here: the first launcher starts the job on all nodes "
+                "(--standalone gives each launcher a job of its own)\n"
+            )
         return 0
     if slurm.is_to_submit(options, facts.env):
         from runtime.launcher.submit import submit
 
-        sys.stdout.write(submit(options, argv, facts))
+        _print(submit(options, argv, facts))
         return 0
-    hosts = hosts_from_options(options, facts)
-    if options.detach and not options.dry_run:
-        agent = _detached_agent(options.job_id or facts.job_id)
-    several = len(hosts) > 1 or not hosts[0].local
-    if several and not options.dry_run:
-        return asyncio.run(_launch_on(hosts, options, facts, config, agent))
-    plan = prepare(options, facts, FoundSources(facts.cwd))
     if options.dry_run:
-        sys.stdout.write(to_json(plan) + "\n" if options.json else to_text(plan))
+        plan = planned(options, facts)
+        if waiting := byhand.waiting(options, plan, facts.env):
+            sys.stderr.write(f"runtime: {waiting}; this plan knows nothing of the others\n")
+        _print(to_json(plan) + "\n" if options.json else to_text(plan))
         return 0
-    assignment = _assignment(options, plan, config)
-    quiet = options.verbosity < 0
-    return asyncio.run(_launch_here(assignment, agent or start_agent(), quiet))
+    # Not asyncio.run: it would wait for a thread that sits in a stuck disk.
+    with closing(asyncio.new_event_loop()) as loop:
+        return loop.run_until_complete(in_terminal(run))
 
 
-async def _launch_here(assignment: Assignment, agent: LocalAgent, quiet: bool) -> int:
-    """A job on this machine alone."""
-    from runtime.launcher.link import AgentLink
-
-    link = await AgentLink.of_agent(assignment.plan.hosts[0], agent)
-    return await _run([link], [assignment], quiet)
+def _print(text: str) -> None:
+    encoding = sys.stdout.encoding or "utf-8"
+    sys.stdout.write(text.encode(encoding, "backslashreplace").decode(encoding))
 
 
-def _leave(number: int) -> None:
-    """A signal while hosts are dialled: an ssh client whose host does not answer would stay for a while."""
-    from runtime.launcher import spawn
-
-    spawn.kill_descendants()
-    os._exit(128 + number)
-
-
-async def _launch_on(
-    hosts: Sequence[Host],
-    options: LaunchOptions,
-    facts: Facts,
-    config: Config,
-    agent: LocalAgent | None,
-) -> int:
-    """A job on several hosts, or on another one: they are asked what they are before it is planned."""
-    import asyncio
-    from dataclasses import replace
-
-    from runtime.launcher.channel import Kind
-    from runtime.launcher.dial import dial_all
-    from runtime.launcher.link import HostsFailed
-    from runtime.launcher.prepare import dial_settings, prepare
-    from runtime.launcher.sources import FoundSources
-    from runtime.launcher.survey import choose_addresses
-
-    for number in (signal.SIGINT, signal.SIGTERM):  # until the session takes them over
-        asyncio.get_running_loop().add_signal_handler(number, _leave, number)
-    settings = dial_settings(options, hosts, facts, config)
+def command(argv: Sequence[str]) -> NoReturn:
+    """`main` as a whole process."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, _stop_early)
     try:
-        if options.sync is not None:
-            from runtime.launcher.sync import copy_to
-
-            await asyncio.to_thread(copy_to, hosts, options.sync, settings)
-        links = await dial_all(hosts, settings, agent)
-        found = {
-            link.host.name: (link.hello.cpu_count, link.hello.gpu_count)
-            for link in links
-            if link.hello is not None
-        }
-        facts = replace(facts, found=found)
-        plan = prepare(options, facts, FoundSources(facts.cwd))
-        planned = {host.name for host in plan.hosts}
-        for link in links:  # the others stay idle: a link of the job may go through one of them
-            if link.host.name not in planned:
-                link.channel.send_message(Kind.COMMAND, {"op": "idle"})
-        links = [link for link in links if link.host.name in planned]
-        alone = len(links) == 1 and links[0].local  # else its control plane is asked from here, too
-        chosen = None
-        if not alone:
-            chosen = await choose_addresses(links, options.iface, options.port_range)
-    except HostsFailed as error:
-        _complain(error)
-        return error.code
-    assignments = _assignments(_assignment(options, plan, config), links, chosen)
-    return await _run(links, assignments, options.verbosity < 0)
-
-
-async def _run(links: Sequence[AgentLink], assignments: Sequence[Assignment], quiet: bool) -> int:
-    from runtime.launcher.report import exit_code
-    from runtime.launcher.session import Session
-
-    return exit_code(await Session(links, assignments, quiet=quiet).run())
-
-
-def _assignments(
-    common: Assignment, links: Sequence[AgentLink], chosen: Chosen | None
-) -> list[Assignment]:
-    """What each host is told. Keys and TCP are for jobs of several hosts only."""
-    from dataclasses import replace
-
-    from runtime.launcher.ssh import forwarded
-
-    if chosen is not None:
-        from runtime.transport.sockets import mint
-
-        common = replace(common, accept_from=chosen.accept_from, security=mint())
-    assignments = []
-    for rank, link in enumerate(links):
-        host = replace(common, host=link.host.name, node_rank=rank, clock_ahead_s=link.ahead_s)
-        if chosen is not None:
-            env = {**chosen.variables(link.host.name), **common.env}
-            host = replace(host, address=chosen.address[link.host.name], env=env)
-        if not link.local:  # its agent knows its own folders
-            host = replace(host, job_dir="", env=forwarded(host.env))
-        elif rank:
-            host = replace(host, job_dir=_job_dir())
-        assignments.append(host)
-    return assignments
-
-
-def _job_dir() -> str:
-    from runtime.launcher.assignment import choose_job_dir
-
-    return choose_job_dir(os.urandom(4).hex(), os.environ)
-
-
-def _assignment(options: LaunchOptions, plan: Plan, settings: Config) -> Assignment:
-    """What all hosts are told alike."""
-    import pickle
-    from dataclasses import replace
-
-    from runtime.launcher.assignment import Assignment
-
-    # Only workers open it: it may hold objects of the user's own classes.
-    config: Any = pickle.dumps(plan.job.config, protocol=5)
-    job = replace(plan.job, config=config)
-    remote = any(not host.local for host in plan.hosts)
-    log_dir = options.log_dir or _DEFAULT_LOG_DIR
-    if options.log_dir or not remote:  # else each host's own home
-        log_dir = os.path.abspath(os.path.expanduser(log_dir))
-    env = dict(os.environ)
-    if settings.source:  # theirs, too, whatever directory they start in
-        env["RUNTIME_CONFIG"] = os.path.abspath(settings.source)
-    return Assignment(
-        plan=replace(plan, job=job),
-        host=plan.hosts[0].name,
-        job_dir=_job_dir(),
-        log_dir=log_dir,
-        workdir=os.getcwd(),
-        env=env,
-        settings=settings,
-        output=_output_settings(options, plan),
-        transport=options.transport,
-        arena=options.arena,
-        shutdown_timeout_s=options.shutdown_timeout,
-        detached=options.detach,
-        timeout_s=options.timeout,
-        port_range=options.port_range,
-        drain_timeout_s=options.drain_timeout,
-    )
-
-
-def _output_settings(options: LaunchOptions, plan: Plan) -> OutputSettings:
-    from runtime.launcher.output import OutputSettings, shown_streams
-
-    only = frozenset[int]() if options.detach else options.local_ranks_filter
-    console = {
-        rank: shown_streams(rank, options.redirects, options.tee, only)
-        for rank in {launch.local_rank for launch in plan.launches}
-    }
-    return OutputSettings(
-        console=console,
-        prefix=options.log_prefix if options.tag_output else "",
-        timestamp=options.timestamp,
-        colour=sys.stdout.isatty() and sys.stderr.isatty() and "NO_COLOR" not in os.environ,
-        several_hosts=len(plan.hosts) > 1,
-    )
+        code = main(argv)
+        sys.stdout.flush()
+    except BrokenPipeError:  # `--dry-run | head`
+        code = 128 + signal.SIGPIPE
+    # The console's thread may sit in a terminal that was stopped: nobody waits for it.
+    os._exit(code)
 
 
 if __name__ == "__main__":
-    code = main()
-    sys.stdout.flush()
-    # The console's thread may sit in a terminal that was stopped: nobody waits for it.
-    os._exit(code)
+    command(sys.argv[1:])

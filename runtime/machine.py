@@ -7,6 +7,9 @@ by whoever sends the message. It answers with effects, a small closed set, and s
 A wait is a reply not yet sent: a machine keeps the `Call` and answers it later. So it must also be
 told when a caller gave up (`cancelled`) or is gone (`lost`), and forget that caller's waits.
 `handle` is all or nothing: it raises before it changes anything, or it does not raise.
+
+A *question* is a message that changes nothing. A machine names their verbs in `questions` and does not keep them: it
+answers `Later`, and `control/master.py` asks again.
 """
 
 from __future__ import annotations
@@ -25,11 +28,17 @@ class Call(NamedTuple):
     id: int
 
 
-class Send(NamedTuple):
-    """Tell `to` (a peer id, or the name of an agent) something it did not ask for."""
+class Later(NamedTuple):
+    """A question has no answer yet, for the reason `why`. It is asked again when `topic` has `Changed`."""
 
-    to: str
-    message: Message
+    topic: str
+    why: str
+
+
+class Changed(NamedTuple):
+    """Questions that wait for `topic` may have an answer now."""
+
+    topic: str
 
 
 class Reply(NamedTuple):
@@ -52,10 +61,17 @@ class Emit(NamedTuple):
     event: Message
 
 
-Effect = Send | Reply | Fail | Emit
+class Send(NamedTuple):
+    """A message to the replica of another agent. It may be lost."""
+
+    peer: str
+    message: Message
 
 
-class Machine(Protocol):
+Effect = Reply | Fail | Emit | Later | Changed | Send
+
+
+class Driven(Protocol):
     """A service as a plain object. Times are seconds of one clock that only moves forward."""
 
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
@@ -77,6 +93,10 @@ class Machine(Protocol):
     def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
         """The process `peer` is gone for good: forget its waits and what it held."""
         ...
+
+
+class Machine(Driven, Protocol):
+    """One that is a part of the control plane."""
 
     def why(self, call: Call) -> str | None:
         """In words, what an unanswered `call` waits for; None when it waits for nothing here."""

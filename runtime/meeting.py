@@ -17,15 +17,15 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from itertools import cycle, islice, product
 from typing import Any, TypeVar
 
 from runtime.errors import RendezvousError
-from runtime.launcher.torchrun import Outer
+from runtime.launcher.torchrun import Outer, Place
 
 T = TypeVar("T")
 
@@ -34,8 +34,11 @@ _SLOW_POLL_S = 0.25
 _PROBE_S = 1.0
 _CONNECT_S = 20.0
 """Torch looks up the names of addresses, which a resolver that does not answer makes slow."""
+_LAST_TRY_S = 3.0
+"""What an attempt to connect is given even when the time is nearly up."""
 _VERDICT_S = 3.0
 _SHOWN = 16
+_OTHERS_A_ROUND = 4
 
 
 class Meeting:
@@ -137,12 +140,14 @@ class Meeting:
                 missing.remove(rank)
 
     def _verdict(self, missing: list[int]) -> dict[str, Any]:
-        shown = ", ".join(map(str, missing[:_SHOWN])) + (", ..." if len(missing) > _SHOWN else "")
+        shown = _some(missing)
         who = f"rank {shown} has" if len(missing) == 1 else f"ranks {shown} have"
         text = (
             f"{who} not called runtime.init() within {self._timeout:g} s (all {self._outer.world_size} "
             f"ranks of {self._outer.launcher} job {self._outer.run_id} must)"
         )
+        if not self._outer.place.served:
+            text += _where_rank_0_is(self._outer.place.hosts)
         return {"error": text, "missing": [f"rank {rank}" for rank in missing]}
 
     # -- the store ----------------------------------------------------------------------------
@@ -175,49 +180,44 @@ class Meeting:
                 f"the store of the job's ranks at {place} was lost: {why}"
             ) from error
 
-    def _serve(self) -> Any:
-        dist = _distributed()
+    def _attempt(self, work: Callable[..., T], *args: Any) -> T:
+        """One step of opening the store. Raises `TimeoutError` when it hangs."""
+        left = max(self._deadline - time.monotonic(), _LAST_TRY_S)
+        return _aside(min(left, 2 * _CONNECT_S), work, *args)
 
-        place = self._outer.place
+    def _serve(self) -> Any:
         problem = ""
-        for port in place.ports:
+        for port in self._outer.place.ports:
             try:
-                # Several of one process share it: that of the script's own `init_process_group` is another.
-                store = dist.TCPStore(
-                    place.hosts[0], port, is_master=True, multi_tenant=True, wait_for_workers=False
-                )
-            except dist.DistNetworkError as error:
+                return self._attempt(_server, port, self._sign)
+            except RuntimeError as error:
                 problem = str(error).partition("\n")[0]
-                continue
-            store.set(self._sign, "1")
-            return store
+            except TimeoutError:
+                problem = f"torch did not open port {port} in time; is the name server slow?"
+                break
         raise RendezvousError(f"rank 0 cannot serve a store for the job's ranks: {problem}")
 
     def _connect(self) -> Any:
         """A client of the store, at the first of the places where it is ours."""
-        place = self._outer.place
-        # An address that leads nowhere takes its second at one port before another one has its turn.
-        places = [(host, port) for port in place.ports for host in place.hosts]
-        problem = ""
-        while True:
-            for host, port in places:
-                try:
-                    self.way = _way_to(host, port)
-                except OSError as error:
-                    problem = error.strerror or str(error)
-                    continue
-                problem = "what answers there is no store of this job"
-                store = _client(self.way[1], port)
-                with suppress(RuntimeError):  # it has gone since
-                    if store is not None and (place.served or store.check([self._sign])):
-                        return store
-            if time.monotonic() > self._deadline:
-                ports = ", ".join(map(str, place.ports))
-                who = "torchrun does not serve" if place.served else "rank 0 does not serve"
-                raise RendezvousError(
-                    f"{who} a store at {', '.join(place.hosts)}, port {ports}, within {self._timeout:g} s: {problem}"
-                )
-            time.sleep(_SLOW_POLL_S)
+        place, problem = self._outer.place, ""
+        for host, port in _search(place):
+            if problem and time.monotonic() > self._deadline:
+                break
+            try:
+                self.way = self._attempt(_way_to, host, port)
+            except (OSError, UnicodeError) as error:
+                problem = str(error) or "the name server does not answer"
+                continue
+            problem = "what answers there is no store of this job"
+            with suppress(RuntimeError, TimeoutError):
+                store = self._attempt(_open, self.way[1], port)
+                if place.served or self._attempt(store.check, [self._sign]):
+                    return store
+        who = "torchrun" if place.served else "rank 0"
+        raise RendezvousError(
+            f"{who} does not serve a store at {_some(place.hosts)}, port {_some(place.ports)}, "
+            f"within {self._timeout:g} s: {problem}. If it is on another host, set MASTER_ADDR to that host"
+        )
 
     @property
     def _sign(self) -> str:
@@ -230,31 +230,77 @@ def _distributed() -> Any:
     return importlib.import_module("torch.distributed")
 
 
+def _search(place: Place) -> Iterator[tuple[str, int]]:
+    """Hosts and ports to try, without end. A round has the first host, which is the likeliest, and a few of the
+    others: thousands of ranks may be searching hundreds of hosts."""
+    first, *rest = place.hosts
+    others = cycle(rest)
+    while True:
+        hosts = [first, *islice(others, min(len(rest), _OTHERS_A_ROUND))]
+        # An address that leads nowhere takes its second at one port before another one has its turn.
+        yield from ((host, port) for port, host in product(place.ports, hosts))
+        time.sleep(_SLOW_POLL_S)
+
+
 def _way_to(host: str, port: int) -> tuple[str, str]:
     """Both ends of a connection. Torch would wait, with words on stderr, where nobody listens yet."""
     with socket.create_connection((host, port), _PROBE_S) as probe:
         return str(probe.getsockname()[0]), str(probe.getpeername()[0])
 
 
-def _client(host: str, port: int) -> Any:
-    """None where whoever listens is no store."""
+def _open(host: str, port: int, **how: bool) -> Any:
     limit = timedelta(seconds=_CONNECT_S)
-    connect = partial(_distributed().TCPStore, host, port, is_master=False, wait_for_workers=False)
-    with suppress(RuntimeError, TimeoutError):
-        return _aside(2 * _CONNECT_S, partial(connect, timeout=limit))
-    return None
+    return _distributed().TCPStore(host, port, timeout=limit, wait_for_workers=False, **how)
+
+
+def _server(port: int, sign: str) -> Any:
+    """It listens on all addresses, and is shared with the script's own `init_process_group`. Torch uses the host
+    only to connect to itself, and would try a wrong MASTER_ADDR for minutes."""
+    store = _open("localhost", port, is_master=True, multi_tenant=True)
+    store.set(sign, "1")
+    return store
+
+
+def _where_rank_0_is(hosts: Sequence[str]) -> str:
+    """Ranks that seem not to have come may be looking elsewhere. A foreign address is not refused at the start: it
+    may be forwarded to us."""
+    here = socket.gethostname()
+    text = f". Rank 0 is on {here}, and the others look for it at {_some(hosts)}"
+    with suppress(TimeoutError):
+        if not _aside(_PROBE_S, any, map(_is_here, hosts)):
+            text += f", which is not this host: set MASTER_ADDR={here}"
+    return text
+
+
+def _is_here(host: str) -> bool:
+    with suppress(OSError, UnicodeError):
+        for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(address)
+                return True
+    return False
+
+
+def _some(items: Sequence[object]) -> str:
+    return ", ".join(map(str, items[:_SHOWN])) + (", ..." if len(items) > _SHOWN else "")
 
 
 def _aside(limit: float, work: Callable[..., T], *args: Any) -> T:
     """Torch waits without a limit for the answer of a store, and who answers may be none or have lost its power:
     on a thread. Raises `TimeoutError` after `limit` seconds."""
-    future: Future[T] = Future()
+    results: list[T] = []
+    errors: list[Exception] = []
 
     def run() -> None:
         try:
-            future.set_result(work(*args))
+            results.append(work(*args))
         except Exception as error:  # noqa: BLE001 - it is the result
-            future.set_exception(error)
+            errors.append(error)
 
-    threading.Thread(target=run, name="runtime-store", daemon=True).start()
-    return future.result(limit)
+    thread = threading.Thread(target=run, name="runtime-store", daemon=True)
+    thread.start()
+    thread.join(limit)
+    if results:
+        return results[0]
+    # Taken out: a cycle through its traceback would keep the caller's store open.
+    raise errors.pop() if errors else TimeoutError

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 
 from runtime.aio import Service, background
 from runtime.control.client import ControlClient
-from runtime.errors import MisuseError, RuntimeFault
+from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.job import ActorInfo
 from runtime.peer import context
 from runtime.peer.context import PeerAddress
@@ -23,7 +23,7 @@ from runtime.peer.threads import PlainRunner
 from runtime.transport.base import Transport
 
 if TYPE_CHECKING:
-    from runtime.launcher.plan import WorkerSpec
+    from runtime.plan.plan import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
@@ -33,12 +33,14 @@ _CLOSED = "the node of this process has been closed: nobody can be reached any m
 
 
 class Identity(NamedTuple):
-    """Who a node is in its job. `control`: where the control plane listens; `actors`: all planned ones."""
+    """Who a node is in its job. `control`: where the control plane listens; `actors`: all, as of the news `version`."""
 
     me: ActorInfo
     incarnation: int
     control: PeerAddress
     actors: Sequence[ActorInfo]
+    version: int = 0
+    home: tuple[str, str, float] | None = None
 
 
 class Node(Service):
@@ -67,9 +69,11 @@ class Node(Service):
             self.endpoint,
             identity.control,
             me=me,
-            incarnation=identity.incarnation,
+            version=identity.version,
             actors=identity.actors,
+            patience=identity.home[2] if identity.home else 3.0,
         )
+        self._home = identity.home
         self.endpoint.directory = self.control
         self._joined = False
         self._context: context.Context | None = None
@@ -91,7 +95,9 @@ class Node(Service):
 
         agent_host = spec.agent_host or spec.info.host
         control = PeerAddress(spec.agent_peer, spec.agent_address, "@agent", 0, agent_host)
-        identity = Identity(spec.info, spec.incarnation, control, spec.actors)
+        identity = Identity(
+            spec.info, spec.incarnation, control, spec.actors, spec.version, spec.home
+        )
         local = spec.transport == "auto"
         pool = Pool.of(spec.arena) if local else None
         address, settings = reached_by(
@@ -136,6 +142,8 @@ class Node(Service):
             await asyncio.sleep(seconds)
             try:
                 await self.join()
+            except Closed:
+                pass  # the job is ending
             except RuntimeFault as error:
                 logger.warning("%s could not join its job: %s", self._name, error)
 
@@ -180,6 +188,8 @@ class Node(Service):
         await self.endpoint.start()
         self.serve(self.endpoint.wait(), "endpoint")
         await self.control.start()
+        if self._home is not None:
+            self.control.serve(self.control.follow(PeerAddress(*self._home[:2])), "master")
         self.serve(self.control.wait(), "control client")
         loop = asyncio.get_running_loop()
         self._context = context.Context(loop, self.endpoint, self.control, self.control)

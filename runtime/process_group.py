@@ -24,7 +24,7 @@ from runtime.errors import RendezvousError, RuntimeFault
 
 if TYPE_CHECKING:
     from runtime.job import JobSpec
-    from runtime.launcher.plan import WorkerSpec
+    from runtime.plan.plan import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +41,8 @@ def opened(spec: WorkerSpec) -> Iterator[None]:
     Raises `RendezvousError` when the ranks do not come together, `RuntimeFault` when the check fails.
     """
     if not (spec.init_process_group or spec.node_check):
+        if spec.job.roles[spec.info.role].rank_based_gpu_selection:
+            _choose_device(spec)
         yield
         return
     device = _choose_device(spec)
@@ -79,8 +81,10 @@ def device_type(job: JobSpec) -> Literal["CPU", "GPU"]:
 
 def use_device(spec: WorkerSpec) -> None:
     """Make the calling thread use this rank's GPU; nothing where there is none or no torch. Workers of simple
-    roles are no ranks of one host: all their threads begin on the first device that they see."""
-    if "torch" in sys.modules and spec.job.roles[spec.info.role].kind == "elastic":
+    roles are no ranks of one host: all their threads begin on the first device that they see, unless the role says
+    `rank_based_gpu_selection`."""
+    role = spec.job.roles[spec.info.role]
+    if role.rank_based_gpu_selection or ("torch" in sys.modules and role.kind == "elastic"):
         _choose_device(spec)
 
 

@@ -20,31 +20,31 @@ import signal
 import sys
 import threading
 import time
-from _thread import start_new_thread
 from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
-from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime import entrypoint, process_group
+from runtime import debugging, entrypoint, process_group
 from runtime.errors import Closed, MisuseError
 from runtime.given import whole
 from runtime.job import ActorInfo, JobInfo
 from runtime.peer import context, method
+from runtime.processes import spawn
+from runtime.processes.jobdir import deadline_link
+from runtime.stopping import StopRequest
 
 if TYPE_CHECKING:
     import asyncio
 
     from runtime.blocking import BlockingNode
-    from runtime.launcher.plan import WorkerSpec
-    from runtime.launcher.progress import StepFile
+    from runtime.host.progress import ProgressFile
     from runtime.peer.threads import ThreadRunner
+    from runtime.plan.plan import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
-_STOPPED = 128 + signal.SIGTERM
-_STUCK_S = 0.3
+_USAGE = 2
 _NODE_CLOSE_S = 3.0
 _OUTLIVE_S = 60.0
 """So long a process of a job that others have started stays for the items of its queues, at most: nobody can tell it to go."""
@@ -67,10 +67,10 @@ class Worker:
 
     def __init__(self, spec: WorkerSpec) -> None:
         self._spec = spec
-        self._stop = _StopRequest(spec.shutdown_timeout_s)
+        self._stop = StopRequest(spec.shutdown_timeout_s, deadline_link(spec.address))
         self._job_info: JobInfo | None = None
         self._progress: Progress | None = None
-        self._steps: StepFile | None = None
+        self._progress_file: ProgressFile | None = None
 
     @property
     def job_info(self) -> JobInfo:
@@ -93,15 +93,15 @@ class Worker:
 
     @property
     def should_stop(self) -> bool:
-        """Whether this worker was asked to stop (SIGTERM, preemption). A worker that looks at this, or
+        """Whether this worker was asked to stop (SIGTERM, SIGUSR1). A worker that looks at this, or
         at `stop_event`, ends by itself; one that never does gets `SystemExit(143)`."""
-        self._stop.watched = True
+        self._stop.watch()
         return self._stop.requested
 
     @property
     def stop_event(self) -> threading.Event:
         """Set when `should_stop` becomes true."""
-        self._stop.watched = True
+        self._stop.watch()
         return self._stop.event
 
     @property
@@ -117,26 +117,26 @@ class Worker:
     def report(self, step: int | None = None, **metrics: Any) -> None:
         """Say how far this worker is: `step` (not negative) and any numbers. Cheap: call it each step.
 
-        Others see the step in `members()` and `python -m runtime status`, within a heartbeat. Raises
+        `peer-runtime status` shows the step and up to 64 metrics, `members()` the step. Reading a tensor waits for its GPU. Raises
         `MisuseError` for a step that is no whole number, or negative.
         """
         if step is not None:
             step = whole("step", step, 0)
-            self._show(step)
         elif self._progress is not None:
             step = self._progress.step
+        self._show(step, metrics)
         self._progress = Progress(step, metrics, time.monotonic())
 
-    def _show(self, step: int) -> None:
-        if self._progress is None or self._progress.step is None:
-            from runtime.launcher.progress import StepFile  # a script need not report
+    def _show(self, step: int | None, metrics: dict[str, Any]) -> None:
+        if self._progress is None:
+            from runtime.host.progress import ProgressFile  # a script need not report
 
             try:
-                self._steps = StepFile(self._spec)
+                self._progress_file = ProgressFile(self._spec)
             except OSError as error:
                 logger.warning("nobody else sees what this worker reports: %s", error)
-        if self._steps is not None:
-            self._steps.write(step)
+        if self._progress_file is not None:
+            self._progress_file.write(step, metrics)
 
     def __str__(self) -> str:
         me = self._spec.info
@@ -167,92 +167,10 @@ def current_worker() -> Worker:
     return _slot.worker
 
 
-# -- stop requests ----------------------------------------------------------------------------
-
-
-class _StopRequest:
-    """SIGTERM, as the program sees it.
-
-    Nobody looks at `should_stop`: the main thread gets `SystemExit(143)`; if it is stuck in code that
-    does not return to the interpreter, a helper thread ends the process instead. Somebody does look:
-    they decide, until the agent's patience ends.
-    """
-
-    def __init__(self, grace_s: float) -> None:
-        self._grace_s = grace_s
-        self._seen = False
-        self.event = threading.Event()
-        self.requested = False
-        self.deadline: float | None = None
-        self.watched = False
-        self._instead: Callable[[], None] | None = None
-
-    def leave_to(self, instead: Callable[[], None]) -> None:
-        """From now on `instead` is called, in the signal handler: the main thread serves calls, or is
-        leaving already, and must not be interrupted."""
-        self._instead = instead
-        if self.requested:
-            instead()
-
-    def install(self) -> None:
-        """Take over SIGTERM. On the main thread only."""
-        wake, wakeup = os.pipe()
-        os.set_blocking(wakeup, False)
-        signal.signal(signal.SIGTERM, self._on_signal)
-        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
-        # In a process that the program forks, its signals are its own business.
-        os.register_at_fork(after_in_child=self.give_back)
-        threading.Thread(
-            target=self._watch, args=(wake,), name="runtime-signals", daemon=True
-        ).start()
-
-    def give_back(self) -> None:
-        """SIGTERM ends the process again, as it does by default."""
-        if self._is_ours():
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.set_wakeup_fd(-1)
-
-    def _is_ours(self) -> bool:
-        return signal.getsignal(signal.SIGTERM) == self._on_signal
-
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        first, self._seen = not self._seen, True
-        self._request()
-        if self._instead is not None:
-            self._instead()
-        elif first and not self.watched:
-            raise SystemExit(_STOPPED)
-
-    def _request(self) -> None:
-        if self.requested:
-            return
-        self.requested = True
-        self.deadline = time.monotonic() + self._grace_s
-        # Not from here: a handler may have interrupted the main thread inside of this very lock.
-        start_new_thread(self.event.set, ())
-
-    def _watch(self, wake: int) -> None:
-        while True:
-            try:
-                numbers = os.read(wake, 64)
-            except OSError:  # the program closed all descriptors that it did not know
-                return
-            if not numbers:
-                return
-            if signal.SIGTERM in numbers and self._is_ours():
-                self._end_if_stuck()
-
-    def _end_if_stuck(self) -> None:
-        limit = time.monotonic() + _STUCK_S
-        while not self._seen:
-            if time.monotonic() > limit:
-                break
-            time.sleep(0.01)
-        else:
-            return
-        self._request()
-        if not self.watched and self._instead is None:
-            entrypoint.end_now(_STOPPED)
+def become(spec: WorkerSpec | None) -> None:
+    """Say who a program is while it is a peer of a job; None: nobody."""
+    _slot.worker = Worker(spec) if spec else None
+    context.identify(spec)
 
 
 # -- the run ----------------------------------------------------------------------------------
@@ -260,7 +178,10 @@ class _StopRequest:
 
 def main(spec: WorkerSpec) -> int:
     """Do what `spec` says and give the exit code. Once in a process, on its main thread."""
-    _slot.worker = worker = Worker(spec)
+    become(spec)
+    worker = current_worker()
+    installed = (*spec.path, "").index("")
+    sys.path[:] = [*spec.path[:installed], *sys.path, *filter(None, spec.path[installed:])]
     # What multiprocessing's tracker removes after a worker that was killed is no news of its own.
     sys.warnoptions.append("ignore:resource_tracker:UserWarning")
     return _Run(spec, worker, worker._stop).to_the_end()
@@ -335,9 +256,11 @@ class _UserLoop:
 class _Run:
     """One worker's way from its entry to its exit code."""
 
-    def __init__(self, spec: WorkerSpec, worker: Worker, stop: _StopRequest) -> None:
+    def __init__(self, spec: WorkerSpec, worker: Worker, stop: StopRequest) -> None:
         self._spec, self._worker, self._stop = spec, worker, stop
         self._pid = os.getpid()
+        self._loaded = False
+        """The entry has been found, imported and checked. What fails before that is never restarted."""
         self._reported: BaseException | None = None
         self._use_device = partial(process_group.use_device, spec)
         self._handlers = _HandlerRunner(self._use_device)
@@ -345,12 +268,21 @@ class _Run:
         self._to_declare: set[str] = set()
         self._user_loop = _UserLoop()
         self._starting = threading.RLock()
-        self._grace = spec.shutdown_timeout_s
+
+    @property
+    def _grace(self) -> float:
+        return max(
+            self._spec.shutdown_timeout_s, round((self._stop.deadline or 0.0) - time.monotonic())
+        )
 
     def to_the_end(self) -> int:
         error: BaseException | None = None
         try:
             self._stop.install()
+            if not os.environ.get("PYTHONBREAKPOINT"):
+                sys.breakpointhook = partial(debugging.on_breakpoint, self._spec.info.name)
+            for number in spawn.WARNING_SIGNALS:  # the agent gets them, too, and sends SIGTERM
+                signal.signal(number, signal.SIG_IGN)
             if self._spec.entry.form == "object":
                 self._run_object()
             else:
@@ -364,9 +296,10 @@ class _Run:
     def _run_program(self) -> None:
         entry = self._spec.entry
         prepare = entrypoint.prepare_script if entry.form == "script" else entrypoint.prepare_module
-        program = prepare(entry)
-        self._to_declare = set(program.rpc_names)
         self._handlers.use_thread()
+        program = prepare(entry)
+        self._loaded = True
+        self._to_declare = set(program.rpc_names)
         context.hold(self._spec)
         context.on_first_use(self._start_for_program)
         if not program.own_node:
@@ -443,12 +376,19 @@ class _Run:
             entrypoint.check_constructor(loaded.callable, target)
         else:
             arguments = entrypoint.arguments_for(loaded.callable, self._config, target)
+        self._loaded = True
         peer.start(spec.start_timeout_s)
         endpoint = peer.node.endpoint
+        if (
+            is_class
+            and not hasattr(loaded.callable, "run")
+            and spec.job.roles[spec.info.role].driver
+        ):
+            peer.run(peer.node.control.ask("actors", {"op": "serves"}))
         for function in method.rpc_functions(loaded.module):
             endpoint.export_function(function)
         with process_group.opened(spec):
-            if spec.init_process_group:
+            if spec.init_process_group or spec.job.roles[spec.info.role].rank_based_gpu_selection:
                 peer.call_soon(self._use_device)  # `async def` handlers run there
             if is_class:
                 self._run_instance(loaded.callable(), peer)
@@ -456,6 +396,7 @@ class _Run:
             self._handlers.use_thread()
             peer.run(peer.node.join())
             self._user_loop.finish(loaded.callable(*arguments))
+            self._serve_on(peer)
 
     def _run_instance(self, instance: Any, peer: BlockingNode) -> None:
         serves, endpoint = not hasattr(instance, "run"), peer.node.endpoint
@@ -476,6 +417,7 @@ class _Run:
                 self._serve(peer)
             else:
                 self._user_loop.finish(instance.run())
+                self._serve_on(peer)
         except BaseException as error:
             self._report(error)  # before a teardown that may hang
             with entrypoint.bounded("teardown()", self._grace, entrypoint.exit_code(error)):
@@ -490,6 +432,11 @@ class _Run:
         self._handlers.serve()
         if not self._stop.requested:
             raise Closed("this worker cannot serve calls any more: its node failed") from peer.error
+
+    def _serve_on(self, peer: BlockingNode) -> None:
+        """The entry has returned. A role that is no driver answers calls until the job ends."""
+        if not self._spec.job.roles[self._spec.info.role].driver and peer.node.endpoint.exported():
+            self._serve(peer)
 
     def _call_if_there(self, instance: Any, name: str) -> None:
         function = getattr(instance, name, None)
@@ -514,12 +461,15 @@ class _Run:
         progress = self._worker.progress
         # In a child that the program forked, the error file is not ours to write.
         path = self._spec.error_file if os.getpid() == self._pid else ""
-        entrypoint.report_error(error, path, progress.step if progress else None)
+        entrypoint.report_error(
+            error, path, progress.step if progress else None, final=not self._loaded
+        )
 
     def _leave(self, error: BaseException | None) -> int:
         """What a normal interpreter exit does, then the end of the node."""
         self._stop.leave_to(lambda: None)
-        code = entrypoint.exit_code(error)
+        wrong_entry = not self._loaded and isinstance(error, MisuseError)
+        code = _USAGE if wrong_entry else entrypoint.exit_code(error)
         self._report(error)
         limit = self._grace if code or self._stop.requested else None
         with entrypoint.bounded("what the program left running", limit, code):
@@ -566,7 +516,8 @@ class Guest:
     def __init__(self, spec: WorkerSpec, rpc_names: frozenset[str]) -> None:
         """Join the job; others find this process once all `rpc_names` are declared. SIGTERM becomes a stop request
         where nobody handles it."""
-        _slot.worker = self.worker = Worker(spec)
+        become(spec)
+        self.worker = current_worker()
         self._run = _Run(spec, self.worker, self.worker._stop)
         self._run.join_from_program(rpc_names)
 

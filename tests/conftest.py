@@ -15,6 +15,7 @@ import inspect
 import logging
 import os
 import shutil
+import signal
 import tempfile
 import threading
 import time
@@ -53,6 +54,9 @@ with contextlib.suppress(ImportError):  # the simulator's environment has none
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's `&` ignores it
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # and nohup this one
+    os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 asks no server but the test's
     config.addinivalue_line("markers", "may_block: this asynchronous test may block its event loop")
 
 

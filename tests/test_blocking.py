@@ -15,6 +15,7 @@ import pytest
 
 import runtime
 from runtime.blocking import BlockingNode
+from runtime.control.master import Master
 from runtime.control.plane import Plane, standard_machines
 from runtime.control.service import ControlService
 from runtime.errors import Closed, ConfigError, MisuseError, Timeout
@@ -23,6 +24,7 @@ from runtime.node import Identity, Node
 from runtime.peer import context
 from runtime.peer.context import PeerAddress
 from runtime.peer.endpoint import Endpoint
+from tests.control.cluster import ask_own, begin
 from tests.sim.network import MemoryNetwork
 
 AGENT = "agent-0.0000aaaa"
@@ -37,13 +39,12 @@ class _WholeJob(Node):
         control = PeerAddress(AGENT, f"mem://{AGENT}")
         super().__init__(network.transport("trainer-0.00000000"), Identity(ME, 0, control, [ME]))
         self._agent = Endpoint(network.transport(AGENT), role="agent", rank=0)
-        self._service = ControlService(self._agent, Plane(standard_machines()), me=AGENT)
+        self._service = ControlService(self._agent, Master(Plane(standard_machines())))
 
     async def _on_start(self) -> None:
         await self._agent.start()
         await self._service.start()
-        actor = {"name": ME.name, "role": ME.role, "rank": ME.rank}
-        await self._service.ask("membership", {"op": "declare", "actors": [actor]})
+        await ask_own(self._agent, "actors", begin([ME]))
         await super()._on_start()
 
     async def _on_close(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -12,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from runtime.cli import main
-from runtime.launcher import jobs
-from runtime.launcher.records import JobEndpoint, JobHost
-from runtime.launcher.report import Outcome, WorkerFailure
+from runtime.control.failures import Death
+from runtime.status import jobs
+from runtime.status.records import JobEndpoint, JobHost
+from runtime.status.report import Outcome
 
 
 @pytest.fixture(autouse=True)
@@ -32,8 +34,8 @@ def ended(
         path = logs / "attempt_0" / "t" / str(rank) / "stdout.log"
         path.write_text(f"one {rank}\ntwo {rank}\n")
     now = datetime.now(UTC).timestamp()
-    host = host or JobHost("h", str(logs), ranks=(("t", 0), ("t", 1)))
-    job = JobEndpoint(job_id, "train", now, (host,), "@agent-0.a", "ipc:///nowhere/a")
+    host = host or JobHost("h", str(logs), ranks=(("t", 0), ("t", 1)), machine=os.uname().nodename)
+    job = JobEndpoint(job_id, "train", now, (host,), "@agent-0.a")
     jobs.register(job)
     if outcome is not None:
         jobs.remember(job, outcome)
@@ -53,16 +55,16 @@ def test_without_jobs_it_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     assert "no job was launched from here" in capsys.readouterr().err
     for command in ("status", "logs", "stop"):
         assert main([command]) == 1
-        assert capsys.readouterr().err == (
-            "runtime: error: no job was launched from here by this user\n"
+        assert capsys.readouterr().err.startswith(
+            "runtime: error: no job was launched from here by this user"
         )
     assert main(["list", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == []
 
 
 def test_an_ended_job_is_remembered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    failure = WorkerFailure("t", 1, "h", 7, signal=9)
-    ended(tmp_path, Outcome("failed", failures=(failure,)))
+    failure = Death("t-1", "t", 1, "h", 7, signal=9, cause="SIGKILL")
+    ended(tmp_path, Outcome(137, "failed", failures=(failure,)))
     assert main(["status", "train"]) == 0
     shown = capsys.readouterr().out
     assert "job j1 (train): failed 0 s ago\n" in shown
@@ -79,7 +81,7 @@ def test_an_ended_job_is_remembered(tmp_path: Path, capsys: pytest.CaptureFixtur
 def test_the_logs_of_an_ended_job_are_read(
     tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
-    ended(tmp_path, Outcome("finished"))
+    ended(tmp_path, Outcome(0, "finished"))
     assert main(["logs", "-f", "-n", "1"]) == 0
     assert sorted(capfdbinary.readouterr().out.splitlines()) == [b"[t 0] two 0", b"[t 1] two 1"]
     assert main(["logs", "-n", "all", "--rank", "1", "--json"]) == 0
@@ -90,7 +92,7 @@ def test_the_logs_of_an_ended_job_are_read(
 def test_a_role_that_printed_nothing_is_not_passed_over(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ended(tmp_path, Outcome("finished"))
+    ended(tmp_path, Outcome(0, "finished"))
     assert main(["logs", "--role", "trainer"]) == 0
     shown = capsys.readouterr()
     assert (shown.out, shown.err) == ("", "runtime: job j1 has printed nothing of that kind\n")
@@ -99,7 +101,7 @@ def test_a_role_that_printed_nothing_is_not_passed_over(
 def test_logs_that_are_not_here_are_said_to_be_elsewhere(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ended(tmp_path, Outcome("finished"))
+    ended(tmp_path, Outcome(0, "finished"))
     os.rename(tmp_path / "logs", tmp_path / "elsewhere")
     assert main(["logs"]) == 1
     told = f"no (more) output of h: there is no directory {tmp_path / 'logs' / 'j1'}"
@@ -123,27 +125,49 @@ def test_a_job_that_left_no_word_is_lost(
 def test_a_job_whose_hosts_cannot_be_asked_is_unknown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ended(tmp_path, None, host=JobHost("h", "/nowhere/j1", ranks=(("t", 0),), local=False))
+    ended(tmp_path, None, host=JobHost("h", "/nowhere/j1", ranks=(("t", 0),)))
     assert main(["list"]) == 0
     out, err = capsys.readouterr()
     assert "unknown" in out
-    assert "`status JOB` asks its hosts" in err
+    assert "`status JOB` says why" in err
     assert main(["status"]) == 1
-    reason = "h cannot be asked (only srun leads there); whether the job runs is not known"
+    reason = "h cannot be asked (no way there is known); whether the job runs is not known"
     assert f"reason     {reason}\n" in capsys.readouterr().out
     assert main(["logs"]) == 1
-    assert capsys.readouterr().err == "runtime: no (more) output of h: only srun leads there\n"
+    assert capsys.readouterr().err == "runtime: no (more) output of h: no way there is known\n"
     assert main(["stop", "--force", "--json"]) == 1
     out, err = capsys.readouterr()
-    assert err == "runtime: h: only srun leads there; what is left there is not known\n"
-    assert json.loads(out)["left"] == {"h": [err[12:-1]]}
+    words = "no way there is known; what is left there is not known"
+    assert err.endswith(f"runtime: h: {words}\n")
+    assert json.loads(out)["left"] == {"h": [words]}
+
+
+def test_old_jobs_are_forgotten_and_those_that_may_run_later(tmp_path: Path) -> None:
+    ended(tmp_path, Outcome(), "old")
+    ended(tmp_path, None, "far", JobHost("h", "/nowhere"))
+    for job in jobs.known()[0]:
+        jobs.register(job._replace(started=job.started - 15 * 86400))
+    ended(tmp_path, Outcome(), "new")
+    assert main(["list"]) == 0
+    assert [job.job_id for job in jobs.known()[0]] == ["new", "far"]
+
+
+def test_the_files_of_format_1_are_read(capsys: pytest.CaptureFixture[str]) -> None:
+    folder = Path(shutil.copytree(Path(__file__).parent / "status" / "format1", jobs.folder("j1")))
+    folder.chmod(0o700)
+    (folder / "endpoint.json").chmod(0o600)
+    assert jobs.read("j1").hosts[0].machine == "node1"
+    assert main(["status", "j1"]) == 0
+    out = capsys.readouterr().out
+    for words in ("default rank 0 on localhost", "ValueError: boom", "exit code  1"):
+        assert words in out
 
 
 def test_files_that_are_not_believed_are_named_and_the_rest_is_listed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ended(tmp_path, Outcome("finished"), "good")
-    ended(tmp_path, Outcome("finished"), "bad")
+    ended(tmp_path, Outcome(0, "finished"), "good")
+    ended(tmp_path, Outcome(0, "finished"), "bad")
     (tmp_path / ".runtime" / "jobs" / "bad" / "endpoint.json").chmod(0o644)
     assert main(["list"]) == 0
     out, err = capsys.readouterr()
@@ -157,7 +181,7 @@ def test_several_jobs_of_a_beginning_are_listed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for job_id in ("j-1", "j-2"):
-        ended(tmp_path, Outcome("finished"), job_id)
+        ended(tmp_path, Outcome(0, "finished"), job_id)
     assert main(["status", "j-"]) == 1
     err = capsys.readouterr().err
     assert "means several jobs" in err

@@ -7,7 +7,6 @@ import pytest
 import runtime
 from runtime import embedding
 from runtime.errors import MisuseError, RendezvousError
-from runtime.launcher.plan import planned_actors
 from runtime.launcher.torchrun import Outer, Place
 from runtime.transport.security import Security
 
@@ -23,7 +22,7 @@ def _outside(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def record(host: str, node: str, local_rank: int, **more: object) -> dict[str, object]:
     rank = {"pid": 100 + local_rank, "host": host, "node": node, "local_rank": local_rank}
-    return {**rank, "role": "default", "role_rank": 0, **more}
+    return {**rank, "role": "default", "role_rank": 0, "restart": 0, **more}
 
 
 def test_outside_of_any_job_it_says_how_to_start_one() -> None:
@@ -64,18 +63,23 @@ def test_two_ranks_with_one_local_rank_are_refused() -> None:
         embedding._by_node([record("a", "", 0), record("a", "", 0)])
 
 
+def test_virtual_local_ranks_are_counted_on_each_node() -> None:
+    ranks = [record("a", node, 0) for node in "00111"]
+    infos = embedding._actors(ranks, embedding._by_node(ranks))
+    assert [info.local_rank for info in infos] == [0, 1, 0, 1, 2]
+
+
 def test_the_plan_names_every_rank_by_its_role_and_its_rank_there() -> None:
     ranks = [
         record("a", "0", 0),
         record("a", "0", 1, role="eval"),
         record("b", "1", 0, role_rank=1),
     ]
-    plan = embedding._plan(OUTER, ranks, embedding._by_node(ranks))
-    infos = planned_actors(plan)
+    infos = embedding._actors(ranks, embedding._by_node(ranks))
     assert [info.name for info in infos] == ["default-0", "eval-0", "default-1"]
     assert [info.node_rank for info in infos] == [0, 0, 1]
     assert [(info.world_size, info.local_world_size) for info in infos] == [(2, 2), (1, 2), (2, 1)]
-    assert [host.name for host in plan.hosts] == ["a", "b"]
+    assert [info.host for info in infos] == ["a", "a", "b"]
 
 
 def test_the_first_host_is_where_the_others_see_it() -> None:

@@ -197,3 +197,13 @@ def test_of_an_error_that_we_raise_only_the_programs_frames_are_shown() -> None:
     assert _names(raised.value) == [
         "test_of_an_error_that_we_raise_only_the_programs_frames_are_shown"
     ]
+
+
+def test_a_misspelt_entry_does_not_load_the_rest_of_a_lazy_module(tmp_path: Path) -> None:
+    (tmp_path / "ep_lazy.py").write_text(
+        "def run(): ...\n"
+        "def __dir__(): return ['heavy', 'run']\n"
+        "def __getattr__(name): raise ImportError if name == 'heavy' else AttributeError\n"
+    )
+    with pytest.raises(MisuseError, match="did you mean 'run'"):
+        entrypoint.load_target(Entry("object", "ep_lazy:rum"))

@@ -52,7 +52,7 @@ def test_the_launcher_plans_without_anything_heavy() -> None:
     statement = (
         "from runtime.launcher.prepare import prepare\n"
         "from runtime.launcher.options import parse_options\n"
-        "from runtime.launcher.plan import Facts\n"
+        "from runtime.plan.plan import Facts\n"
         "prepare(parse_options(['t.py'], {}), Facts('j'))"
     )
     unneeded = {"argparse", "importlib.metadata", "tomllib", "difflib", "subprocess", "asyncio"}

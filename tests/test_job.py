@@ -179,10 +179,6 @@ def test_role_names_are_case_sensitive() -> None:
     ("found", "message"),
     [
         (job(), "roles: a job needs at least one role"),
-        (
-            job(role("a", driver=False)),
-            "roles: none is a driver, so the job would end at once; give one driver = true",
-        ),
         (job(role("a"), node_num=0), "node_num = 0: must be at least 1"),
         (job(role("a"), global_env={"RANK": "0"}), "global_env: RANK is set by the launcher and cannot be chosen"),
         (
@@ -209,7 +205,7 @@ def test_roles_must_fit_together(found: JobSpec, message: str) -> None:
 
 
 def test_all_mistakes_of_a_job_come_together() -> None:
-    wrong = job(role("a", total=0, driver=False), role("b", per_group=2, driver=False))
+    wrong = job(role("a", total=0), role("b", per_group=2), node_num=0)
     assert len(problems(wrong)) == 3
 
 
@@ -278,9 +274,15 @@ def test_every_key_of_a_job_file_is_read() -> None:
                 start_method="spawn",
             ),
             "actor": RoleSpec(
-                "actor", "simple", Entry("script", "train.py", ("--x", "a b")), preload=()
+                "actor",
+                "simple",
+                Entry("script", "train.py", ("--x", "a b")),
+                preload=(),
+                resource=Resource(accelerator=0.5),
             ),
-            "rollout": RoleSpec("rollout", "simple", Entry("module", "pkg.mod")),
+            "rollout": RoleSpec(
+                "rollout", "simple", Entry("module", "pkg.mod"), resource=Resource(accelerator=0.5)
+            ),
         },
         (frozenset({"actor", "rollout"}),),
         {"lr": 1e-3, "deep": {"a": [1, "x", {"b": True}]}},
@@ -314,7 +316,7 @@ def test_a_file_that_is_not_toml_is_refused_with_the_line() -> None:
 
 ROLE_KEYS = (
     "entry, kind, total, per_group, driver, env, resource, restart, nnodes, nproc_per_node, python, workdir, "
-    "preload, start_method, comm_auto_setup_process_group, comm_pre_check, init_process_group, group"
+    "preload, start_method, comm_auto_setup_process_group, comm_pre_check, init_process_group, group, auto_visible_device, rank_based_gpu_selection, sub_stage, node_group_failover"
 )
 
 
@@ -328,7 +330,7 @@ ROLE_KEYS = (
         ('kind = "elastc"', 'roles.a.kind = "elastc": must be one of elastic, simple'),
         ('env = { A = 1 }', "roles.a.env = { A = 1 }: values must be text in quotes (A)"),
         ('env = "A=1"', 'roles.a.env = "A=1": must be a table'),
-        ('resource = { gpu = 1 }', "roles.a.resource.gpu: unknown key (did you mean cpu?); allowed are cpu, memory, disk, accelerator, extra"),
+        ('resource = { gpu = 1 }', "roles.a.resource.gpu: unknown key (did you mean accelerator?); allowed are cpu, memory, disk, accelerator, extra"),
         ('resource = { cpu = "1" }', 'roles.a.resource.cpu = "1": must be a number'),
         ('resource = { extra = { x = "1" } }', 'roles.a.resource.extra = { x = "1" }: must be a number'),
         ('restart = { policy = "all" }', 'roles.a.restart.policy = "all": must be one of gang, one, never'),

@@ -10,6 +10,7 @@ import pytest
 
 import runtime
 from runtime.control.client import ControlClient
+from runtime.control.master import Master
 from runtime.control.plane import Plane, standard_machines
 from runtime.control.service import ControlService
 from runtime.errors import Closed, MisuseError, PeerLostError, Timeout
@@ -18,6 +19,7 @@ from runtime.node import Identity, Node
 from runtime.peer import context, method
 from runtime.peer.context import PeerAddress
 from runtime.peer.endpoint import Endpoint
+from tests.control.cluster import ask_own, begin
 from tests.sim.network import MemoryNetwork
 
 pytestmark = pytest.mark.looptime
@@ -41,9 +43,10 @@ class Host:
         endpoint = Endpoint(self.network.transport(AGENT), role="agent", rank=0)
         async with endpoint:
             plane = Plane(standard_machines())
-            async with ControlService(endpoint, plane, me=AGENT) as self.service:
-                actors = [{"name": a.name, "role": a.role, "rank": a.rank} for a in self.actors]
-                await self.service.ask("membership", {"op": "declare", "actors": actors})
+            async with ControlService(endpoint, Master(plane)):
+                self.agent = endpoint
+
+                await ask_own(self.agent, "actors", begin(self.actors))
                 yield self
 
     def node(self, rank: int, incarnation: int = 0) -> Node:
@@ -60,13 +63,13 @@ class Host:
         me = self.actors[rank]
         endpoint = Endpoint(self.network.transport(f"{me.name}.0000ffff"), role=me.role, rank=rank)
         agent = PeerAddress(AGENT, f"mem://{AGENT}")
-        client = ControlClient(endpoint, agent, me=me, incarnation=0, actors=self.actors)
+        client = ControlClient(endpoint, agent, me=me, actors=self.actors)
         endpoint.directory = client
         async with endpoint, client:
             yield endpoint
 
     async def state_of(self, rank: int) -> str:
-        members = await self.service.ask("membership", {"op": "members"})
+        members = await ask_own(self.agent, "actors", {"op": "members"})
         return str(members[rank]["state"])
 
 
@@ -91,7 +94,7 @@ async def test_a_node_joins_its_job_and_leaves_it(host: Host) -> None:
         assert [m.id for m in await runtime.members_async()] == ["trainer-0", "trainer-1"]
         ends = asyncio.get_running_loop().time()
     assert asyncio.get_running_loop().time() - ends < 0.1  # its goodbye was answered
-    assert await host.state_of(0) == "exited"
+    assert await host.state_of(0) == "restarting", "until its agent reports the exit"
 
 
 async def test_a_node_that_fails_leaves_it_to_its_agent_to_say_so(host: Host) -> None:
@@ -155,10 +158,13 @@ async def test_functions_declared_for_export_are_exported_by_a_node_of_ones_own(
 
 async def test_a_lost_peer_is_told_by_name_and_cause(host: Host) -> None:
     async with host.node(0) as node:
-        told = {"name": "trainer-1", "incarnation": 0, "peer": "trainer-1.00000000"}
-        await host.service.ask("membership", {"op": "starting", **told, "host": "h", "pid": 1})
-        gone = {**told, "cause": "SIGKILL", "code": 137, "final": True}
-        await host.service.ask("membership", {"op": "exited", **gone})
+        gone = {
+            "peer": "trainer-1.00000000",
+            "cause": "SIGKILL",
+            "code": 137,
+            "error": {"final": True},
+        }
+        await ask_own(host.agent, "actors", {"op": "exited", **gone})
         with pytest.raises(PeerLostError, match="SIGKILL"):
             await node.endpoint.call("trainer-1", "anything")
 

@@ -14,7 +14,7 @@ import pytest
 from runtime import process_group
 from runtime.job import Entry, JobSpec
 from runtime.launcher import around
-from runtime.launcher.plan import WorkerSpec
+from runtime.plan.plan import WorkerSpec
 from tests.worker_process import worker_spec
 
 _GPUS = 4

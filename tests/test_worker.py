@@ -179,7 +179,7 @@ def test_what_cannot_be_found_is_named_without_a_traceback(
     entry = Entry(form, target)  # type: ignore[arg-type]
     with WorkerProcess(worker_spec(tmp_path, entry)) as worker:
         ended = worker.end()
-    assert ended.code == 1
+    assert ended.code == 2
     assert text in ended.stderr
     assert "Traceback" not in ended.stderr
     assert ended.error is not None

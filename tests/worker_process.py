@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
-from runtime.launcher import child
-from runtime.launcher.plan import WorkerSpec
+from runtime.plan.plan import WorkerSpec
+from runtime.processes import child
 
 TIMEOUT_S = 30
 

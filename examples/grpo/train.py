@@ -15,14 +15,14 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from examples.common.report import Curve, Progress
-from examples.common.saving import pack, restore, start_anew
+from examples.common.saving import Checkpoints
 from examples.grpo.learning import Sample, policy_loss, supervised_loss
 from examples.grpo.model import Adder, sample
 from examples.grpo.problems import QUESTION, decode, encode, questions, solved
 from examples.grpo.reward import QUEUE
 from examples.grpo.rollout import Weights
 from examples.grpo.settings import Settings
-from runtime import CheckpointManager, DataQueue, RoleGroup, current_worker, rpc
+from runtime import DataQueue, RoleGroup, current_worker, rpc
 
 LONGEST_WARM_UP = 2000
 MEASURED = 810
@@ -51,19 +51,19 @@ class Trainer:
         self.reward = RoleGroup("reward")[0].options(idempotent=True, retry=3)
         self.rollouts = RoleGroup("rollout").options(return_exceptions=True)
         self.queue = DataQueue[Sample](QUEUE)
-        checkpoints = CheckpointManager(Path(settings.out) / "checkpoints", keep_last_n=3)
         optimizer = torch.optim.AdamW(self.model.parameters(), betas=(0.9, 0.99), weight_decay=0.0)
+        checkpoints = Checkpoints(settings.out, self.model, optimizer, settings.seed)
 
         first = None
         if settings.resume or self.restarts:
-            first = restore(checkpoints, self.model, optimizer, settings.seed, settings.steps)
+            first = checkpoints.restore(settings.steps)
         elif dist.get_rank() == 0:
-            start_anew(checkpoints)
+            checkpoints.start_anew()
         if first is None:
             self.warm_up()
         watcher = Watcher(self, first or 0) if dist.get_rank() == 0 else None
-        if watcher and first is None:
-            checkpoints.save_sync(pack(self.model, optimizer, settings.seed, 0), 0)
+        if first is None:
+            checkpoints.save(0)
 
         for step in range(first or 0, settings.steps):
             if watcher:
@@ -72,9 +72,8 @@ class Trainer:
             current_worker().report(step=step + 1, reward=mean)
             if watcher:
                 watcher.after_step(step + 1, mean)
-                if (step + 1) % settings.checkpoint_every == 0 or step + 1 == settings.steps:
-                    packed = pack(self.model, optimizer, settings.seed, step + 1)
-                    checkpoints.save_sync(packed, step + 1)
+            if (step + 1) % settings.checkpoint_every == 0 or step + 1 == settings.steps:
+                checkpoints.save(step + 1)
         if watcher:
             watcher.finish()
 

@@ -7,12 +7,17 @@ alone, so the split is the same everywhere.
 from __future__ import annotations
 
 import hashlib
+import json
 import sysconfig
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
+
+import runtime
+from examples.sft.settings import Settings
 
 HELD_OUT_PERCENT = 5
 SKIPPED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
@@ -37,9 +42,33 @@ def load_text(held_out: bool) -> Tensor:
 def random_rows(text: Tensor, rows: int, length: int, *key: int) -> tuple[Tensor, Tensor]:
     """Inputs and targets (each one byte further on), [rows, length] each.
 
-    They follow from `key` alone. A trainer's key is (seed, step, rank): so the step is all that has
-    to be remembered of the position in the data.
+    They follow from `key` alone.
     """
     starts = np.random.default_rng(key).integers(len(text) - length, size=rows)
     cut = torch.stack([text[start : start + length + 1] for start in starts]).long()
     return cut[:, :-1], cut[:, 1:]
+
+
+def write_rows(path: Path, length: int) -> None:
+    """The training text as a dataset file: pieces of `length` bytes, each a line of JSON."""
+    text = load_text(held_out=False).numpy().tobytes().decode("latin-1")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.with_suffix(".part").open("w") as file:
+        file.writelines(
+            json.dumps(text[at : at + length]) + "\n" for at in range(0, len(text) - length, length)
+        )
+    path.with_suffix(".part").replace(path)
+
+
+def batches(settings: Settings) -> DataLoader:
+    """This rank's batches, [batch, context + 1] each. All trainers together see each row once in an epoch."""
+    length = max(settings.context, 128) + 1
+    path = Path(settings.out) / f"rows-{length}.jsonl"
+    if runtime.current_worker().actor_info.rank == 0 and not path.exists():
+        write_rows(path, length)
+    runtime.barrier("rows")
+    runtime.DatasetRegistry().register("text", path, "jsonl", shuffle=True, seed=settings.seed)
+    rows = runtime.ShardedDataset("text").map(
+        lambda row: torch.tensor(list(map(ord, row[: settings.context + 1])))
+    )
+    return runtime.data.loader(rows, settings.batch)

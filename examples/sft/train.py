@@ -1,13 +1,14 @@
 """The trainers: data-parallel training that can be killed at any moment and goes on with the same bits.
 
 `main` runs in every trainer. The process group is there when it is called. Everything that decides
-about the weights follows from the seed, the step and the rank, and stands in the checkpoint; the
+about the weights stands in the checkpoint, the position in the data too; the
 evaluator gets copies, and nothing waits for it but the end.
 """
 
 from __future__ import annotations
 
 import math
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +17,12 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from examples.common.report import Curve, Progress
-from examples.common.saving import pack, restore, start_anew
-from examples.sft.data import load_text, random_rows
+from examples.common.saving import Checkpoints
+from examples.sft.data import batches
 from examples.sft.evaluate import Evaluation
 from examples.sft.model import GPT, fingerprint, nats_per_byte
 from examples.sft.settings import Settings
-from runtime import CheckpointManager, Future, PeerLostError, RoleGroup, current_worker
+from runtime import Future, PeerLostError, RoleGroup, current_worker
 
 
 def main(config: dict[str, Any]) -> None:
@@ -31,25 +32,26 @@ def main(config: dict[str, Any]) -> None:
     torch.manual_seed(settings.seed)
     model = GPT(settings)
     optimizer = torch.optim.AdamW(model.parameters(), lr=settings.learning_rate, betas=(0.9, 0.95))
-    checkpoints = CheckpointManager(Path(settings.out) / "checkpoints", keep_last_n=3)
+    loader = batches(settings)
+    checkpoints = Checkpoints(settings.out, model, optimizer, settings.seed, data=loader)
 
     first = 0
     resume = settings.resume or current_worker().actor_info.restart_count > 0
     if resume:
-        first = restore(checkpoints, model, optimizer, settings.seed, settings.steps) or 0
+        first = checkpoints.restore(settings.steps) or 0
     elif dist.get_rank() == 0:
-        start_anew(checkpoints)
+        checkpoints.start_anew()
 
-    text = load_text(held_out=False)
+    epochs = chain.from_iterable(repeat(loader))
     parallel = DistributedDataParallel(model)
     watcher = Watcher(settings, first, resume, model) if dist.get_rank() == 0 else None
     for step in range(first, settings.steps):
-        loss = train_step(parallel, optimizer, text, settings, step)
+        loss = train_step(parallel, optimizer, next(epochs), settings, step)
         current_worker().report(step=step + 1, loss=loss)
         if watcher:
             watcher.after_step(step + 1, loss, model)
-            if (step + 1) % settings.checkpoint_every == 0 or step + 1 == settings.steps:
-                checkpoints.save_sync(pack(model, optimizer, settings.seed, step + 1), step + 1)
+        if (step + 1) % settings.checkpoint_every == 0 or step + 1 == settings.steps:
+            checkpoints.save(step + 1)
 
     if watcher:
         watcher.finish(model)
@@ -58,13 +60,11 @@ def main(config: dict[str, Any]) -> None:
 def train_step(
     model: DistributedDataParallel,
     optimizer: torch.optim.Optimizer,
-    text: torch.Tensor,
+    rows: torch.Tensor,
     settings: Settings,
     step: int,
 ) -> float:
-    data, targets = random_rows(
-        text, settings.batch, settings.context, settings.seed, step, dist.get_rank()
-    )
+    data, targets = rows[:, :-1], rows[:, 1:]
     for group in optimizer.param_groups:
         group["lr"] = settings.learning_rate * pace(step, settings)
     loss = nats_per_byte(model(data), targets)

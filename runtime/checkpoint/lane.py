@@ -10,9 +10,10 @@ import os
 import threading
 import traceback
 from collections import deque
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, wait
 from functools import partial
+from itertools import cycle
 from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -59,6 +60,20 @@ class Lane:
             if future.set_running_or_notify_cancel():
                 _settle(future, call)
             del future, call  # or an idle moment would keep the saved bytes alive
+
+
+def side_by_side(function: Callable[[Any], T], items: Iterable[Any], threads: int) -> Iterator[T]:
+    """As `map`, with so many calls under way. Unlike an executor it works while the interpreter exits."""
+    lanes, running = [Lane("checkpoint") for _ in range(threads)], deque[Future[T]]()
+    try:
+        for lane, item in zip(cycle(lanes), items):
+            running.append(lane.submit(function, item))
+            if len(running) == threads:
+                yield running.popleft().result()
+        while running:
+            yield running.popleft().result()
+    finally:
+        wait(running)
 
 
 def _settle(future: Future[Any], call: Callable[[], Any]) -> None:

@@ -9,6 +9,11 @@ One save of one rank is one file that holds exactly the bytes (`docs/checkpoint-
     .role                              the role that saves here
     role=<role>/                       checkpoints of another role of its job
 
+One save of a state is a folder and its manifest:
+
+    checkpoint-<step>.<token>.parts/rank<k>.bin
+    checkpoint-<step>.manifest.json
+
 Only what these rules give is ours; every other name in the folder belongs to somebody else. How the
 files are written, and in which order, is decided by `series.py` and `store.py`.
 """
@@ -21,6 +26,9 @@ from typing import NamedTuple
 DIGEST_SUFFIX = ".sha256"
 SUFFIX_OF = {None: "", "gzip": ".gz", "zstd": ".zst", "lz4": ".lz4"}
 """What a compression adds to a file's name."""
+
+MANIFEST = re.compile(r"checkpoint-(0|[1-9][0-9]*)\.manifest\.json")
+PARTS = re.compile(r"checkpoint-(0|[1-9][0-9]*)\.[0-9a-f]{12}\.parts")
 
 _COMPRESSION_OF = {suffix: kind for kind, suffix in SUFFIX_OF.items()}
 _NAME = re.compile(
@@ -75,3 +83,15 @@ def read_digests(name: str, text: bytes) -> tuple[str, ...]:
 def is_series_name(name: str) -> bool:
     """Whether `name` may name a series: it becomes a folder."""
     return _SERIES.fullmatch(name) is not None
+
+
+def manifest_name(step: int) -> str:
+    return f"checkpoint-{step}.manifest.json"
+
+
+def parts_folder(step: int, token: str) -> str:
+    return f"checkpoint-{step}.{token}.parts"
+
+
+def part_name(rank: int) -> str:
+    return f"rank{rank}.bin"

@@ -1,9 +1,8 @@
-"""Checkpoints of bytes: the public `CheckpointManager`.
+"""The public `CheckpointManager`.
 
-Everything that one manager does with the disk runs beside the caller, in the order in which it was asked
-for (`lane.py`): so a `load` sees the saves before it. What a save ran into in the background is logged at once and
-raised by the next `wait`, or found at the worker's end (`unseen.py`). What is written, and how it stays
-whole, is `series.py`'s and `store.py`'s business.
+What one manager does with its store runs beside the caller, in the order in which it was asked for (`lane.py`), so a
+`load` sees the saves before it. What a save runs into in the background is logged at once, and raised by the next `wait`
+or found at the worker's end (`unseen.py`).
 """
 
 from __future__ import annotations
@@ -12,23 +11,25 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from concurrent.futures import wait as wait_for_futures
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import ClassVar, Literal, ParamSpec, TypeVar
+from typing import Any, ClassVar, Literal, ParamSpec, TypeVar
 
 from runtime import config
+from runtime.aio import first_done
 from runtime.checkpoint import compress, unseen
+from runtime.checkpoint.backends import StorageBackend
 from runtime.checkpoint.files import Files, SystemFiles
+from runtime.checkpoint.handing import Handing, SaveHandle, own_place, settle
 from runtime.checkpoint.lane import Lane
-from runtime.checkpoint.layout import is_series_name
-from runtime.checkpoint.paths import folder_at
+from runtime.checkpoint.paths import address_of, series_at, store_at
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.store import Folder
-from runtime.errors import CheckpointError, MisuseError, Timeout
-from runtime.given import whole
+from runtime.checkpoint.shelf import Shelf
+from runtime.errors import MisuseError, Timeout
+from runtime.given import as_json, whole
 from runtime.peer import context
 
 log = logging.getLogger(__name__)
@@ -36,6 +37,8 @@ log = logging.getLogger(__name__)
 P = ParamSpec("P")
 T = TypeVar("T")
 Bytes = bytes | bytearray | memoryview
+_Write = Callable[[], tuple[int, int]]
+"""Does a save; gives the bytes stored and the number of steps expired."""
 
 _IN_FLIGHT = 2
 """Saves that are written or wait to be: one more waits in `save_async`, or memory would fill up."""
@@ -63,59 +66,123 @@ class CheckpointStatistics:
 
 
 class CheckpointManager:
-    """Saves bytes by step below `storage_path`, loads them again, keeps the last `keep_last_n`.
+    """Saves states or bytes by step, reads them again, and keeps the last `keep_last_n` (None: all).
 
-    `storage_path` is a folder, local or mounted; `~` is the home. Where two roles of one job save, the second has a
-    folder of its own there (`docs/checkpoint-format.md`).
+    `storage_path` is a folder, "s3://bucket/prefix", or a `StorageBackend`; with `backend="s3"` a plain path is a prefix in
+    the bucket of `[storage]`. `name` keeps several series on one path. `compression` is for bytes: "none", "gzip", "zstd"
+    or "lz4". `rank` says whose bytes are saved, and whose bytes or state are read. What is left out comes from the settings. Nothing is
+    touched before the first call.
 
-    `name` keeps several series on one path (each in a folder of its own); `compression` is "none",
-    "gzip", "zstd" or "lz4" (the last two need the packages zstandard and lz4); `keep_last_n=None` keeps
-    everything. Left out, both are what `[checkpoint]` of the config file says: 5 and "none" by default.
-    `rank` is this process's own (the environment's `RANK`) unless given. Any number of managers, in
-    any number of processes, may use one path. Nothing is touched before the first save.
-
-    Every `await`ed method has a plain twin, `…_sync`, for code without an event loop. `save_sync` returns when the
-    checkpoint is durable; to save in the background from plain code, `asyncio.run(manager.save_async(…))`. Errors:
-    `MisuseError` for arguments, `ConfigError` for a missing package, `FileNotFoundError` for a step
-    that is not there, `CheckpointCorrupt` for bytes that are not those written, `CheckpointError` for
-    what the file system says.
+    Every `await`ed method has a plain twin, `…_sync`. Errors: `MisuseError` for arguments, `ConfigError` for a missing
+    package, `FileNotFoundError` for a step that is not there, `CheckpointCorrupt` for bytes that are not those written,
+    `CheckpointError` for what the storage says.
     """
 
     _files: ClassVar[Files] = SystemFiles()
 
     def __init__(
         self,
-        storage_path: str | os.PathLike[str],
-        backend: str = "local",
+        storage_path: str | os.PathLike[str] | StorageBackend | None = None,
+        backend: str | None = None,
         *,
         name: str | None = None,
         keep_last_n: int | Literal["config"] | None = "config",
         compression: str | None = None,
         rank: int | None = None,
+        region: str | None = None,
+        endpoint_url: str | None = None,
     ) -> None:
-        settings = config.read_config().checkpoint
-        if keep_last_n == "config":
-            keep_last_n = settings.keep_last_n
-        if compression is None:
-            compression = settings.compression
-        compression = None if compression == "none" else compression
-        compress.check(compression)
-        self._path = _checked_path(storage_path, backend, name)
+        settings = config.read_config()
+        keep = settings.checkpoint.keep_last_n if keep_last_n == "config" else keep_last_n
+        self._keep = None if keep is None else whole("keep_last_n", keep, 1)
+        compression = settings.checkpoint.compression if compression is None else compression
+        compress.check(compression := None if compression == "none" else compression)
+        if not isinstance(storage_path, StorageBackend):
+            storage_path = StorageBackend(
+                address_of(storage_path, backend, settings.storage, region, endpoint_url)
+            )
+        self._backend, self._address = storage_path, series_at(storage_path.address, name)
+        self._path, self._rank = (
+            self._address.path,
+            None if rank is None else whole("rank", rank, 0),
+        )
+        store, rank = (
+            store_at(self._address, self._files),
+            config.own_rank() if self._rank is None else self._rank,
+        )
         self._series = Series(
-            Folder(self._path, self._files),
-            rank=config.own_rank() if rank is None else whole("rank", rank, 0),
+            store,
+            rank=rank,
             compression=compression,
-            keep_last_n=None if keep_last_n is None else whole("keep_last_n", keep_last_n, 1),
+            keep_last_n=self._keep,
             writer=config.own_role(),
         )
+        self._shelf, self._handing = Shelf(self._series, self._path), Handing.of(self._path)
         self._lane = Lane(f"checkpoints in {self._path}")
-        self._counted = CheckpointStatistics()  # changed by the lane's thread alone
+        self._counted = CheckpointStatistics()
 
     def __repr__(self) -> str:
         return f"CheckpointManager({self._path!r})"
 
+    def save(
+        self,
+        state: Any,
+        step: int,
+        *,
+        metadata: Mapping[str, Any] | None = None,
+        alone: bool = False,
+    ) -> SaveHandle:
+        """Save nested dicts and lists of tensors, DTensors, arrays, plain data, and objects that have `state_dict()`.
+
+        Every rank of the role calls it, unless one saves `alone`. It waits for the save before, copies the state, and
+        returns; another process writes it. What goes wrong there is logged, and raised once, by the handle or by `wait`.
+        `metadata` is JSON, and rank 0's is kept."""
+        from runtime.checkpoint.snapshot import Snapshot  # and numpy
+
+        step, snapshot = whole("step", step, 0), Snapshot(state)
+        settings = {
+            "address": self._address,
+            "roles": config.own_role(),
+            "keep_last_n": self._keep,
+            "metadata": as_json(metadata),
+        }
+        self._handing = Handing.of(self._path)  # another one after a fork
+        return self._handing.save(
+            snapshot, step, settings, alone, partial(self._in_background, step, snapshot.size)
+        )
+
+    def restore(self, state: Any = None, step: int | None = None) -> Any:
+        """Read a step (None: the highest) that any number of ranks saved. Without `state` it gives whole tensors on the CPU.
+
+        With `state` it reads only the keys that this has, and gives it back: tensors and DTensors are filled in place,
+        objects get `load_state_dict()`, and other values are replaced."""
+        if isinstance(state, int):
+            raise MisuseError(f"restore() takes the state first: write restore(step={state})")
+        self._settle()
+        state = self._shelf.restore(state, _step_or_none(step), *self._reader())
+        self._count(loads=1)
+        return state
+
+    def dcp_writer(self, step: int) -> Any:
+        """A `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`."""
+        from runtime.checkpoint.dcp import Writer
+
+        self._settle()
+        return Writer(self._address, whole("step", step, 0), self._keep, config.own_role())
+
+    def dcp_reader(self, step: int | None = None) -> Any:
+        """A `storage_reader` for `torch.distributed.checkpoint.load`. None: of the newest step."""
+        from runtime.checkpoint.dcp import Reader
+
+        self._settle()
+        return Reader(
+            self._shelf,
+            self._shelf.newest_state() if step is None else whole("step", step, 0),
+            *self._reader(),
+        )
+
     async def save_async(self, data: Bytes, step: int) -> None:
-        """Save `data` as `step`. Returns once the bytes are safe to change; they are durable soon after.
+        """Save bytes as `step`. Returns once they are safe to change; they are durable soon after.
 
         Saves are written in the order of the calls; with two still to be written this waits for the
         first of them. A step that exists is replaced. What goes wrong later, `wait` raises; a worker that ends
@@ -124,15 +191,15 @@ class CheckpointManager:
         payload, step = _checked_data(data), whole("step", step, 0)
         while (first := self._first_of_too_many()) is not None:
             await self._until(first, None, f"the save before step {step}")
-        self._submit(payload, step).add_done_callback(partial(_log_failure, step))
+        self._in_background(step, *self._commit_of(payload, step))
 
     def save_sync(self, data: Bytes, step: int) -> None:
-        """Save `data` as `step`. Returns when it is durable, and raises what went wrong with it."""
+        """Save bytes as `step`. Returns when it is durable, and raises what went wrong with it."""
         self._refuse_on_loop("save_async")
         payload, step = _checked_data(data), whole("step", step, 0)
         while (first := self._first_of_too_many()) is not None:
             wait_for_futures([first])
-        written = self._submit(payload, step)
+        written = self._submit(step, *self._commit_of(payload, step))
         wait_for_futures([written])
         unseen.forget(written)
         try:
@@ -142,39 +209,43 @@ class CheckpointManager:
 
     async def load(self, step: int | None = None) -> bytes:
         """The bytes of `step`; None: of the latest good one, as `load_latest`."""
-        return await self._run(self._load_call(step))
+        return await self._run(self._load, _step_or_none(step))
 
     def load_sync(self, step: int | None = None) -> bytes:
-        return self._run_sync("load", self._load_call(step))
+        return self._run_sync("load", self._load, _step_or_none(step))
 
     async def load_latest(self) -> bytes:
         """The bytes of the newest step that is whole; damaged ones are passed over and logged."""
-        return await self._run(self._load_latest)
+        return await self._run(self._load, None)
 
     def load_latest_sync(self) -> bytes:
-        return self._run_sync("load_latest", self._load_latest)
+        return self._run_sync("load_latest", self._load, None)
+
+    async def load_checkpoint(self, name: str, step: int | None = None) -> bytes:
+        """`load` of the series `name`."""
+        return await CheckpointManager(self._backend, name=name, rank=self._rank).load(step)
 
     async def list_checkpoints(self) -> list[int]:
         """The complete steps, ascending, also those of earlier processes."""
-        return await self._run(self._series.steps)
+        return await self._run(self._steps)
 
     def list_checkpoints_sync(self) -> list[int]:
-        return self._run_sync("list_checkpoints", self._series.steps)
+        return self._run_sync("list_checkpoints", self._steps)
 
     async def delete(self, step: int) -> None:
-        """Remove `step`: rank 0 for all ranks, another rank its own file only."""
-        await self._run(self._series.delete, whole("step", step, 0))
+        """Remove `step`. Of bytes, a rank other than 0 removes its own file only."""
+        await self._run(self._shelf.delete, whole("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
-        self._run_sync("delete", self._series.delete, whole("step", step, 0))
+        self._run_sync("delete", self._shelf.delete, whole("step", step, 0))
 
     async def verify(self, step: int) -> bool:
         """Read all files of `step` and compare them with their digests: True when they agree (else
         `CheckpointCorrupt`), False when one was put there by hand and has none."""
-        return await self._run(self._series.verify, whole("step", step, 0))
+        return await self._run(self._shelf.verify, whole("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
-        return self._run_sync("verify", self._series.verify, whole("step", step, 0))
+        return self._run_sync("verify", self._shelf.verify, whole("step", step, 0))
 
     async def wait(self, timeout: float | None = None) -> None:
         """Return when all saves so far are durable. Raises what went wrong with any in the background, once;
@@ -190,33 +261,37 @@ class CheckpointManager:
         self._raise_failures()
 
     def statistics(self) -> CheckpointStatistics:
+        """Counts of saves, failures, loads and bytes, and the time of the last save."""
         return replace(self._counted, in_flight=len(unseen.unfinished(self._lane)))
 
     # Saving, in the thread
 
-    def _submit(self, payload: Bytes, step: int) -> Future[None]:
+    def _commit_of(self, payload: Bytes, step: int) -> tuple[int, _Write]:
         data = memoryview(payload if isinstance(payload, bytes) else bytes(payload))
-        written = self._lane.submit(self._save, data, step)
+        return len(data), partial(_commit, self._series, step, data)
+
+    def _submit(self, step: int, size: int, write: _Write) -> Future[None]:
+        written = self._lane.submit(self._save, step, size, write)
         unseen.remember(self._lane, step, written)
+        return written
+
+    def _in_background(self, step: int, size: int, write: _Write) -> Future[None]:
+        written = self._submit(step, size, write)
+        written.add_done_callback(partial(_log_failure, step))
         return written
 
     def _first_of_too_many(self) -> Future[None] | None:
         unfinished = unseen.unfinished(self._lane)
         return next(iter(unfinished)) if len(unfinished) >= _IN_FLIGHT else None
 
-    def _save(self, data: memoryview, step: int) -> None:
+    def _save(self, step: int, size: int, write: _Write) -> None:
         begun = time.monotonic()
         try:
-            committed = self._series.commit(step, data)
+            stored, expired = write()
         except Exception:
             self._count(failed=1)
             raise
-        self._count(
-            saves=1,
-            saved_bytes=len(data),
-            stored_bytes=committed.stored_bytes,
-            expired=len(committed.expired),
-        )
+        self._count(saves=1, saved_bytes=size, stored_bytes=stored, expired=expired)
         took = time.monotonic() - begun
         self._counted = replace(self._counted, last_step=step, last_save_s=took)
 
@@ -228,32 +303,24 @@ class CheckpointManager:
             failures[0].add_note(f"and then: {other}")
         raise failures[0]
 
-    # Loading, in the thread
+    # Loading
 
-    def _load_call(self, step: int | None) -> Callable[[], bytes]:
-        if step is None:
-            return self._load_latest
-        return partial(self._load, whole("step", step, 0))
-
-    def _load(self, step: int) -> bytes:
-        data = self._series.fetch(step)
+    def _load(self, step: int | None) -> bytes:
+        data = self._shelf.load(step)
         self._count(loads=1)
         return data
 
-    def _load_latest(self) -> bytes:
-        steps = self._series.steps()
-        damaged: CheckpointError | None = None
-        for step in reversed(steps):
-            try:
-                return self._load(step)
-            except FileNotFoundError:
-                continue  # another process let it go since it was listed
-            except CheckpointError as error:
-                log.warning("step %d is passed over: %s", step, error)
-                damaged = damaged or error
-        if damaged is not None:
-            raise damaged
-        raise FileNotFoundError(f"there is no checkpoint in {self._path}")
+    def _steps(self) -> list[int]:
+        settle(self._path)
+        return self._shelf.steps()
+
+    def _settle(self) -> None:
+        Handing.of(self._path).wait()
+        settle(self._path)
+
+    def _reader(self) -> tuple[int, int]:
+        me = own_place()
+        return me.rank if self._rank is None else self._rank, me.world
 
     # From any thread, with or without a loop
 
@@ -268,8 +335,7 @@ class CheckpointManager:
 
     async def _until(self, future: Future[None], timeout: float | None, what: str) -> None:
         """Wait until `future` is done, well or not; a caller that gives up does not cancel it."""
-        done, loop = asyncio.Event(), asyncio.get_running_loop()
-        future.add_done_callback(lambda _: _set_from_thread(done, loop))
+        done = first_done(future)
         quiet = _SAY_AFTER_S if timeout is None else min(timeout, _SAY_AFTER_S)
         if await _is_set(done, quiet):
             return
@@ -302,6 +368,19 @@ class CheckpointManager:
         self._counted = replace(self._counted, **sums)
 
 
+class CheckpointWriter:
+    """Writes bytes by name and step, for `CheckpointManager(backend).load_checkpoint`."""
+
+    def __init__(self, backend: StorageBackend) -> None:
+        self._backend = backend
+
+    async def write_checkpoint(self, name: str, step: int, data: Bytes) -> None:
+        """Returns when they are durable."""
+        manager = CheckpointManager(self._backend, name=name)
+        await manager.save_async(data, step)
+        await manager.wait()
+
+
 def _log_failure(step: int, written: Future[None]) -> None:
     if (error := written.exception()) is not None:
         log.error("checkpoint of step %d failed: %s", step, error)
@@ -309,13 +388,6 @@ def _log_failure(step: int, written: Future[None]) -> None:
 
 def _nothing() -> None:
     """What `wait` queues behind the saves."""
-
-
-def _set_from_thread(event: asyncio.Event, loop: asyncio.AbstractEventLoop) -> None:
-    try:
-        loop.call_soon_threadsafe(event.set)
-    except RuntimeError:
-        pass  # the loop is closed: who waited there has given up
 
 
 async def _is_set(event: asyncio.Event, limit: float | None) -> bool:
@@ -327,17 +399,13 @@ async def _is_set(event: asyncio.Event, limit: float | None) -> bool:
     return True
 
 
-def _checked_path(path: str | os.PathLike[str], backend: str, name: str | None) -> str:
-    if backend == "s3":
-        raise MisuseError(f"checkpoints on S3 are not there yet ({path!r}); use backend='local'")
-    if backend != "local":
-        raise MisuseError(f"backend={backend!r}: allowed is 'local'")
-    if name is not None and not is_series_name(name):
-        raise MisuseError(
-            f"name={name!r}: allowed are letters, digits, '.', '_' and '-', up to 100, "
-            "the first a letter or a digit"
-        )
-    return folder_at(path, name or "")
+def _step_or_none(step: int | None) -> int | None:
+    return None if step is None else whole("step", step, 0)
+
+
+def _commit(series: Series, step: int, data: memoryview) -> tuple[int, int]:
+    stored, expired = series.commit(step, data)
+    return stored, len(expired)
 
 
 def _checked_data(data: Bytes) -> Bytes:
@@ -345,5 +413,5 @@ def _checked_data(data: Bytes) -> Bytes:
         return data
     raise MisuseError(
         f"a checkpoint is bytes, bytearray or memoryview, not {type(data).__name__}: "
-        "turn it into bytes first, as with `torch.save(state, buffer)` and `buffer.getvalue()`"
+        "use save(state, step), or turn it into bytes first, as with `torch.save(state, buffer)` and `buffer.getvalue()`"
     )

@@ -1,32 +1,31 @@
-"""One series of checkpoints in one folder: what is written in which order, what counts, what is deleted.
+"""The checkpoints of bytes in one store: what is written in which order, what counts, what is deleted.
 
-A commit, under the folder's lock: first the digest file, then the checkpoint's own name. So a
+A commit: first the digest file, then the checkpoint's own name. So a
 checkpoint that can be seen is whole and has its digest; a digest without a checkpoint is a leftover.
 Where a step is saved again, its digest file allows both contents until the new one has its place.
 A file without a digest was put there by hand: it loads, and it is never deleted but by `delete`.
 
 Ranks do not wait for each other. Each writes and expires its own files; a rank whose bytes are rank 0's
-has no file of its own, whichever of the two came first. Two roles of one job do not mix, since each has a rank 0:
-the one that comes second saves in a folder of its own below, and loads from there from then on. All calls block.
+has no file of its own, whichever of the two came first. So ranks need no lock; that of the
+store only orders processes that save as the same rank. All calls block.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from runtime.checkpoint.compress import expand, pieces
 from runtime.checkpoint.layout import DIGEST_SUFFIX, Piece, digest_text, parse, read_digests
-from runtime.checkpoint.store import Folder, Staged
+from runtime.checkpoint.manifests import only_tidying
+from runtime.checkpoint.paths import role_folder
+from runtime.checkpoint.store import Staged, Store, is_old, put
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError
 
 log = logging.getLogger(__name__)
-
-_ROLE = ".role"
-"""The file that says which role saves in a folder."""
 
 
 class Committed(NamedTuple):
@@ -46,7 +45,7 @@ class Series:
 
     def __init__(
         self,
-        folder: Folder,
+        folder: Store,
         *,
         rank: int = 0,
         compression: str | None = None,
@@ -58,8 +57,12 @@ class Series:
         self._compression = compression
         self._keep_last_n = keep_last_n
         self._writer = writer
-        self._own = folder.below(f"role={writer[0]}") if writer is not None else None
-        """Where we go if another role saves in `folder`."""
+
+    def store(self, *, claim: bool = False) -> Store:
+        """Where this role's checkpoints are."""
+        if (found := role_folder(self._folder, self._writer, claim=claim)) is not self._folder:
+            self._folder, self._writer = found, None
+        return found
 
     def steps(self) -> list[int]:
         """The steps that `fetch` can load, ascending."""
@@ -72,16 +75,19 @@ class Series:
         piece = Piece(step, self._rank, self._compression)
         with self._telling("save", piece):
             self._folder.create()
-            self._claim()
+            self.store(claim=True)
             if self._is_rank_zeros(piece, data):
                 with self._folder.locked():
                     self._remove_own(step)
                     return Committed(0, self._tidy(step))
+            digest = hashlib.sha256()
             with (
-                self._folder.staged(piece.name, pieces(data, self._compression)) as staged,
+                self._folder.staged(
+                    piece.name, _hashed(pieces(data, self._compression), digest.update)
+                ) as staged,
                 self._folder.locked(),
             ):
-                stored = self._publish(piece, staged)
+                stored = self._publish(piece, staged, digest.hexdigest())
                 return Committed(stored, self._tidy(step))
 
     def fetch(self, step: int) -> bytes:
@@ -140,9 +146,9 @@ class Series:
         newest = f"the newest is step {steps[-1]}" if steps else "there is no checkpoint at all"
         return FileNotFoundError(f"no checkpoint of step {step} in {self._folder.path}: {newest}")
 
-    def _committed_at(self, piece: Piece) -> int:
+    def _committed_at(self, piece: Piece) -> float:
         try:
-            return self._folder.stat(piece.name).st_mtime_ns
+            return self._folder.stat(piece.name).modified_s
         except FileNotFoundError:
             return 0  # deleted by another process since it was listed
 
@@ -171,44 +177,21 @@ class Series:
         )
 
     def _agrees(self, piece: Piece, stored: bytes) -> bool:
-        digests = self._digests(piece)
-        return not digests or hashlib.sha256(stored).hexdigest() in digests
-
-    def _claim(self) -> None:
-        """Note which role saves here; where another one of our job does, go to a folder of our own."""
-        if self._writer is None or self._own is None:
-            return
-        role, roles = self._writer
-        with self._folder.locked():
-            try:
-                owner = self._folder.read(_ROLE).decode("utf-8", "replace").strip()
-            except FileNotFoundError:
-                owner = ""
-            if owner not in roles:
-                self._folder.put(_ROLE, f"{role}\n".encode())
-                owner = role
-        if owner == role:
-            return
-        log.warning(
-            f"role {owner!r} saves its checkpoints in {self._folder.path}: those of role {role!r} are kept in "
-            f"{self._own.path}; CheckpointManager(..., name=...) gives them another folder"
-        )
-        self._own.create()
-        self._enter_own()
-
-    def _enter_own(self) -> None:
-        if self._own is not None and self._own.exists():
-            self._folder, self._own = self._own, None
+        try:
+            digests = self._folder.read(piece.digest_name).lower()
+        except FileNotFoundError:
+            return True
+        return hashlib.sha256(stored).hexdigest().encode() in digests
 
     # Changing it; the caller holds the folder's lock
 
-    def _publish(self, piece: Piece, staged: Staged) -> int:
+    def _publish(self, piece: Piece, staged: Staged, digest: str) -> int:
         """The bytes that were stored: none where rank 0 has committed the same in the meantime."""
-        if self._equals_rank_zero(piece, staged.digest):
+        if self._equals_rank_zero(piece, digest):
             self._remove_own(piece.step)
             return 0
         before = self._content_before(piece)
-        self._folder.put(piece.digest_name, digest_text(piece.name, (staged.digest, *before)))
+        put(self._folder, piece.digest_name, [digest_text(piece.name, (digest, *before))])
         try:
             self._folder.publish(staged, piece.name)
         except OSError:
@@ -217,10 +200,10 @@ class Series:
                 with suppress(OSError):
                     self._remove(piece)
             raise
-        with self._only_tidying():
+        with only_tidying(self._folder):
             if before:
-                self._folder.put(piece.digest_name, digest_text(piece.name, (staged.digest,)))
-            self._collapse_into(piece, staged.digest)
+                put(self._folder, piece.digest_name, [digest_text(piece.name, (digest,))])
+            self._collapse_into(piece, digest)
         return staged.size
 
     def _content_before(self, piece: Piece) -> tuple[str, ...]:
@@ -269,22 +252,31 @@ class Series:
     def _tidy(self, step: int) -> list[int]:
         """After a commit of `step`: expire old steps, clear away leftovers. Failing at that fails no save."""
         expired: list[int] = []
-        with self._only_tidying():
+        with only_tidying(self._folder):
             expired = self._expire(step)
             names = set(self._folder.names())
             for name in names:
                 checkpoint = name.removesuffix(DIGEST_SUFFIX)
-                if checkpoint != name and checkpoint not in names and parse(checkpoint):
-                    self._folder.remove(name)
-            self._folder.sweep()
+                if checkpoint not in names and parse(checkpoint):
+                    self._remove_lone_digest(checkpoint)
+            self._folder.sweep(self._is_own)
         return expired
+
+    def _is_own(self, name: str) -> bool:
+        return (piece := parse(name)) is not None and piece.rank == self._rank
+
+    def _remove_lone_digest(self, checkpoint: str) -> None:
+        """Another rank may be just about to publish its checkpoint."""
+        with suppress(FileNotFoundError):
+            if self._is_own(checkpoint) or is_old(self._folder.stat(checkpoint + DIGEST_SUFFIX)):
+                self._folder.remove(checkpoint + DIGEST_SUFFIX)
 
     def _expire(self, step: int) -> list[int]:
         """The newest step there is and the one just committed stay in any case."""
         if self._keep_last_n is None:
             return []
         seen = [piece for piece in self._pieces() if self._is_seen(piece)]
-        committed: dict[int, int] = {}
+        committed: dict[int, float] = {}
         for piece in seen:
             if self._digests(piece):
                 at = max(committed.get(piece.step, 0), self._committed_at(piece))
@@ -304,7 +296,7 @@ class Series:
     def _telling(self, verb: str, piece: Piece | None) -> Iterator[None]:
         """In the right folder; what the file system says is an error that names the step and the file."""
         try:
-            self._enter_own()
+            self.store()
             yield
         except FileNotFoundError as error:
             if error.errno is None:
@@ -323,13 +315,6 @@ class Series:
             piece=piece.name,
         )
 
-    @contextmanager
-    def _only_tidying(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            log.warning("%s: cannot clear away what is not needed: %s", self._folder.path, error)
-
 
 def _expanded(piece: Piece, stored: bytes) -> bytes:
     try:
@@ -342,3 +327,11 @@ def _expanded(piece: Piece, stored: bytes) -> bytes:
             step=piece.step,
             piece=piece.name,
         ) from error
+
+
+def _hashed(
+    parts: Iterator[bytes | memoryview], update: Callable[[bytes | memoryview], None]
+) -> Iterator[bytes | memoryview]:
+    for part in parts:
+        update(part)
+        yield part

@@ -1,18 +1,12 @@
-"""Files that appear whole or not at all: a folder on a local (or mounted) file system.
+"""Files that appear whole or not at all: the `Store` interface, and `Folder` for a local or mounted file system.
 
-A file is written under a temporary name beside its place, synced, renamed, and the folder synced, so
-that whatever dies, and whenever, there is the old file or the new one. The writer holds a lock (flock)
-on its temporary file for as long as it lives: that is how a leftover of a dead writer is told from the
-file of a living one, on this host or on another. Changes that belong together are made under a lock on
-the folder itself. Where a file system has no locks, both are left out: nothing can be torn by that, only
-leftovers stay and two writers of one step might need a second save.
-
-`Folder` is this for one folder, in plain calls that block. `LocalBackend` is the public, async form.
+A file is written under a temporary name beside its place, synced, renamed, and the folder synced, so that whatever dies
+there is the old file or the new one. A writer holds a lock (flock) on its temporary file, which tells it from a dead
+writer's. Locks may not reach other hosts, so the name says which host writes, and other hosts go by the file's age.
 """
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import fcntl
 import hashlib
@@ -22,32 +16,42 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from typing import NamedTuple, ParamSpec, Protocol, TypeVar
+from contextlib import AbstractContextManager, contextmanager, suppress
+from datetime import UTC, datetime
+from stat import S_ISREG
+from typing import Any, NamedTuple, Protocol
 
-from runtime.checkpoint.compress import pieces
+from runtime.checkpoint.compress import PIECE_BYTES
 from runtime.checkpoint.files import Files, SystemFiles
-from runtime.errors import CheckpointError, MisuseError
+from runtime.errors import CheckpointError
 
 log = logging.getLogger(__name__)
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 LOCK_LIMIT_S = 60.0
 """How long another writer's commit is waited for: it takes milliseconds unless that process is stopped."""
 
+ABANDONED_S = 3600.0
+"""What another host or rank has not touched for so long is a leftover."""
+
 _LOCK_POLL_S = 0.005
-_TEMPORARY = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
+TEMPORARY = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
 _HELD = {errno.EWOULDBLOCK, errno.EACCES}
 _CREATE_ATTEMPTS = 8
 
 
-class Staged(NamedTuple):
-    """Bytes that are durable under a temporary name."""
+class Address(NamedTuple):
+    """Where a store is, as plain data: an absolute path, or "s3://bucket/prefix" with the settings for that."""
 
     path: str
-    digest: str
+    region: str = ""
+    endpoint_url: str = ""
+    timeout_s: int = 60
+
+
+class Staged(NamedTuple):
+    """Bytes that are ready to get their name. `handle` is the store's own."""
+
+    handle: Any
     size: int
 
 
@@ -58,9 +62,67 @@ class Stat(NamedTuple):
     modified_s: float
 
 
+class Store(Protocol):
+    """One folder of whole files. Every call blocks, and raises `OSError` for what the storage says."""
+
+    path: str
+
+    def below(self, name: str) -> Store: ...
+
+    def exists(self) -> bool: ...
+
+    def create(self) -> None: ...
+
+    def names(self) -> list[str]:
+        """Its files, sorted; none where there is no such folder."""
+
+    def all_names(self, prefix: str) -> list[str]:
+        """The files at any depth whose path begins so."""
+
+    def folders(self) -> list[str]: ...
+
+    def stat(self, name: str) -> Stat: ...
+
+    def read(self, name: str, start: int = 0, size: int | None = None) -> bytes: ...
+
+    def staged(
+        self, name: str, parts: Iterable[bytes | memoryview]
+    ) -> AbstractContextManager[Staged]:
+        """Write bytes that nobody sees yet. They are gone at the end unless they were published."""
+
+    def publish(self, staged: Staged, name: str, *, replace: bool = True) -> None:
+        """Give them their name, durably. Without `replace`, a name that is taken is a `FileExistsError`."""
+
+    def remove(self, name: str) -> None:
+        """A file that is not there is removed already."""
+
+    def remove_all(self) -> None: ...
+
+    def sync(self) -> None:
+        """Make removals durable."""
+
+    def locked(self) -> AbstractContextManager[None]:
+        """Keeps other processes out, where the store can. Ranks and hosts must be right without it."""
+
+    def sweep(self, is_own: Callable[[str], bool]) -> object:
+        """Remove what dead writers have staged. A store that cannot tell the dead removes that of names which nobody but
+        the caller writes."""
+
+
+def put(
+    store: Store, name: str, parts: Iterable[bytes | memoryview], *, replace: bool = True
+) -> None:
+    """Write and publish a file."""
+    with store.staged(name, parts) as staged:
+        store.publish(staged, name, replace=replace)
+
+
+def is_old(found: Stat) -> bool:
+    return datetime.now(UTC).timestamp() - found.modified_s > ABANDONED_S
+
+
 class Folder:
-    """One folder of whole files; `path` is absolute. Blocking; every method raises `OSError` for what the
-    system says."""
+    """See `Store`. `path` is absolute."""
 
     def __init__(self, path: str | os.PathLike[str], files: Files | None = None) -> None:
         self.path = os.fspath(path)
@@ -73,13 +135,36 @@ class Folder:
                 files = [entry.name for entry in entries if entry.is_file()]
         except FileNotFoundError:
             return []
-        return sorted(name for name in files if not _TEMPORARY.fullmatch(name))
+        return sorted(name for name in files if not TEMPORARY.fullmatch(name))
 
-    def read(self, name: str) -> bytes:
-        return self._files.read(self._at(name))
+    def all_names(self, prefix: str) -> list[str]:
+        paths = (
+            os.path.join(path, name)
+            for path, _, names in os.walk(self.path)
+            for name in names
+            if not TEMPORARY.fullmatch(name)
+        )
+        return sorted(
+            name for path in paths if (name := os.path.relpath(path, self.path)).startswith(prefix)
+        )
 
-    def stat(self, name: str) -> os.stat_result:
-        return os.stat(self._at(name))
+    def folders(self) -> list[str]:
+        with suppress(FileNotFoundError), os.scandir(self.path) as entries:
+            return sorted(entry.name for entry in entries if entry.is_dir())
+        return []
+
+    def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
+        if not start and size is None:
+            return self._files.read(self._at(name))
+        with open(self._at(name), "rb") as file:
+            left = max(0, os.fstat(file.fileno()).st_size - file.seek(start))
+            return file.read(left if size is None else min(size, left))
+
+    def stat(self, name: str) -> Stat:
+        with suppress(NotADirectoryError):
+            if S_ISREG((found := os.stat(self._at(name))).st_mode):
+                return Stat(found.st_size, found.st_mtime)
+        raise FileNotFoundError(errno.ENOENT, "no such file", self._at(name))
 
     def below(self, name: str) -> Folder:
         """A folder in this one."""
@@ -104,8 +189,7 @@ class Folder:
         """Write `parts` durably under a temporary name; gone at the end unless it was published."""
         fd, path = self._create_temporary(name)
         try:
-            digest, size = self._write(fd, parts)
-            yield Staged(path, digest, size)
+            yield Staged(path, self._write(fd, parts))
         finally:
             try:
                 self._files.unlink(path)
@@ -115,15 +199,18 @@ class Folder:
             finally:
                 os.close(fd)
 
-    def publish(self, staged: Staged, name: str) -> None:
-        """Give the bytes their name, durably, in place of what had it."""
-        self._files.rename(staged.path, self._at(name))
+    def publish(self, staged: Staged, name: str, *, replace: bool = True) -> None:
+        if replace:
+            self._files.rename(staged.handle, self._at(name))
+        else:
+            os.link(staged.handle, self._at(name))
         self.sync()
 
-    def put(self, name: str, data: bytes) -> None:
-        """Write and publish a small file."""
-        with self.staged(name, [data]) as staged:
-            self.publish(staged, name)
+    def remove_all(self) -> None:
+        with suppress(FileNotFoundError):
+            for name in os.listdir(self.path):
+                self.remove(name)
+            os.rmdir(self.path)
 
     def remove(self, name: str) -> None:
         """Remove a file; one that is not there is removed already."""
@@ -148,12 +235,12 @@ class Folder:
                 fcntl.flock(fd, fcntl.LOCK_UN)
             os.close(fd)
 
-    def sweep(self) -> list[str]:
+    def sweep(self, is_own: object = None) -> list[str]:
         """Remove what dead writers left under temporary names; the names removed."""
         return [
             name
             for name in os.listdir(self.path)
-            if _TEMPORARY.fullmatch(name) and self._remove_if_abandoned(self._at(name))
+            if TEMPORARY.fullmatch(name) and self._remove_if_abandoned(self._at(name))
         ]
 
     def _at(self, name: str) -> str:
@@ -161,7 +248,7 @@ class Folder:
 
     def _create_temporary(self, name: str) -> tuple[int, str]:
         for _ in range(_CREATE_ATTEMPTS):
-            path = self._at(f".{name}.{secrets.token_hex(6)}.tmp")
+            path = self._at(f".{name}.{host_mark()}{secrets.token_hex(3)}.tmp")
             fd = self._files.create(path)
             # Until the lock is ours a sweeper may take the file for abandoned: then it has no name now.
             if _try_lock(fd) is not False and os.fstat(fd).st_nlink > 0:
@@ -169,18 +256,16 @@ class Folder:
             os.close(fd)
         raise OSError(errno.EAGAIN, "temporary files are swept away as they are made", self.path)
 
-    def _write(self, fd: int, parts: Iterable[bytes | memoryview]) -> tuple[str, int]:
-        digest = hashlib.sha256()
+    def _write(self, fd: int, parts: Iterable[bytes | memoryview]) -> int:
         offset = 0
         for part in parts:
-            digest.update(part)
             left = memoryview(part)
             while left:
-                written = self._files.pwrite(fd, left, offset)
+                written = self._files.pwrite(fd, left[:PIECE_BYTES], offset)
                 offset += written
                 left = left[written:]
         self._files.fsync(fd)
-        return digest.hexdigest(), offset
+        return offset
 
     def _wait_for_lock(self, fd: int) -> None:
         give_up = time.monotonic() + LOCK_LIMIT_S
@@ -198,7 +283,8 @@ class Folder:
         except OSError:
             return False  # finished in the meantime, or not ours to open
         try:
-            if _try_lock(fd) is not True:
+            free, ours = _try_lock(fd), path.split(".")[-2].startswith(host_mark())
+            if free is False or not ((free and ours) or is_old(Stat(0, os.fstat(fd).st_mtime))):
                 return False
             self._files.unlink(path)
             return True
@@ -220,102 +306,6 @@ def _try_lock(fd: int) -> bool | None:
     return True
 
 
-class StorageBackend(Protocol):
-    """Where bytes are kept by name. Names are relative paths with `/`; all raise `CheckpointError`
-    for what the storage says, `FileNotFoundError` for a name that is not there."""
-
-    async def read(self, name: str) -> bytes: ...
-
-    async def write(self, name: str, data: bytes) -> None: ...
-
-    async def exists(self, name: str) -> bool: ...
-
-    async def delete(self, name: str) -> None: ...
-
-    async def list(self, prefix: str = "") -> list[str]: ...
-
-    async def stat(self, name: str) -> Stat: ...
-
-
-class LocalBackend:
-    """Bytes by name below one directory. A `write` is atomic and durable when it returns.
-
-    The calls run in threads of the running loop's pool. Errors: `MisuseError` for names that lead out of
-    the directory, `FileNotFoundError`, `CheckpointError` for what the file system says.
-    """
-
-    def __init__(self, directory: str | os.PathLike[str], files: Files | None = None) -> None:
-        self.directory = os.path.abspath(os.fspath(directory))
-        self._files = files
-
-    async def read(self, name: str) -> bytes:
-        folder, last = self._place(name)
-        return await asyncio.to_thread(_translated, folder.read, last)
-
-    async def write(self, name: str, data: bytes) -> None:
-        """Returns when the bytes are durable under their name."""
-        folder, last = self._place(name)
-        await asyncio.to_thread(_translated, self._write, folder, last, data)
-
-    async def exists(self, name: str) -> bool:
-        folder, last = self._place(name)
-        return await asyncio.to_thread(os.path.isfile, os.path.join(folder.path, last))
-
-    async def delete(self, name: str) -> None:
-        folder, last = self._place(name)
-        await asyncio.to_thread(_translated, self._delete, folder, last)
-
-    async def list(self, prefix: str = "") -> list[str]:
-        """The names that begin with `prefix`, sorted."""
-        return await asyncio.to_thread(_names_below, self.directory, prefix)
-
-    async def stat(self, name: str) -> Stat:
-        folder, last = self._place(name)
-        found = await asyncio.to_thread(_translated, folder.stat, last)
-        return Stat(found.st_size, found.st_mtime)
-
-    def _place(self, name: str) -> tuple[Folder, str]:
-        parts = name.split("/")
-        if (
-            not all(parts)
-            or {".", ".."} & set(parts)
-            or "\0" in name
-            or _TEMPORARY.fullmatch(parts[-1])
-        ):
-            raise MisuseError(
-                f"{name!r} is no name in {self.directory}: allowed are relative paths such as "
-                "'run-1/checkpoint-5.ckpt', without '.' and '..'"
-            )
-        return Folder(os.path.join(self.directory, *parts[:-1]), self._files), parts[-1]
-
-    def _write(self, folder: Folder, name: str, data: bytes) -> None:
-        folder.create()
-        folder.sweep()
-        with folder.staged(name, pieces(memoryview(data).cast("B"), None)) as staged:
-            folder.publish(staged, name)
-
-    def _delete(self, folder: Folder, name: str) -> None:
-        folder.stat(name)
-        folder.remove(name)
-        folder.sync()
-
-
-def _names_below(directory: str, prefix: str) -> list[str]:
-    found = []
-    for path, _, names in os.walk(directory):
-        below = os.path.relpath(path, directory).replace(os.sep, "/") + "/"
-        below = "" if below == "./" else below
-        found += [below + name for name in names if not _TEMPORARY.fullmatch(name)]
-    return sorted(name for name in found if name.startswith(prefix))
-
-
-def _translated(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call, and tell what the file system says as an error of ours."""
-    try:
-        return function(*args, **kwargs)
-    except FileNotFoundError:
-        raise
-    except OSError as error:
-        raise CheckpointError(
-            f"{error.filename or 'storage'}: {error.strerror or error}"
-        ) from error
+def host_mark() -> str:
+    """The first six digits in the names of this host's temporary files."""
+    return hashlib.sha256(os.fsencode(os.uname().nodename)).hexdigest()[:6]

@@ -1,0 +1,3 @@
+"""Worker groups: one program drives many workers. A group is a role that is added to the program's job."""
+
+from runtime.cluster.hosting import ddp as ddp

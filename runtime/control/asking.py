@@ -1,15 +1,16 @@
 """Asking the control plane: one number a question, until it is answered, withdrawn, or out of time.
 
-The hosting agent and every other process ask alike; they differ in how a command travels (`carry`).
 A question keeps its number when it has to be sent again, so that it is run once. When its time is up it
 is withdrawn, and the withdrawal brings either the reason in words or an answer that was just in time:
-nobody is both counted as arrived and told that it timed out.
+nobody is both counted as arrived and told that it timed out, unless the control plane does not answer at all.
+
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -46,14 +47,27 @@ class Asker:
         self._patience = patience
         self._last = 0
         self._open: set[int] = set()
+        self._carried: set[asyncio.Future[Any]] = set()
+        self._given_up = deque[int](maxlen=64)
+        self._moves = 0
 
-    async def ask(
-        self, machine: str, message: Message, timeout: float | None = None, *, quiet: bool = False
-    ) -> Any:
+    def moved(self) -> None:
+        """There is another master: all that is open is sent again, and so is what may not have reached the last one."""
+        self._moves += 1
+        for future in list(self._carried):
+            future.cancel()
+        for number in self._given_up:
+            self._give_up(number)
+
+    def _abandon(self, number: int) -> None:
+        self._given_up.append(number)
+        self._give_up(number)
+
+    async def ask(self, machine: str, message: Message, timeout: float | None = None) -> Any:
         """The machine's answer. Raises its error, or `Timeout` saying in words what was missing, or
         `PeerLostError` when the control plane cannot be reached for that long.
 
-        `timeout`: seconds, None for no limit. After 10 s it logs once what it waits for, unless `quiet`.
+        `timeout`: seconds, None for no limit. After 10 s it logs once what it waits for, unless the message says `quiet`.
         Cancelling withdraws the question.
         """
         if timeout is not None and not timeout >= 0:
@@ -61,9 +75,9 @@ class Asker:
         number = self._number()
         command = {"op": "ask", "machine": machine, "message": message}
         try:
-            return await self._answer(number, command, timeout, quiet)
+            return await self._answer(number, command, timeout, "quiet" in message)
         except asyncio.CancelledError:
-            self._give_up(number)
+            self._abandon(number)
             raise
         finally:
             self._open.discard(number)
@@ -75,7 +89,9 @@ class Asker:
 
     def _send(self, number: int, command: dict[str, Any]) -> asyncio.Future[Any]:
         still_open = sorted(other for other in self._open if other < number)
-        return self._carry(number, {**command, "open": still_open})
+        self._carried.add(future := self._carry(number, {**command, "open": still_open}))
+        future.add_done_callback(self._carried.discard)
+        return future
 
     async def _answer(
         self, number: int, command: dict[str, Any], timeout: float | None, quiet: bool
@@ -84,7 +100,7 @@ class Asker:
         started = clock()
         deadline = None if timeout is None else started + timeout
         say_at = None if quiet else started + _SAY_AFTER_S
-        backoff, unreachable_since = Backoff(self._random), 0.0
+        backoff, unreachable_since = Backoff(self._random, limit=0.5), dict[int, float]()
         future = self._send(number, command)
         try:
             while True:
@@ -97,8 +113,9 @@ class Asker:
                 if deadline is not None and now >= deadline:
                     return await self._withdraw(number, future, now - started)
                 if future.done():
-                    unreachable_since = unreachable_since or now
-                    if now - unreachable_since > self._patience:
+                    if future.cancelled():
+                        unreachable_since.clear()
+                    elif now - unreachable_since.setdefault(self._moves, now) > self._patience:
                         raise _gone(future)
                     await backoff.wait()
                     future = self._send(number, command)
@@ -117,8 +134,8 @@ class Asker:
         if reply is not None and reply["answer"] is not None:
             return _unpack(reply["answer"])
         if reply is None:
-            self._give_up(number)
-            why = "the control plane does not answer"
+            self._abandon(number)
+            why = "the control plane does not answer; it may have carried this out"
         else:
             why = reply["why"] or "the control plane had not got to it"
         raise Timeout(f"timed out after {waited:.1f} s: {why}", waited_s=waited)
@@ -135,6 +152,9 @@ class Asker:
         future = self._send(number, command)
         try:
             await asyncio.wait({future}, timeout=_WITHDRAW_S)
+            if future.cancelled():  # the master has moved
+                await asyncio.wait({future := self._send(number, command)}, timeout=_WITHDRAW_S)
+
             if not future.done() or _unreachable(future):
                 return None
             reply: dict[str, Any] = _unpack(future.result())

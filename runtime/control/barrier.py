@@ -10,7 +10,8 @@ A barrier that cannot complete any more, since a member is gone for good, breaks
 and everybody who comes later, gets `BarrierBroken` naming who is missing. A member that is being
 restarted is waited for.
 
-Who the members are is told by the membership: {"op": "member", name, role, state, peer, gone, cause}.
+Who the members are is told by the machine "actors": {"op": "member", name, role, state, peer, gone, cause}. A member
+in the state "removed" is not waited for any more.
 """
 
 from __future__ import annotations
@@ -18,16 +19,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.messages import (
-    Operation,
-    asked,
-    call_from,
-    call_state,
-    flag,
-    listed,
-    operation,
-    text,
-)
+from runtime.control.messages import Operation, asked, flag, listed, operation, text
 from runtime.errors import BarrierBroken, MisuseError
 from runtime.machine import Call, Effect, Emit, Fail, Message, Reply
 
@@ -53,14 +45,19 @@ _Key = tuple[str, str]
 
 
 class Barrier:
-    """The machine "barrier". Operations: arrive{name, role?}, and member{…} from the membership.
+    """The machine "barrier". Operations: arrive{name, role?}, and member{…}.
 
     `arrive` without a role means the caller's own. It is answered {"generation": n}, where n counts
     the completed barriers of the job.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, visitors: str = "") -> None:
+        self._visitors = visitors
+        """The role of programs that come and go: "*" leaves them out."""
         self._members: dict[str, _Member] = {}
+        self._scopes: dict[str, dict[str, _Member]] = {}
+        self._gone: dict[str, set[str]] = {}
+        """By scope, its members and those gone for good: an arrival need not look at all members."""
         self._actor_of: dict[str, str] = {}
         """Peer id to actor, of the newest incarnations only."""
         self._arrived: dict[_Key, dict[str, list[Call]]] = {}
@@ -93,7 +90,7 @@ class Barrier:
             return None
         key, _ = self._waits[call]
         names, arrived = self._expected(key[0]), self._arrived[key]
-        missing = [f"{n} ({self._members[n].state})" for n in names if n not in arrived]
+        missing = [_described(n, member) for n, member in names.items() if n not in arrived]
         return (
             f"{_called(key)}: {len(arrived)} of {len(names)} have arrived, "
             f"waiting for {listed(missing)}"
@@ -105,7 +102,7 @@ class Barrier:
             "arrived": [
                 [
                     *key,
-                    [[name, [call_state(call) for call in calls]] for name, calls in there.items()],
+                    [[name, [list(call) for call in calls]] for name, calls in there.items()],
                 ]
                 for key, there in self._arrived.items()
             ],
@@ -113,13 +110,14 @@ class Barrier:
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        self._members = {name: _Member(**item) for name, item in state["members"].items()}
-        self._actor_of = {m.peer: n for n, m in self._members.items() if m.state in _LIVE}
+        self._members, self._scopes, self._gone, self._actor_of = {}, {}, {}, {}
+        for name, item in state["members"].items():
+            self._note(name, _Member(**item))
         self._arrived, self._waits = {}, {}
         for scope, barrier, there in state["arrived"]:
             for actor, calls in there:
                 for call in calls:
-                    self._enter((scope, barrier), actor, call_from(call))
+                    self._enter((scope, barrier), actor, Call(*call))
         self._completed = state["completed"]
 
     # -- arrivals -----------------------------------------------------------------------------
@@ -139,7 +137,7 @@ class Barrier:
         if actor not in names:
             raise MisuseError(
                 f"{actor} cannot arrive at barrier {name!r} of role {role!r}: it is no member of it; "
-                f"members are {listed(names)}"
+                f"members are {listed(list(names))}"
             )
         broken = self._broken((role, name))
         if broken is not None:
@@ -168,8 +166,7 @@ class Barrier:
 
     def _maybe_complete(self, key: _Key) -> list[Effect]:
         """Release everybody if everybody is there."""
-        arrived = self._arrived[key]
-        if any(name not in arrived for name in self._expected(key[0])):
+        if len(self._arrived[key]) < len(self._expected(key[0])):
             return []
         self._completed += 1
         return [Reply(call, {"generation": self._completed}) for call in self._forget(key)]
@@ -182,9 +179,9 @@ class Barrier:
 
     def _broken(self, key: _Key) -> BarrierBroken | None:
         """The error of a barrier that cannot complete any more."""
-        gone = [name for name in self._expected(key[0]) if self._members[name].gone]
-        if not gone:
+        if not self._gone[key[0]]:
             return None
+        gone = [name for name, member in self._expected(key[0]).items() if member.gone]
         causes = [f"{name} ({self._members[name].cause or 'ended'})" for name in gone]
         return BarrierBroken(
             f"{_called(key)} cannot complete: gone for good: {listed(causes)}",
@@ -194,10 +191,18 @@ class Barrier:
 
     # -- members ------------------------------------------------------------------------------
 
-    def _expected(self, scope: str) -> list[str]:
-        if scope == EVERYBODY:
-            return list(self._members)
-        return [name for name, member in self._members.items() if member.role == scope]
+    def _expected(self, scope: str) -> dict[str, _Member]:
+        return self._scopes.get(scope, {})
+
+    def _note(self, name: str, member: _Member) -> None:
+        self._members[name] = member
+        if member.state in _LIVE:
+            self._actor_of[member.peer] = name
+        for scope in [member.role] if member.role == self._visitors else [member.role, EVERYBODY]:
+            self._scopes.setdefault(scope, {})[name] = member
+            self._gone.setdefault(scope, set()).discard(name)
+            if member.gone:
+                self._gone[scope].add(name)
 
     def _member(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         name, role = text(message, "name"), text(message, "role")
@@ -207,18 +212,31 @@ class Barrier:
         if old is not None and old.peer and (old.peer != peer or state not in _LIVE):
             self._actor_of.pop(old.peer, None)
             self.lost(old.peer, "ended", now)  # What an older incarnation arrived at is void.
-        self._members[name] = new
-        if state in _LIVE:
-            self._actor_of[peer] = name
+        if state == "removed":
+            return self._remove(name, role)
+        self._note(name, new)
         if not new.gone:
             return []
         effects: list[Effect] = []
         for key in [key for key in self._arrived if key[0] in (role, EVERYBODY)]:
-            broken = self._broken(key)
-            assert broken is not None
-            effects.append(Emit({"kind": "barrier broken", "reason": broken.reason}))
-            effects += [Fail(call, broken) for call in self._forget(key)]
+            if (broken := self._broken(key)) is not None:  # "*" does not miss a visitor
+                effects.append(Emit({"kind": "barrier broken", "reason": broken.reason}))
+                effects += [Fail(call, broken) for call in self._forget(key)]
         return effects
+
+    def _remove(self, name: str, role: str) -> list[Effect]:
+        self._members.pop(name, None)
+        for scope in self._scopes.keys() & {role, EVERYBODY}:
+            self._scopes[scope].pop(name, None)
+            self._gone[scope].discard(name)
+            if not self._scopes[scope]:
+                del self._scopes[scope], self._gone[scope]
+        return [effect for key in list(self._arrived) for effect in self._maybe_complete(key)]
+
+
+def _described(name: str, member: _Member) -> str:
+    """A script counts as starting until it joins, though it may have run for long."""
+    return name if member.state == "starting" else f"{name} ({member.state})"
 
 
 def _called(key: _Key) -> str:

@@ -1,33 +1,23 @@
 """What a process knows of its job, and its way to the control plane.
 
-`ControlClient` joins its process to the membership, keeps a picture of the others by one long poll,
+`ControlClient` joins its process to the job, hears of ended processes and of changed roles by one long poll,
 tells the endpoint who is dead, and is the `Directory` that calls by name go through. The functions that
-users call (`barrier`, `kv`, …) stand in `control.public` and can be had from here, too.
+users call (`barrier`, `kv`, …) stand in `control.public`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.aio import Backoff, Service
 from runtime.control.asking import Asker
-from runtime.control.messages import listed
-from runtime.control.public import Entry as Entry
-from runtime.control.public import Member as Member
-from runtime.control.public import barrier as barrier
-from runtime.control.public import barrier_async as barrier_async
-from runtime.control.public import kv as kv
-from runtime.control.public import master as master
-from runtime.control.public import master_async as master_async
-from runtime.control.public import members as members
-from runtime.control.public import members_async as members_async
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
-from runtime.job import ActorInfo
+from runtime.job import ActorInfo, ranks_of
 from runtime.machine import Message
 from runtime.peer.context import PeerAddress
 
@@ -36,20 +26,32 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_FATE_S = 3.0
+_FATE_S = 2.0
 _LEAVE_S = 2.0
-_LOOK_AGAIN_S = 0.25
-_ENDED = ("exited", "failed")
+
+
+class Member(NamedTuple):
+    """One actor of the job, as the control plane sees it. `id` is its name, `address` that of its newest
+    process. `state`: expected, starting, running, restarting (also between its return and its exit code), exited, failed."""
+
+    id: str
+    role: str
+    rank: int
+    host: str
+    address: str
+    incarnation: int
+    state: str
+    metadata: dict[str, Any]
+    step: int | None = None
+    epoch: int | None = None
 
 
 class ControlClient(Service):
     """One process's access to the control plane at `control`; implements `peer.context.Directory`.
 
-    `me`: which actor this process is (None: not an actor; it then hears nothing of the others), `incarnation`
-    the number of its start, `actors` the plan. `patience`: seconds for which a
-    question is repeated when the control plane cannot be reached. `told` gets what machines send to this
-    process, each message once and in order; it counts as taken when what `told` gives has been awaited, and
-    what comes of that is the answer.
+    `me`: which actor this process is (None: not an actor; it then hears nothing of the others). `actors`: those of the
+    job as of the news `version`. `patience`: seconds for which a question is repeated when the control plane cannot be
+    reached.
     """
 
     def __init__(
@@ -58,26 +60,23 @@ class ControlClient(Service):
         control: PeerAddress,
         *,
         me: ActorInfo | None,
-        incarnation: int = 0,
+        version: int = 0,
         actors: Sequence[ActorInfo] = (),
         patience: float = 3.0,
     ) -> None:
         super().__init__("control client")
         self._endpoint, self._control = endpoint, control
-        self._me, self._peer, self._incarnation = me, endpoint.peer, incarnation
-        self._actors = {actor.name: actor for actor in actors}
+        self._me, self._peer, self._version = me, endpoint.peer, version
+        self._roles: dict[str, list[ActorInfo]] = {}
+        """Replaced as a whole: other threads read it."""
+        for actor in sorted(actors, key=lambda actor: actor.rank):
+            self._roles.setdefault(actor.role, []).append(actor)
         self._asker = Asker(self._carry, self._give_up, Random(endpoint.peer), patience)
         self._known: dict[str, PeerAddress] = {}
         self._resolving: dict[str, asyncio.Task[PeerAddress | RuntimeFault]] = {}
         self._causes: dict[str, str] = {}
+        self.view = 0
         self._watching: asyncio.Task[None] | None = None
-        self.told: Callable[[Message], Awaitable[object] | None] | None = None
-        self._heard = 0
-
-    @property
-    def control(self) -> PeerAddress:
-        """Where the control plane is."""
-        return self._control
 
     async def ask(self, machine: str, message: Message, timeout: float | None = None) -> Any:
         """Ask a machine of the control plane. Raises its error; `Timeout` after `timeout` seconds
@@ -85,35 +84,34 @@ class ControlClient(Service):
         Cancelling withdraws the question."""
         return await self._asker.ask(machine, message, timeout)
 
-    # -- membership ---------------------------------------------------------------------------
+    def move(self, view: int, master: PeerAddress) -> bool:
+        """Ask the master of that view from now on; False if that is no news."""
+        if is_news := view > self.view:
+            self.view, self._control = view, master
+            self._asker.moved()
+        return is_news
+
+    async def follow(self, home: PeerAddress) -> None:
+        """Hear from this host's agent whenever the master has moved."""
+        while True:
+            try:
+                view, *master = await self._endpoint.call(home, "control.master", (self.view,))
+                self.move(view, PeerAddress(*master))
+            except RuntimeFault:
+                await asyncio.sleep(1.0)
+
+    # -- members ------------------------------------------------------------------------------
 
     async def join(self, address: str, metadata: Mapping[str, Any] | None = None) -> None:
         """Tell the job that this process runs and listens at `address`."""
-        who = self._identity("join")
         await self.ask(
-            "membership",
-            {"op": "join", **who, "address": address, "metadata": dict(metadata or {})},
+            "actors", {"op": "join", "address": address, "metadata": dict(metadata or {})}
         )
 
     async def all_returned(self) -> None:
         """Tell the job that this process's program has returned, and wait until all others have."""
-        me = self._identity("return")
-        try:
-            await self.ask("supervision", {"op": "returned", **me})
-            await asyncio.Event().wait()  # this process is stopped then
-        except MisuseError:
-            # Nobody directs a job that torchrun has started: its ranks look themselves.
-            name = {"op": "register", "name": f"returned:{me['name']}"}
-            await self.ask("directory", name)
-            while not await self._others_returned(me["name"]):  # noqa: ASYNC110 - nobody tells
-                await asyncio.sleep(_LOOK_AGAIN_S)
-
-    async def _others_returned(self, me: str) -> bool:
-        names = await self.ask("directory", {"op": "names"})
-        return all(
-            member.id == me or member.state in _ENDED or f"returned:{member.id}" in names
-            for member in await self.members()
-        )
+        await self.ask("actors", {"op": "returned"})
+        await self.ask("actors", {"op": "finished", "quiet": True})
 
     async def leave(self, *, final: bool = False) -> None:
         """Tell the job that this process ends. `final`: it is not started again, and may go on by itself.
@@ -121,23 +119,24 @@ class ControlClient(Service):
         if self._watching is not None:
             self._watching.cancel()  # who has left is not answered any more
         try:
-            message = {"op": "leave", **self._identity("leave"), "final": final}
-            await self.ask("membership", message, timeout=_LEAVE_S)
+            await self.ask("actors", {"op": "leave", "final": final}, timeout=_LEAVE_S)
         except (PeerLostError, TimeoutError, Closed) as error:
             logger.info("left without being heard: %s", error)
 
-    def _identity(self, op: str) -> dict[str, Any]:
-        if self._me is None:
-            raise MisuseError(f"{self._peer} is no actor of the job and cannot {op}")
-        return {"name": self._me.name, "incarnation": self._incarnation, "peer": self._peer}
-
     async def members(self, timeout: float | None = None) -> list[Member]:
         """Every actor of the job, in plan order."""
-        facts = await self.ask("membership", {"op": "members"}, timeout)
+        steps = (await self.ask("master", {"op": "heard"}, timeout))["steps"]
+        facts = await self.ask("actors", {"op": "members"}, timeout)
+        fields = ("name", "role", "rank", "host", "address", "incarnation", "state", "metadata")
         return [
-            Member(item["name"], *(item[key] for key in Member._fields if key != "id"))
+            Member._make([*(item[key] for key in fields), steps.get(item["name"]), None])
             for item in facts
         ]
+
+    @property
+    def address(self) -> PeerAddress:
+        """Of the agent that holds the control plane."""
+        return self._control
 
     def master(self) -> Member:
         """The agent that holds the control plane."""
@@ -161,17 +160,16 @@ class ControlClient(Service):
     # -- Directory ----------------------------------------------------------------------------
 
     def roles(self) -> Mapping[str, list[ActorInfo]]:
-        """Every planned actor by role, in rank order."""
-        roles: dict[str, list[ActorInfo]] = {}
-        for actor in sorted(self._actors.values(), key=lambda actor: actor.rank):
-            roles.setdefault(actor.role, []).append(actor)
-        return roles
+        """Every actor by role, in rank order, as far as this process has heard."""
+        return self._roles
+
+    async def refresh(self) -> None:
+        """Bring `roles` up to date."""
+        self._take(await self.ask("actors", {"op": "news", "since": self._version}))
 
     async def resolve(self, name: str) -> PeerAddress:
         """Where an actor is; a role's name alone means its rank 0. See `Directory.resolve`."""
-        name = name if name in self._actors or f"{name}-0" not in self._actors else f"{name}-0"
-        if name not in self._actors:
-            raise MisuseError(f"the job has no actor {name!r}; it has {listed(list(self._actors))}")
+        name = name if name.rpartition("-")[2].isdecimal() else f"{name}-0"
         if name in self._known:
             return self._known[name]
         task = self._resolving.get(name)
@@ -188,7 +186,7 @@ class ControlClient(Service):
 
     async def _resolve(self, name: str) -> PeerAddress | RuntimeFault:
         try:
-            found = await self.ask("membership", {"op": "resolve", "name": name})
+            found = await self.ask("actors", {"op": "resolve", "name": name})
         except RuntimeFault as error:
             return error
         finally:
@@ -200,50 +198,55 @@ class ControlClient(Service):
 
     async def fate(self, peer: str) -> str | None:
         """Why a process died, None when nobody knows that it did. See `Directory.fate`."""
-        if peer == self._control.peer:
-            return None  # there is nobody to ask
+        if peer == self._control.peer or peer.startswith("@agent"):
+            return None  # only the ends of actors are kept
         if peer in self._causes:
             return self._causes[peer]
         try:
-            verdict = await self.ask("membership", {"op": "fate", "peer": peer}, timeout=_FATE_S)
+            cause: str | None = await self.ask("actors", {"op": "fate", "peer": peer}, _FATE_S)
         except RuntimeFault:
             return None
-        cause: str | None = verdict["cause"]
         return cause
 
     # -- life ---------------------------------------------------------------------------------
 
     async def _on_start(self) -> None:
-        self._endpoint.export("control.told", self._on_told)
         if self._me is not None:
             self._watching = self.serve(self._watch(), "watch")
 
     async def _watch(self) -> None:
-        """Keep up with the membership, one long poll after the other."""
-        version, backoff = 0, Backoff(Random(self._peer), limit=5.0)
+        """Keep up with the job, one long poll after the other."""
+        backoff = Backoff(Random(self._peer), limit=5.0)
         while True:
-            message = {"op": "watch", "since": version}
+            message = {"op": "news", "since": self._version, "wait": True, "quiet": True}
             try:
-                news = await self._asker.ask("membership", message, quiet=True)
+                news = await self._asker.ask("actors", message)
             except MisuseError as error:
                 # We were given up, though we live: what we know of others stays as it is.
                 logger.error("this process is no part of the job any more: %s", error)
                 await asyncio.Event().wait()
             except RuntimeFault as error:
-                logger.info("the membership cannot be watched at the moment: %s", error)
+                logger.info("the job cannot be watched at the moment: %s", error)
                 await backoff.wait()
                 continue
             backoff.reset()
-            version = news["version"]
-            for change in news["changes"]:
-                self._take(change)
+            self._take(news)
 
-    def _take(self, change: Mapping[str, Any]) -> None:
-        known = self._known.get(change["name"])
-        if known is not None and (known.peer != change["peer"] or change["state"] != "running"):
-            del self._known[change["name"]]
-        for _, peer, cause in change["ended"]:
+    def _take(self, news: Mapping[str, Any]) -> None:
+        if news["version"] <= self._version:
+            return
+        self._version, old = news["version"], self._roles
+        self._roles = {
+            role: old[role]
+            if hosts is None
+            else ranks_of(role, hosts, old[role][0].spec if role in old else None)
+            for role, hosts in news["roles"].items()
+        }
+        for peer, cause in news["ended"].items():
             self._causes[peer] = cause
+            name = peer.rpartition(".")[0]
+            if name in self._known and self._known[name].peer == peer:
+                del self._known[name]
             if peer != self._peer:
                 self._endpoint.lose(peer, cause)
 
@@ -260,10 +263,3 @@ class ControlClient(Service):
             return
         with suppress(RuntimeFault):  # it is said in the midst of a cancellation, which must go on
             self._endpoint.cast(self._control, "control.cancelled", (number,))
-
-    async def _on_told(self, number: int, message: dict[str, Any]) -> object:
-        if number > self._heard and self.told is not None:  # else it comes a second time
-            self._heard = number
-            if (taken := self.told(message)) is not None:
-                return await taken
-        return None

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.messages import Operation, asked, call_from, call_state, flag, operation, text
+from runtime.control.messages import Operation, asked, flag, operation, text
 from runtime.errors import MisuseError
-from runtime.machine import Call, Effect, Message, Reply
+from runtime.machine import Call, Changed, Effect, Later, Message, Reply
 
 
 @dataclass(slots=True)
@@ -24,16 +24,16 @@ class NameDirectory:
     """The machine "directory".
 
     Operations: register{name, value, last?} -> {} (a second living owner: `MisuseError`; `last`: from now on nobody owns
-    it, `value` stays until somebody does), unregister{name} ->
-    {}, lookup{name} -> {"owner", "value"} (waits until the name is there), names{owner?} -> [names] (of all, or of one process).
+    it, `value` stays until somebody does),
+    lookup{name} -> {"owner", "value"} (waits until the name is there), names{owner?} -> [names] (of all, or of one process).
     """
+
+    questions = ("lookup", "names")
 
     def __init__(self) -> None:
         self._names: dict[str, _Name] = {}
-        self._lookups: dict[Call, str] = {}
         self._operations: dict[str, Operation] = {
             "register": self._register,
-            "unregister": self._unregister,
             "lookup": self._lookup,
             "names": self._list,
         }
@@ -50,27 +50,22 @@ class NameDirectory:
         return None
 
     def cancelled(self, call: Call, now: float) -> list[Effect]:
-        self._lookups.pop(call, None)
         return []
 
     def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
         self._names = {name: item for name, item in self._names.items() if item.owner != peer}
-        self._lookups = {call: name for call, name in self._lookups.items() if call.client != peer}
         return []
 
     def why(self, call: Call) -> str | None:
-        name = self._lookups.get(call)
-        return None if name is None else f"waiting for somebody to own the name {name!r}"
+        return None
 
     def dump(self) -> dict[str, Any]:
         return {
             "names": {name: asdict(item) for name, item in self._names.items()},
-            "lookups": [[call_state(call), name] for call, name in self._lookups.items()],
         }
 
     def load(self, state: dict[str, Any]) -> None:
         self._names = {name: _Name(**item) for name, item in state["names"].items()}
-        self._lookups = {call_from(call): name for call, name in state["lookups"]}
 
     # -- operations ---------------------------------------------------------------------------
 
@@ -81,31 +76,15 @@ class NameDirectory:
             raise MisuseError(f"the name {name!r} is owned by {taken.owner}, which is alive")
         owner = "" if flag(message, "last", False) else call.client
         self._names[name] = _Name(owner, message.get("value"))
-        waiting = [call for call, wanted in self._lookups.items() if wanted == name]
-        for waiter in waiting:
-            del self._lookups[waiter]
-        return [Reply(call, {}), *(self._found(waiter, name) for waiter in waiting)]
-
-    def _unregister(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        call, name = asked(message, call), text(message, "name")
-        taken = self._names.get(name)
-        if taken is not None and taken.owner != call.client:
-            raise MisuseError(f"{call.client} cannot give back {name!r}: {taken.owner} owns it")
-        self._names.pop(name, None)
-        return [Reply(call, {})]
+        return [Reply(call, {}), Changed(f"name {name}")]
 
     def _lookup(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         call, name = asked(message, call), text(message, "name")
         if name in self._names:
-            return [self._found(call, name)]
-        self._lookups[call] = name
-        return []
+            return [Reply(call, asdict(self._names[name]))]
+        return [Later(f"name {name}", f"waiting for somebody to own the name {name!r}")]
 
     def _list(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         owner = text(message, "owner", "")
         found = sorted(name for name, item in self._names.items() if owner in ("", item.owner))
         return [Reply(asked(message, call), found)]
-
-    def _found(self, call: Call, name: str) -> Reply:
-        item = self._names[name]
-        return Reply(call, {"owner": item.owner, "value": item.value})

@@ -13,47 +13,36 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.messages import (
-    Operation,
-    asked,
-    call_from,
-    call_state,
-    operation,
-    seconds,
-    text,
-    whole,
-)
+from runtime.control.messages import Operation, asked, operation, seconds, text, whole
 from runtime.errors import MisuseError, VersionConflict
-from runtime.machine import Call, Effect, Message, Reply
+from runtime.machine import Call, Changed, Effect, Later, Message, Reply
 
 
 @dataclass(slots=True)
 class _Entry:
     value: Any
     version: int
-    ttl_s: float | None = None
     expires: float | None = None
 
 
 class Kv:
     """The machine "kv".
 
-    Operations: get{key} (alias entry) -> {"value", "version", "lease"} (version 0 when absent; lease:
+    Operations: get{key} -> {"value", "version", "lease"} (version 0 when absent; lease:
     seconds left, or None), put{key, value, if_version?, ttl_s?} -> {"version"}, delete{key,
-    if_version?} -> {"deleted"}, watch{key, since} -> as get, keys{prefix} -> [keys]. `value`: msgpack types.
+    if_version?} -> {"deleted"}, watch{key, since} -> as get. `value`: msgpack types.
     """
+
+    questions = ("get", "watch")
 
     def __init__(self) -> None:
         self._entries: dict[str, _Entry] = {}
-        self._watches: dict[Call, tuple[str, int]] = {}
         self._version = 0
         self._operations: dict[str, Operation] = {
             "get": self._get,
-            "entry": self._get,
             "put": self._put,
             "delete": self._delete,
             "watch": self._watch,
-            "keys": self._keys,
         }
 
     # -- the machine --------------------------------------------------------------------------
@@ -68,7 +57,7 @@ class Kv:
         ]
         for key in expired:
             del self._entries[key]
-            effects += self._tell(key, now)
+            effects += _changed(key)
         return effects
 
     def deadline(self) -> float | None:
@@ -77,33 +66,23 @@ class Kv:
         )
 
     def cancelled(self, call: Call, now: float) -> list[Effect]:
-        self._watches.pop(call, None)
         return []
 
     def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
-        for call in [call for call in self._watches if call.client == peer]:
-            del self._watches[call]
         return []
 
     def why(self, call: Call) -> str | None:
-        if call not in self._watches:
-            return None
-        key, since = self._watches[call]
-        return (
-            f"waiting for key {key!r} to change" if since else f"waiting for key {key!r} to appear"
-        )
+        return None
 
     def dump(self) -> dict[str, Any]:
         return {
             "version": self._version,
             "entries": {key: asdict(entry) for key, entry in self._entries.items()},
-            "watches": [[call_state(c), key, since] for c, (key, since) in self._watches.items()],
         }
 
     def load(self, state: dict[str, Any]) -> None:
         self._version = state["version"]
         self._entries = {key: _Entry(**entry) for key, entry in state["entries"].items()}
-        self._watches = {call_from(call): (key, since) for call, key, since in state["watches"]}
 
     # -- operations ---------------------------------------------------------------------------
 
@@ -115,8 +94,8 @@ class Kv:
         self._check(message, key, now)
         self._version += 1
         expires = None if ttl_s is None else now + ttl_s
-        self._entries[key] = _Entry(message.get("value"), self._version, ttl_s, expires)
-        effects = self._tell(key, now)
+        self._entries[key] = _Entry(message.get("value"), self._version, expires)
+        effects = _changed(key)
         return effects if call is None else [Reply(call, {"version": self._version}), *effects]
 
     def _delete(self, message: Message, call: Call | None, now: float) -> list[Effect]:
@@ -125,20 +104,15 @@ class Kv:
         found = self._live(key, now) is not None
         if found:
             del self._entries[key]
-        effects = self._tell(key, now) if found else []
+        effects = _changed(key) if found else []
         return effects if call is None else [Reply(call, {"deleted": found}), *effects]
 
     def _watch(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         call, key, since = asked(message, call), _key(message), whole(message, "since", 0)
         if self._version_of(key, now) != since:
             return [Reply(call, self._facts(key, now))]
-        self._watches[call] = (key, since)
-        return []
-
-    def _keys(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        prefix = text(message, "prefix", "")
         return [
-            Reply(asked(message, call), sorted(k for k in self._entries if k.startswith(prefix)))
+            Later(f"key {key}", f"waiting for key {key!r} to {'change' if since else 'appear'}")
         ]
 
     # -- parts --------------------------------------------------------------------------------
@@ -173,21 +147,13 @@ class Kv:
         left = None if entry.expires is None else entry.expires - now
         return {"value": entry.value, "version": entry.version, "lease": left}
 
-    def _tell(self, key: str, now: float) -> list[Effect]:
-        """Answer those who watch a key that has just changed, if it is news to them."""
-        version = self._version_of(key, now)
-        calls = [
-            c
-            for c, (watched, since) in self._watches.items()
-            if watched == key and since != version
-        ]
-        for call in calls:
-            del self._watches[call]
-        return [Reply(call, self._facts(key, now)) for call in calls]
-
 
 def _key(message: Message) -> str:
     key = text(message, "key")
     if not key:
         raise MisuseError(f"{message.get('op')!r} needs a key that is not empty")
     return key
+
+
+def _changed(key: str) -> list[Effect]:
+    return [Changed(f"key {key}")]

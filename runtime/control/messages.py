@@ -19,7 +19,7 @@ Operation = Callable[[Message, Call | None, float], list[Effect]]
 """What a machine does for one verb."""
 
 
-def operation(machine: str, operations: Mapping[str, Operation], message: Message) -> Operation:
+def operation(machine: str, operations: Mapping[str, T], message: Message) -> T:
     """The operation that the message's verb names; `MisuseError` lists those that there are."""
     found = operations.get(str(message.get("op")))
     if found is None:
@@ -77,17 +77,6 @@ def asked(message: Message, call: Call | None) -> Call:
     if call is None:
         raise MisuseError(f"{message.get('op')!r} must be asked, not just sent: it has an answer")
     return call
-
-
-def call_state(call: Call) -> list[Any]:
-    """A call as plain data."""
-    return [call.client, call.id]
-
-
-def call_from(state: Any) -> Call:
-    """The call that `call_state` wrote down."""
-    client, number = state
-    return Call(client, number)
 
 
 def error_state(error: Exception) -> dict[str, Any]:

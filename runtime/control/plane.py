@@ -1,10 +1,10 @@
 """The control plane: machines that it does not know, one log of entries, answers given once.
 
-Everything that happens to the plane is an `Entry`: a message, a tick, a caller that gave up, a process
+Everything that changes the plane is an `Entry`: a message, a tick, a caller that gave up, a process
 that was lost. `apply` is the only way in, and what it does depends on nothing but the entries so far; so
-the same entries on another voter give the same state, waiting callers included. With one voter an
-entry is applied as soon as it is made (`handle`, `tick`, `cancelled`, `lost` make one each), and
-there is nothing to keep of it.
+the same entries on another voter give the same state, waiting callers included. `handle`, `tick`, `cancelled`
+and `lost` make one each.
+
 
 A command carries a `Call`, (client, number), that stays the same when it is sent again. The plane
 keeps each answer until the client no longer asks for it: every command brings the numbers that are
@@ -17,16 +17,19 @@ was lost is fenced: nothing that it says later is heard.
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from runtime.control.actors import Actors
 from runtime.control.barrier import Barrier
+from runtime.control.commits import Commits
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import Kv
-from runtime.control.membership import Membership
+from runtime.control.ledger import Ledger
+from runtime.control.locks import Locks
 from runtime.control.messages import asked, error_from, error_state, listed, mapping, text, whole
-from runtime.control.rendezvous import Rendezvous
 from runtime.errors import MisuseError
 from runtime.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
 
@@ -61,44 +64,60 @@ class _Client:
         return number >= self.newest or number in self.open
 
 
-def standard_machines(*, heartbeat_timeout: float = 10.0) -> dict[str, Machine]:
-    """The machines that every job's control plane has."""
+def standard_machines(visitors: str = "") -> dict[str, Machine]:
+    """The machines that every job's control plane has. `visitors`: the role of programs that attach."""
     return {
-        "membership": Membership(heartbeat_timeout=heartbeat_timeout),
-        "rendezvous": Rendezvous(),
-        "barrier": Barrier(),
+        "actors": Actors(visitors),
+        "barrier": Barrier(visitors),
         "kv": Kv(),
+        "locks": Locks(),
         "directory": NameDirectory(),
+        "commits": Commits(),
+        "ledger": Ledger(),
     }
 
 
 class Plane:
     """Composes machines and is one itself.
 
-    Messages: ask{machine, message, open}, withdraw{id, open} -> {"why", "answer"}, why{id, open} ->
-    {"why"}. `open`: numbers of the client's earlier commands that it has no answer to yet. A
+    Messages: ask{machine, message, open}, withdraw{id, open} -> {"why", "answer"}.
+    `open`: numbers of the client's earlier commands that it has no answer to yet. A
     withdrawal that comes too late hands over the answer: a wait is either withdrawn or answered.
     """
 
     def __init__(
-        self, machines: Mapping[str, Machine], *, listeners: Sequence[str] = ("barrier",)
+        self, machines: Mapping[str, Machine], *, listeners: Sequence[str] = ("barrier", "commits")
     ) -> None:
         self._machines = dict(machines)
         self._listeners = [name for name in listeners if name in machines]
         self._clients: dict[str, _Client] = {}
         self._fenced: dict[str, str] = {}
         self._stamp = 0.0
-        self._index = 0
+        self.agents: dict[str, dict[str, Any]] = {}
+        """Those that are not lost, each with the event "agent" that told of it."""
+        self.is_over = False
+        """The job has ended."""
+        self.journal: list[bytes] | None = None
+        """Gets each entry, for the other voters."""
 
     @property
     def machines(self) -> Mapping[str, Machine]:
         """The machines by name: to be read, never to be changed."""
         return self._machines
 
+    def refusal(self, call: Call) -> list[Effect]:
+        """The answer to a process that was lost; nothing for any other."""
+        if (cause := self._fenced.get(call.client)) is None:
+            return []
+        return [
+            Fail(call, MisuseError(f"{call.client} was declared lost ({cause}); it is not heard"))
+        ]
+
     def apply(self, entry: Entry) -> list[Effect]:
         """Take the next entry of the log. Log time never goes back."""
+        if self.journal is not None:
+            self.journal.append(pickle.dumps(entry))
         self._stamp = now = max(self._stamp, entry.now)
-        self._index += 1
         if entry.kind == "tick":
             return self._apply_tick(now)
         if entry.kind == "lost":
@@ -139,14 +158,17 @@ class Plane:
         }
         return {
             "stamp": self._stamp,
-            "index": self._index,
+            "agents": dict(self.agents),
+            "is_over": self.is_over,
             "clients": clients,
             "fenced": dict(self._fenced),
             "machines": {name: machine.dump() for name, machine in self._machines.items()},
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        self._stamp, self._index = state["stamp"], state["index"]
+        self._stamp = state["stamp"]
+
+        self.agents, self.is_over = dict(state["agents"]), state["is_over"]
         self._fenced = dict(state["fenced"])
         self._clients = {}
         for name, (newest, still_open, waiting, answers) in state["clients"].items():
@@ -161,12 +183,7 @@ class Plane:
         if call is None:
             return self._run(message, None, now)
         if call.client in self._fenced:
-            cause = self._fenced[call.client]
-            return [
-                Fail(
-                    call, MisuseError(f"{call.client} was declared lost ({cause}); it is not heard")
-                )
-            ]
+            return self.refusal(call)
         client = self._clients.setdefault(call.client, _Client())
         effects = self._acknowledge(client, message, call, now)
         if not client.wants(call.id) or call.id in client.waiting:
@@ -218,10 +235,8 @@ class Plane:
     def _own(self, message: Message, call: Call, now: float) -> list[Effect]:
         """The plane's own operations."""
         op, about = message.get("op"), Call(call.client, whole(message, "id"))
-        if op == "why":
-            return [Reply(call, {"why": self.why(about)})]
         if op != "withdraw":
-            raise MisuseError(f"the plane has no operation {op!r}; it has ask, why, withdraw")
+            raise MisuseError(f"the plane has no operation {op!r}; it has ask, withdraw")
         why, answer = self.why(about), self._clients[call.client].answers.get(about.id)
         if answer is not None:
             return [Reply(call, {"why": why, "answer": answer})]
@@ -256,6 +271,7 @@ class Plane:
         if len(self._fenced) > _FENCED_KEPT:
             del self._fenced[next(iter(self._fenced))]
         self._clients.pop(peer, None)
+        self.agents.pop(peer, None)
         effects: list[Effect] = []
         for machine in self._machines.values():
             effects += self._sift(machine.lost(peer, cause, now), now)
@@ -291,6 +307,9 @@ class Plane:
         return True
 
     def _hand_on(self, event: Message, now: float) -> list[Effect]:
+        self.is_over |= event.get("kind") == "ended"
+        if event.get("kind") == "agent":
+            self.agents[event["peer"]] = dict(event)
         if event.get("kind") == "lost":
             return self._apply_lost(str(event["peer"]), str(event["cause"]), now)
         effects: list[Effect] = []

@@ -8,37 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any, NamedTuple, TypeVar
 
-from runtime.errors import Closed, MisuseError
+from runtime.control.client import ControlClient, Member
+from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.machine import Message
 from runtime.peer.context import current
 from runtime.wire.codec import decode, encode
 
-if TYPE_CHECKING:
-    from runtime.control.client import ControlClient
-
 T = TypeVar("T")
 
+_CLOSED = "the runtime of this process was closed meanwhile"
 _VALUE_LIMIT = 1 << 20
 """Bytes of one value in `kv`."""
-
-
-class Member(NamedTuple):
-    """One actor of the job, as the membership sees it. `id` is its name, `address` that of its newest
-    process. `state`: expected, starting, running, restarting, exited, failed."""
-
-    id: str
-    role: str
-    rank: int
-    host: str
-    address: str
-    incarnation: int
-    state: str
-    metadata: dict[str, Any]
-    step: int | None = None
-    epoch: int | None = None
 
 
 class Entry(NamedTuple):
@@ -57,34 +42,32 @@ def _client() -> ControlClient:
     return client
 
 
-def _blocking(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str) -> T:
+def blocking(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str) -> T:
     """Run `work` on the node's loop while this thread waits."""
     loop = current().loop
-    if _running_loop() is loop:
+    if asyncio._get_running_loop() is loop:
         raise MisuseError(f"this would block the runtime's own loop: use `await {twin}(...)` here")
     future = asyncio.run_coroutine_threadsafe(work(_client()), loop)
     try:
         return future.result()
     except concurrent.futures.CancelledError:
-        raise Closed("the runtime of this process was closed meanwhile") from None
+        raise Closed(_CLOSED) from None
     finally:
         future.cancel()  # Only where the wait was interrupted (Ctrl-C): then nobody waits any more.
         del future  # or its error, by its traceback, would hold on to itself
 
 
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
-
-
-async def _awaited(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
+async def awaited(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
     """Run `work` on the node's loop, from whichever loop this is."""
     loop = current().loop
     if asyncio.get_running_loop() is loop:
         return await work(_client())
-    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(_client()), loop))
+    try:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(_client()), loop))
+    except asyncio.CancelledError:
+        if (task := asyncio.current_task()) is None or task.cancelling():
+            raise
+        raise Closed(_CLOSED) from None
 
 
 def _arrive(name: str, role: str | None, timeout: float | None) -> Callable[..., Any]:
@@ -100,26 +83,60 @@ def barrier(name: str, role: str | None = None, timeout: float | None = None) ->
     again at once. Raises `Timeout` after `timeout` seconds (None: no limit; the arrival is withdrawn),
     `BarrierBroken` naming the members that are gone for good; one that is restarted is waited for.
     """
-    _blocking(_arrive(name, role, timeout), "barrier_async")
+    blocking(_arrive(name, role, timeout), "barrier_async")
 
 
 async def barrier_async(name: str, role: str | None = None, timeout: float | None = None) -> None:
     """As `barrier`. Cancelling withdraws the arrival."""
-    await _awaited(_arrive(name, role, timeout))
+    await awaited(_arrive(name, role, timeout))
+
+
+@contextmanager
+def lock(name: str, timeout: float | None = None) -> Iterator[int]:
+    """`with lock(name) as number:` is entered by one caller of the job at a time, in the order of their coming.
+
+    It is not reentrant. A holder that dies or is cut off loses it; `number` rises with each holder, so storage can refuse an
+    earlier one. Raises `Timeout` after `timeout` seconds, naming the holder."""
+    claim = {"name": name, "claim": os.urandom(8).hex()}
+    try:
+        yield blocking(
+            lambda client: client.ask("locks", {"op": "acquire", **claim}, timeout), "lock_async"
+        )
+    finally:
+        _release(claim)
+
+
+@asynccontextmanager
+async def lock_async(name: str, timeout: float | None = None) -> AsyncIterator[int]:
+    """As `lock`, for `async with`."""
+    claim = {"name": name, "claim": os.urandom(8).hex()}
+    try:
+        yield await awaited(lambda client: client.ask("locks", {"op": "acquire", **claim}, timeout))
+    finally:
+        _release(claim)
+
+
+def _release(claim: Message) -> None:
+    """Nobody waits for it, so nothing can interrupt it. A wait that was given up may have got the lock, too."""
+    with suppress(RuntimeFault):
+        asyncio.run_coroutine_threadsafe(
+            _client().ask("locks", {"op": "release", **claim}), current().loop
+        )
 
 
 def members(timeout: float | None = None) -> list[Member]:
     """Every actor of the job, in plan order, running or not."""
-    return _blocking(lambda client: client.members(timeout), "members_async")
+    return blocking(lambda client: client.members(timeout), "members_async")
 
 
 async def members_async(timeout: float | None = None) -> list[Member]:
     """As `members`."""
-    return await _awaited(lambda client: client.members(timeout))
+    return await awaited(lambda client: client.members(timeout))
 
 
 def master() -> Member:
-    """The agent that holds the control plane at the moment."""
+    """The agent that holds the control plane at the moment, as a `Member`. The key in its address is a public one."""
+
     return _client().master()
 
 
@@ -137,21 +154,21 @@ class KeyValue:
 
     def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
         """The value of a key, `default` where there is none."""
-        return _blocking(lambda client: _get(client, key, default, timeout), "kv.get_async")
+        return blocking(lambda client: _get(client, key, default, timeout), "kv.get_async")
 
     async def get_async(
         self, key: str, default: Any = None, *, timeout: float | None = None
     ) -> Any:
         """As `get`."""
-        return await _awaited(lambda client: _get(client, key, default, timeout))
+        return await awaited(lambda client: _get(client, key, default, timeout))
 
     def get_entry(self, key: str, *, timeout: float | None = None) -> Entry:
         """Value, version and lease of a key; value None and version 0 where there is none."""
-        return _blocking(lambda client: _entry(client, key, timeout), "kv.get_entry_async")
+        return blocking(lambda client: _entry(client, key, timeout), "kv.get_entry_async")
 
     async def get_entry_async(self, key: str, *, timeout: float | None = None) -> Entry:
         """As `get_entry`."""
-        return await _awaited(lambda client: _entry(client, key, timeout))
+        return await awaited(lambda client: _entry(client, key, timeout))
 
     def put(
         self,
@@ -168,7 +185,7 @@ class KeyValue:
         `VersionConflict`. `ttl_s`: the key vanishes that many seconds after its last `put`.
         """
         message = _put_message(key, value, if_version, ttl_s)
-        return _blocking(lambda client: _put(client, message, timeout), "kv.put_async")
+        return blocking(lambda client: _put(client, message, timeout), "kv.put_async")
 
     def put_async(
         self,
@@ -181,19 +198,19 @@ class KeyValue:
     ) -> Coroutine[Any, Any, int]:
         """As `put`. The value is taken now."""
         message = _put_message(key, value, if_version, ttl_s)
-        return _awaited(lambda client: _put(client, message, timeout))
+        return awaited(lambda client: _put(client, message, timeout))
 
     def delete(
         self, key: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> bool:
         """Take a key away; whether there was one. `if_version` as in `put`."""
-        return _blocking(lambda c: _delete(c, key, if_version, timeout), "kv.delete_async")
+        return blocking(lambda c: _delete(c, key, if_version, timeout), "kv.delete_async")
 
     async def delete_async(
         self, key: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> bool:
         """As `delete`."""
-        return await _awaited(lambda client: _delete(client, key, if_version, timeout))
+        return await awaited(lambda client: _delete(client, key, if_version, timeout))
 
     def watch(self, key: str, *, timeout: float | None = None) -> Iterator[Entry]:
         """The key's entry now (if there is one), then each time it has changed; version 0: deleted.
@@ -203,7 +220,7 @@ class KeyValue:
         seen = 0
         while True:
             wait = _watch_from(key, seen, timeout)
-            entry = _blocking(wait, "kv.watch_async")
+            entry = blocking(wait, "kv.watch_async")
             seen = entry.version
             yield entry
 
@@ -211,7 +228,7 @@ class KeyValue:
         """As `watch`."""
         seen = 0
         while True:
-            entry = await _awaited(_watch_from(key, seen, timeout))
+            entry = await awaited(_watch_from(key, seen, timeout))
             seen = entry.version
             yield entry
 

@@ -246,6 +246,7 @@ class DataQueue(Generic[T]):
         except TimeoutError:
             return []
         except Closed as error:
+            _raise_unless_drained(error)
             raise Empty(str(error)) from None
 
     def _get(
@@ -301,8 +302,8 @@ class DataQueue(Generic[T]):
         while True:
             try:
                 items = self.get()
-            except Closed:
-                return
+            except Closed as error:
+                return _raise_unless_drained(error)
             yield from items
 
     async def __aiter__(self) -> AsyncIterator[T]:
@@ -310,7 +311,8 @@ class DataQueue(Generic[T]):
         while True:
             try:
                 items = await self.get_async()
-            except Closed:
+            except Closed as error:
+                _raise_unless_drained(error)
                 return
             for item in items:
                 yield item
@@ -420,3 +422,9 @@ def _taken(timeout: float | None, answer: tuple[Any, list[Encoded]]) -> None:
         raise Full(why, taken)
     if why is not None:
         raise Timeout(f"not all went in within {timeout:g} s: {why}", timeout or 0.0, taken)
+
+
+def _raise_unless_drained(error: Closed) -> None:
+    """The end of the job closes a queue, too, but must not look like the end of its items."""
+    if "closed and empty" not in str(error):
+        raise error

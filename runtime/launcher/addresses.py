@@ -1,28 +1,32 @@
-"""Which address of each host the others are to use: what may be tried, who tries whom, and what follows.
+"""Chooses the address of each host: the first host listens on all of its own, and the others try them.
 
-An interface that is up says nothing about who can reach it (a docker bridge has the same address on every
-host), so addresses are tried (`probe.py`) and this module decides: an address counts when every host that
-tried it got through. Of those, the ones that the user's names stand for go first, then private before
-public before link-local ones, IPv4 before IPv6; then the network that most hosts share; then the quickest.
+An interface that is up says nothing about who can reach it (a docker bridge has the same address on every host).
+The first host gets its best address that all reach; each other host the address that it reached that one from.
+The agents' part is `probe.py`.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import asyncio
+import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from runtime.errors import WireError
+from runtime.launcher.link import AgentLink, HostsFailed
+from runtime.launcher.ssh import Failure
+from runtime.processes.channel import Kind
 
 MOST_CANDIDATES = 16
-"""So many addresses of one host are tried at most."""
+_PATIENCE_S = (0.3, 1.7)
+"""The second try is made only if the first one did not reach the address that the user named, or any."""
+_REPLY_S, _RESOLVE_S = 5.0, 1.0
 
-MOST_PARTNERS = 16
-"""So many other hosts each host tries at most: what is tried grows with the hosts, not with their square."""
-
-_ALL_TRY = 4  # the first hosts are tried by everyone: the control plane is there
-_NAMED = 3  # so many hosts are named in one reason
-_MOST_FAILURES = 16  # where hardly anybody reaches anybody, these tell enough
+_Tried = Mapping[str, Mapping[str, "Candidate | str"]]
+"""By host and address of the first host: the address that it was reached from, or why it was not."""
 
 
 class Candidate(NamedTuple):
@@ -31,16 +35,6 @@ class Candidate(NamedTuple):
     address: str
     interface: str = ""
     preferred: bool = False
-
-
-class Trial(NamedTuple):
-    """What host `by` met at an address of `host`: the `seconds` to connect; None: not, for a `reason`."""
-
-    by: str
-    host: str
-    address: str
-    seconds: float | None
-    reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -56,8 +50,31 @@ class Chosen:
     def variables(self, host: str) -> dict[str, str]:
         """What tells torch's back-ends of it. Gloo would else go by the host's name; NCCL looks for itself
         and may use several interfaces, so only a wish goes before that."""
-        names = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")[: 1 + self.wished]
-        return dict.fromkeys(names, self.interface[host])
+        name = self.interface[host]
+        exact = {"NCCL_SOCKET_IFNAME": f"={name}"}  # a bare name would be a prefix
+        return {"GLOO_SOCKET_IFNAME": name} | (exact if self.wished else {})
+
+
+async def choose_addresses(
+    links: Sequence[AgentLink], iface: Sequence[str] = (), port_range: tuple[int, int] | None = None
+) -> Chosen:
+    """The addresses of these hosts, among `iface` if that names any. Nothing else may use the links meanwhile.
+
+    Raises `HostsFailed`: hosts without such an address, and those that do not reach the first one.
+    """
+    found = await asyncio.gather(*(_candidates_of(link, iface) for link in links))
+    known = dict(zip(links, found, strict=True))
+    if lacking := [_no_address(link, iface) for link in links if not known[link]]:
+        raise HostsFailed.of(lacking)
+    chosen = {links[0].host.name: found[0][0]}
+    if len(links) > 1:
+        chosen = await _probe(known, port_range, wished=bool(iface))
+    return Chosen(
+        {host: candidate.address for host, candidate in chosen.items()},
+        {host: candidate.interface for host, candidate in chosen.items()},
+        _sources(links),
+        wished=bool(iface),
+    )
 
 
 def candidates(
@@ -84,129 +101,93 @@ def _fits(interface: str, address: str, wanted: str) -> bool:
 
 
 def _kind(candidate: Candidate) -> tuple[bool, int, int]:
-    """The best kind is the least."""
+    """Sorts named before private before public before link-local addresses, and IPv4 before IPv6."""
     ip = ip_address(candidate.address)
     return not candidate.preferred, 2 if ip.is_link_local else int(ip.is_global), ip.version
 
 
-def partners(count: int) -> list[tuple[int, ...]]:
-    """Whom each of `count` hosts tries: all others, or the first few and its next neighbours."""
-    found = []
-    for mine in range(count):
-        after = [(mine + step) % count for step in range(1, min(count, MOST_PARTNERS + 1))]
-        chosen = dict.fromkeys([*(i for i in range(min(count, _ALL_TRY)) if i != mine), *after])
-        found.append(tuple(chosen)[:MOST_PARTNERS])
-    return found
+async def _candidates_of(link: AgentLink, iface: Sequence[str]) -> tuple[Candidate, ...]:
+    assert link.hello is not None
+    named: list[str] = []
+    with suppress(OSError, UnicodeError, TimeoutError):  # an alias of ssh, or a resolver that hangs
+        async with asyncio.timeout(_RESOLVE_S):
+            resolve = asyncio.get_running_loop().getaddrinfo
+            named = [str(at[0]) for *_, at in await resolve(link.host.addr or link.host.name, None)]
+    return candidates(link.hello.addresses, named, iface)
 
 
-def choose(
-    known: Mapping[str, Sequence[Candidate]], trials: Sequence[Trial]
-) -> tuple[dict[str, Candidate], list[tuple[str, str]]]:
-    """A candidate for every host; or none, and (host, reason) for what keeps the hosts apart.
-
-    `known`: what was tried, by host. The other hosts follow the first one into its network.
-    """
-    missed = [trial for trial in trials if trial.seconds is None]
-    bad = {(trial.host, trial.address) for trial in missed}
-    good = {
-        host: _best([each for each in mine if (host, each.address) not in bad])
-        for host, mine in known.items()
-    }
-    if not all(good.values()):
-        return {}, _failures(known, missed)
-    slowest: dict[tuple[str, str], float] = {}
-    for trial in trials:
-        key = trial.host, trial.address
-        slowest[key] = max(slowest.get(key, 0.0), trial.seconds or 0.0)
-    (first, *others), some = good, [*good.values()][1 : MOST_PARTNERS + 1]
-
-    def choice(host: str, among: Sequence[Sequence[Candidate]]) -> Candidate:
-        def worth(mine: Candidate) -> tuple[float, float]:
-            kinship = sum(max(_kinship(mine, other) for other in theirs) for theirs in among)
-            return kinship, -slowest.get((host, mine.address), 0.0)
-
-        return max(good[host], key=worth)
-
-    leading = choice(first, some)
-    return {first: leading, **{host: choice(host, [[leading]]) for host in others}}, []
+def _no_address(link: AgentLink, iface: Sequence[str]) -> Failure:
+    assert link.hello is not None
+    has = ", ".join(f"{address} ({name})" for name, address in link.hello.addresses)
+    wanted = f" of --iface {','.join(iface)}" if iface else ""
+    return Failure(link.host.name, f"no address{wanted}; it has {has or 'none at all'}")
 
 
-def _best(reached: Sequence[Candidate]) -> list[Candidate]:
-    """Those of the best kind. They are in order."""
-    return [each for each in reached if _kind(each) == _kind(reached[0])]
+def _sources(links: Iterable[AgentLink]) -> tuple[str, ...]:
+    """Every address that a host of the job, or the launcher, may come from."""
+    found: dict[str, None] = {}
+    for link in links:
+        assert link.hello is not None  # else there was no greeting
+        found |= dict.fromkeys(address for _, address in link.hello.addresses)
+        with suppress(ValueError):  # "", or "UNKNOWN" of an sshd that was reached by a pipe
+            found |= dict.fromkeys(filter(ip_address, [link.hello.ssh_client]))
+    return tuple(found)
 
 
-def _kinship(one: Candidate, other: Candidate) -> float:
-    """How much of two addresses is alike from the left, 0 to 1: more within a network than between."""
-    mine, theirs = ip_address(one.address), ip_address(other.address)
-    if mine.version != theirs.version:
-        return 0.0
-    return 1 - (int(mine) ^ int(theirs)).bit_length() / mine.max_prefixlen
+async def _probe(
+    known: Mapping[AgentLink, Sequence[Candidate]], ports: tuple[int, int] | None, *, wished: bool
+) -> dict[str, Candidate]:
+    (first, *others), secret = known, os.urandom(32)
+    listen = {"op": "listen", "addresses": [own.address for own in known[first]], "ports": ports}
+    reply = await _ask(first, {**listen, "secret": secret})
+    targets = [own for own in known[first] if own.address in reply["opened"]]
+    if not targets:
+        why = ", ".join(f"{address}: {why}" for address, why in reply["refused"].items())
+        reason = f"cannot listen on any of its addresses ({why})"
+        raise HostsFailed.of([Failure(first.host.name, reason, True)])
+
+    async def trial(link: AgentLink, patience: float) -> dict[str, Candidate | str]:
+        assert link.hello is not None
+        sources = [own.address for own in known[link] if own.preferred or wished]
+        sources += [] if wished else [""]
+        command = {"op": "try", "targets": reply["opened"], "sources": sources, "secret": secret}
+        met = (await _ask(link, {**command, "patience": patience}))["met"]
+        own = {at.partition("%")[0]: Candidate(at, name) for name, at in link.hello.addresses}
+        return {to: why or own.get(source, known[link][0]) for to, (source, why) in met.items()}
+
+    for patience in _PATIENCE_S:
+        trials = await asyncio.gather(*(trial(link, patience) for link in others))
+        tried = {link.host.name: met for link, met in zip(others, trials, strict=True)}
+        best = max(targets, key=lambda target: len(_reached(tried, target)))
+        chosen = _reached(tried, best)
+        if len(chosen) == len(others) and best.preferred == targets[0].preferred:
+            break
+    if missing := [host for host in tried if host not in chosen]:
+        raise HostsFailed.of([_apart(host, first.host.name, targets, tried) for host in missing])
+    return {first.host.name: best, **chosen}
 
 
-# Why not
+def _reached(tried: _Tried, target: Candidate) -> dict[str, Candidate]:
+    met = {host: trials[target.address] for host, trials in tried.items()}
+    return {host: source for host, source in met.items() if isinstance(source, Candidate)}
 
 
-def _failures(
-    known: Mapping[str, Sequence[Candidate]], missed: Sequence[Trial]
-) -> list[tuple[str, str]]:
-    """Few hosts that explain it all: one that is cut off is named, not everybody who misses it."""
-    misses = Counter((trial.by, trial.host) for trial in missed)
-    apart = {pair for pair, count in misses.items() if count == len(known[pair[1]])}
-    if not apart:  # everybody is reached somewhere, but not all at one address
-        return [
-            (host, "no address of it is reached by all: " + _why(host, known, missed, who=True))
-            for host, mine in known.items()
-            if {each.address for each in mine} == {t.address for t in missed if t.host == host}
-        ]
-    failures: list[tuple[str, str]] = []
-    order = {host: number for number, host in enumerate(known)}
-    while apart and len(failures) < _MOST_FAILURES:
-        counts = Counter(host for pair in apart for host in pair)
-        host = max(counts, key=lambda name: (counts[name], order[name]))
-        failures.append((host, _apart(host, apart, known, missed)))
-        apart = {pair for pair in apart if host not in pair}
-    return sorted(failures, key=lambda failure: order[failure[0]])
+def _apart(host: str, first: str, targets: Sequence[Candidate], tried: _Tried) -> Failure:
+    met = ((target, tried[host][target.address]) for target in targets)
+    words = (f"{to.address} ({to.interface}): {why}" for to, why in met if isinstance(why, str))
+    return Failure(host, f"it cannot reach {first} at {', '.join(words)}", True)
 
 
-def _apart(
-    host: str,
-    apart: Collection[tuple[str, str]],
-    known: Mapping[str, Sequence[Candidate]],
-    missed: Sequence[Trial],
-) -> str:
-    order = list(known)
-    by = sorted((by for by, other in apart if other == host), key=order.index)
-    of = sorted((other for by, other in apart if by == host), key=order.index)
-    words = []
-    if by:
-        mine = [trial for trial in missed if trial.host == host and (trial.by, host) in apart]
-        words.append(f"{_names(by)} cannot reach it ({_why(host, known, mine)})")
-    if of:
-        mine = [trial for trial in missed if trial.by == host]
-        where = "" if by else f" ({_why(of[0], known, mine)})"
-        words.append(f"it cannot reach {_names(of)}{where}")
-    return "; ".join(words)
-
-
-def _why(
-    host: str,
-    known: Mapping[str, Sequence[Candidate]],
-    missed: Sequence[Trial],
-    *,
-    who: bool = False,
-) -> str:
-    """ "10.0.0.3 (eth0): no route to host, 172.17.0.1 (docker0): …"; with `who`, from which hosts."""
-    words = []
-    for each in known[host]:
-        mine = [t for t in missed if (t.host, t.address) == (host, each.address)]
-        if mine:
-            where = f"{each.address} ({each.interface})" if each.interface else each.address
-            where += f" from {_names([t.by for t in mine])}" if who else ""
-            words.append(f"{where}: {mine[0].reason}")
-    return ", ".join(words)
-
-
-def _names(hosts: Sequence[str]) -> str:
-    more = len(hosts) - _NAMED
-    return ", ".join(hosts[:_NAMED]) + (f" and {more} others" if more > 0 else "")
+async def _ask(link: AgentLink, command: dict[str, Any]) -> dict[str, Any]:
+    link.channel.send_message(Kind.COMMAND, command)
+    try:
+        async with asyncio.timeout(_REPLY_S + command.get("patience", 0)):
+            while (frame := await link.channel.receive()) is not None:
+                if (message := frame.message()).get("event") == "probed":
+                    return message
+        reason = f"its agent ended: {link.last_words()}"
+    except TimeoutError:
+        reason = f"its agent gave no answer within {_REPLY_S:g} s"
+    except WireError as error:
+        reason = str(error)
+    raise HostsFailed.of([Failure(link.host.name, reason, True)])

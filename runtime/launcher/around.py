@@ -7,11 +7,15 @@ import re
 import socket
 import sys
 from datetime import datetime
+from glob import glob
 
 from runtime.errors import ConfigError
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.plan import Facts
 from runtime.launcher.prepare import needed_files
+from runtime.plan.devices import MASK, visible
+from runtime.plan.plan import Facts
+from runtime.processes import spawn
+from runtime.textfile import read_text
 
 _SIOCGIFCONF = 0x8912
 _IFREQ = "16sH2x4s16x"
@@ -20,12 +24,20 @@ _LOOPBACK_NET, _SCOPE_HOST, _SCOPE_LINK = 127, "10", "20"
 
 def look_around(options: LaunchOptions) -> Facts:
     """What this machine and its environment are."""
+    if unfit := spawn.why_unsupported():
+        raise ConfigError(unfit)
+    try:
+        cwd = os.getcwd()
+    except FileNotFoundError:
+        raise ConfigError(
+            'the working directory has been removed; enter it again: cd "$PWD"'
+        ) from None
     stamp = datetime.now().strftime("%Y%m%d-%H%M%S")
     files = {path: _read(path, path == options.hostfile) for path in needed_files(options)}
     named = " ".join((options.hosts or "", files.get(options.hostfile or "", "")))
     return Facts(
         job_id=f"{stamp}-{os.urandom(2).hex()}",
-        cwd=os.getcwd(),
+        cwd=cwd,
         python=sys.executable,
         own_names=own_names(named),
         cpu_count=len(os.sched_getaffinity(0)),
@@ -36,26 +48,20 @@ def look_around(options: LaunchOptions) -> Facts:
 
 
 def gpu_count() -> int:
-    """As many as CUDA would show, without asking CUDA."""
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    try:
-        found = len(os.listdir("/proc/driver/nvidia/gpus"))
-    except OSError:
-        found = 0
-    if visible is None:
-        return found
-    return min(found, len([word for word in visible.split(",") if word.strip() not in ("", "-1")]))
+    """As many as CUDA would show, without asking CUDA. In a container or a Slurm job, /proc lists all GPUs of the host.
+
+    `access` asks the device cgroup as `open` does, but does not wake the GPU."""
+    nodes = [path for path in glob("/dev/nvidia[0-9]*") if os.access(path, os.R_OK | os.W_OK)]
+    installed = min(len(nodes), len(glob("/proc/driver/nvidia/gpus/*") or nodes))
+    return len(visible(os.environ[MASK], installed)) if MASK in os.environ else installed
 
 
 def _read(path: str, of_hosts: bool) -> str:
     try:
-        with open(path, encoding="utf-8-sig") as file:
-            return file.read()
+        return read_text(path)
     except OSError as error:
         hint = "; hosts themselves go after --hosts" if of_hosts and {",", ":"} & set(path) else ""
         raise ConfigError(f"cannot read {path}: {error.strerror}{hint}") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"cannot read {path}: not UTF-8 text ({error.reason})") from error
 
 
 def own_names(named: str = "") -> tuple[str, ...]:
@@ -72,6 +78,15 @@ def own_names(named: str = "") -> tuple[str, ...]:
         *((socket.getfqdn(),) if meant else ()),
         *(address for _, address in interfaces()),
     )
+
+
+def source_towards(address: str) -> str:
+    """This machine's address on the route to that one. Raises `OSError`."""
+    with socket.socket(
+        socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM
+    ) as way:
+        way.connect((address, 9))  # sends nothing: it only picks a route
+        return str(way.getsockname()[0])
 
 
 def interfaces() -> list[tuple[str, str]]:

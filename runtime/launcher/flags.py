@@ -24,6 +24,18 @@ class Streams(NamedTuple):
         return self.by_local_rank.get(local_rank, self.default)
 
 
+def shown_streams(
+    local_rank: int, redirects: Streams | None, tee: Streams | None, only: frozenset[int] | None
+) -> frozenset[str]:
+    """What a worker shows on the console, by torchrun's options: redirected streams go to files alone,
+    unless they are tee'd; `only`: the local ranks that are shown at all."""
+    if only is not None and local_rank not in only:
+        return frozenset()
+    hidden = (redirects.of(local_rank) if redirects else 0) & ~(tee.of(local_rank) if tee else 0)
+    names = {1: "stdout", 2: "stderr"}
+    return frozenset(name for bit, name in names.items() if not hidden & bit)
+
+
 # Values. Each takes the text and returns the value, or raises ValueError with what is allowed.
 
 
@@ -127,7 +139,7 @@ def _pairs(text: str) -> dict[str, str]:
 
 
 def _endpoint(text: str) -> str:
-    host, colon, port = text.rpartition(":")
+    host, colon, port = ("", "", "") if text.endswith("]") else text.rpartition(":")
     host = host if colon else text
     if not host or (colon and not (port.isdecimal() and int(port) < 65536)):
         raise ValueError("must be HOST or HOST:PORT")
@@ -245,7 +257,7 @@ GROUPS: dict[str, tuple[Flag, ...]] = {
         Flag("-n -np --np", "workers in all, instead of --nproc-per-node", "N", _whole(1), "total"),
         Flag("--role", "name of the role (default)", "NAME", _text),
         Flag("--standalone", "one host, with a rendezvous of its own"),
-        Flag("--node-rank", "as torchrun's; the launcher starts all hosts itself", "N", _whole(0)),
+        Flag("--node-rank", "this node's place, when each is started by hand", "N", _whole(0)),
     ),
     "Where": (
         Flag("--hosts", "hosts with their slots; gpu[01-04]:8 is four", "H1:8,H2:8", _text),
@@ -258,6 +270,10 @@ GROUPS: dict[str, tuple[Flag, ...]] = {
         Flag("--iface --local-addr",
              "interfaces, networks or addresses that hosts talk by (found by trying)",
              "NAME|CIDR|ADDR,…", _ifaces, "iface"),
+        Flag("--witness", "a third host, without workers, so that a job of two outlives the first", "HOST", _text),
+        Flag("--spares", "keep the last N hosts free, to replace lost ones", "N", _whole(0)),
+        Flag("--join-timeout", "let hosts join, and wait so long for one that is needed (by hand: 600)",
+             "SECONDS", _seconds),
         Flag("--connect-timeout", "every host must have answered by then (30)", "SECONDS", _seconds),
         Flag("--sync", "copy this directory's changed files to the hosts first", "DIR", _path),
         Flag("--ssh-port", "port of ssh on the hosts", "PORT", _whole(1, 65535)),
@@ -271,11 +287,11 @@ GROUPS: dict[str, tuple[Flag, ...]] = {
         Flag("--master-addr", "address that rank 0 of a role listens on", "ADDR", _text),
         Flag("--master-port", "its port (a free one)", "PORT", _whole(0, 65535)),
         Flag("--port-range", "free ports are looked for here", "LOW:HIGH", _port_range),
-        Flag("--rdzv-backend", "as torchrun's; nothing depends on it", "NAME",
+        Flag("--rdzv-backend", "as torchrun's; with c10d, --node-rank is ignored", "NAME",
              _one_of("c10d", "static", "etcd", "etcd-v2")),
-        Flag("--rdzv-endpoint", "as torchrun's; nothing depends on it", "HOST:PORT",
+        Flag("--rdzv-endpoint", "where nodes that are started by hand meet (port 29400)", "HOST:PORT",
              _endpoint),
-        Flag("--rdzv-conf", "as torchrun's; nothing depends on it", "K=V,…", _pairs),
+        Flag("--rdzv-conf", "as torchrun's: join_timeout, last_call_timeout, is_host", "K=V,…", _pairs),
     ),
     "Environment of the workers": (
         Flag("-x --env", "set a variable, or pass this shell's on; repeatable", "NAME[=VALUE]",
@@ -283,7 +299,7 @@ GROUPS: dict[str, tuple[Flag, ...]] = {
         Flag("--env-file", "variables from a file of NAME=VALUE lines; repeatable", "FILE", _path,
              "env_files", many=True),
         Flag("--init-process-group", "set up torch.distributed before a script runs"),
-        Flag("--preload", "modules imported once, before workers are forked; none; repeatable",
+        Flag("--preload", "modules imported once, before workers are forked; `none` turns it off; repeatable",
              "MODULE,…", modules, many=True),
         Flag("--start-method", "how workers start (fork)", "fork|spawn", _one_of("fork", "spawn")),
     ),
@@ -313,10 +329,12 @@ GROUPS: dict[str, tuple[Flag, ...]] = {
         Flag("--shutdown-timeout", "grace between the request to stop and the kill (10)", "SECONDS",
              _seconds),
         Flag("--timeout", "end the job after so long, with exit code 124", "SECONDS", _seconds),
-        Flag("--drain-timeout", "how long a host outlives its workers while a save is written (60)",
+        Flag("--drain-timeout", "time to save after SIGTERM or SIGUSR1, and to finish writing at the job's end (60)",
              "SECONDS", _seconds),
     ),
     "The launcher itself": (
+        Flag("--name", "of the job, for status, logs and stop (the program's)", "NAME", _text),
+        Flag("--stdin", "the worker that reads the launcher's input (rank 0)", "ROLE-RANK|none", _text),
         Flag("--config", "settings (./runtime.toml, if there)", "FILE", _path, "config_file"),
         Flag("--detach", "leave the job running when the launcher has started it"),
         Flag("--dry-run", "print the plan and start nothing"),
@@ -326,3 +344,24 @@ GROUPS: dict[str, tuple[Flag, ...]] = {
 }  # fmt: skip
 FLAGS = tuple(flag for group in GROUPS.values() for flag in group)
 BY_NAME = {name: flag for flag in FLAGS for name in flag.spellings}
+
+
+_OF_OTHERS = {
+    "--num-processes --nprocs --ntasks": "write -n N, the workers of all hosts",
+    "--num-machines -N": "write --nnodes N",
+    "--machine-rank": "write --node-rank",
+    "--main-process-ip": "write --master-addr",
+    "--main-process-port": "write --master-port",
+    "--gpu-ids": "write --include localhost:0,1",
+    "--multi-gpu": "write --nproc-per-node gpu",
+    "--npernode -npernode --map-by": "write --nproc-per-node N",
+    "--machinefile -machinefile -hostfile": "write --hostfile",
+    "--mixed-precision": "write -x ACCELERATE_MIXED_PRECISION=bf16",
+    "--config-file --use-deepspeed --use-fsdp": "give accelerate's settings to Accelerator(...) in the script",
+    "--use-env --no-local-rank": "leave it out: workers get the variable LOCAL_RANK, never --local-rank",
+    "--virtual-local-rank": "leave it out; workers of a simple role with resource.accelerator see only their own GPUs",
+    "--run-path --signals-to-handle --allow-run-as-root --oversubscribe --same-network": "leave it out: it is not needed",
+    "--numa-binding --bind-to": "leave it out: workers are not bound to cores",
+}
+INSTEAD = {name: advice for names, advice in _OF_OTHERS.items() for name in names.split()}
+"""What to do about options of accelerate, mpirun, srun and torch's launchers that we do not have."""

@@ -16,9 +16,11 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from runtime.errors import WireError
-from runtime.launcher import spawn
-from runtime.launcher.channel import Channel, Frame, Frames, Kind
+from runtime.launcher import probe
 from runtime.launcher.ssh import Failure
+from runtime.processes import spawn
+from runtime.processes.channel import Channel, Frame, Kind
+from runtime.processes.jobdir import choose_job_dir
 from runtime.wire.frames import VERSION
 
 
@@ -41,6 +43,10 @@ class Hello(NamedTuple):
     ssh_client: str = ""
     process: tuple[int, int] = (0, 0)
     clock: float = 0.0
+    job_dir: str = ""
+    """Where the job's sockets can be."""
+    mask: str | None = None
+    """Its own `CUDA_VISIBLE_DEVICES`."""
 
 
 def describe(asked: Mapping[str, Any]) -> Hello:
@@ -60,6 +66,8 @@ def describe(asked: Mapping[str, Any]) -> Hello:
         ssh_client=os.environ.get("SSH_CONNECTION", "").partition(" ")[0],
         process=spawn.own_process(),
         clock=now(),
+        mask=os.environ.get("CUDA_VISIBLE_DEVICES"),
+        job_dir=choose_job_dir(os.urandom(4).hex(), os.environ),
     )
 
 
@@ -73,7 +81,7 @@ def _torch_version() -> str | None:
 
 
 def _problems(asked: Mapping[str, Any]) -> list[str]:
-    found = []
+    found = [unfit] if (unfit := spawn.why_unsupported()) else []
     workdir = asked.get("workdir", "")
     if workdir and (why := _lack(workdir, folder=True)):
         found.append(f"{why}: {workdir}")
@@ -112,27 +120,10 @@ def read_hello(frame: Frame | None) -> Hello:
         raise WireError("no greeting", str(error)) from None
 
 
-async def meet(channel: Channel, frame: Frame) -> tuple[Frames, Frame | None]:
-    """The agent's side: answer if `frame`, its first, greets, and take part in a probe of addresses.
-
-    Gives what to go on with: the channel, or one that dials others for the launcher besides; and the
-    first frame that is about neither.
-    """
-    asked = frame.message()
-    if asked["op"] != "greet":
-        return channel, frame
-    from runtime.launcher.relay import Relay  # it needs us
-
-    relay = Relay(channel)
-    await relay.start()
-    relay.send_message(Kind.EVENT, {"event": "hello", **describe(asked)._asdict()})
-    after = await relay.receive()
-    if after is not None and after.kind is Kind.COMMAND and after.message()["op"] == "probe":
-        from runtime.launcher import probe  # only where there are several hosts
-
-        await probe.serve(after.message(), relay)
-        after = await relay.receive()
-    return relay, after
+async def meet(channel: Channel, greeting: Frame) -> Frame | None:
+    """The agent's side: answer the greeting and take part in the probe of addresses. Gives the frame after that."""
+    channel.send_message(Kind.EVENT, {"event": "hello", **describe(greeting.message())._asdict()})
+    return await probe.serve(channel)
 
 
 def now() -> float:

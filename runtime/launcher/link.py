@@ -2,7 +2,7 @@
 
 Killing an ssh client leaves what it started alive on the other side: only the end of its input ends an agent.
 So closing a link is enough, and whatever happens to ssh or to us closes it. Who is dialled, and what the agents
-say of themselves, is the business of `dial.py`; links through other agents are that of `relay.py`.
+say of themselves, is the business of `dial.py`.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import signal
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from runtime.errors import RuntimeFault
-from runtime.launcher import spawn
-from runtime.launcher.channel import Channel, Frames
-from runtime.launcher.plan import Host
-from runtime.launcher.watch import Watch
+from runtime.plan.plan import Host
+from runtime.processes import spawn
+from runtime.processes.channel import Channel
+from runtime.processes.watch import Watch
 
 if TYPE_CHECKING:  # jobs of one host do without
     from runtime.launcher.greeting import Hello
-    from runtime.launcher.records import Way
     from runtime.launcher.ssh import Failure, LastWords
 
 UNREACHABLE, REFUSED, _LOST = 69, 2, 255
@@ -73,26 +73,20 @@ class _Tail(asyncio.Protocol):
 class AgentLink:
     """One agent: its host, the frames to and from it, and the local process that carries them.
 
-    `exit` is done when that process (the agent itself, or the ssh client) has ended; `stderr` holds the last
-    lines that it said. `way` leads to the host another time (None: no need, or not from elsewhere).
+    `exit` is done when that process (the agent's guard, or the ssh client) has ended; `stderr` holds the last
+    lines that it said.
 
-    A link that goes through another agent has no process: `pid` is 0, and `exit` is done when that agent says
-    so; `via` names its host, in words. `late_s`: how much later than others such a link is missed.
     """
 
-    via = ""
-    late_s = 0.0
     ahead_s = 0.0
     """How far the host's clock is ahead of ours."""
     noise = ""
     """The last line before the marker."""
 
-    def __init__(self, host: Host, channel: Frames, pid: int = 0) -> None:
+    def __init__(self, host: Host, channel: Channel, pid: int = 0) -> None:
         self.host, self.channel, self.pid = host, channel, pid
         self.hello: Hello | None = None
-        self.way: Way | None = None
         self.exit: asyncio.Future[spawn.Exit] = asyncio.get_running_loop().create_future()
-        self.told: tuple[str, ...] = ()
         self._watch = Watch(pid, self._process_ended) if pid else None
         self._tail: _Tail | None = None
         self._tail_transport: asyncio.BaseTransport | None = None
@@ -133,7 +127,6 @@ class AgentLink:
         """
         from runtime.launcher import ssh
 
-        assert isinstance(self.channel, Channel)  # other links' markers are their relay's business
         read = 0
         while read < _NOISE_BYTES and (line := await self.channel.line()):
             version = ssh.marked_version(line, token)
@@ -145,7 +138,7 @@ class AgentLink:
     @property
     def stderr(self) -> tuple[str, ...]:
         """The last lines on the standard error of ssh or, through it, of the agent."""
-        return self.told if self._tail is None else self._tail.lines()
+        return () if self._tail is None else self._tail.lines()
 
     def last_words(self) -> str:
         """The last of them; "" if there was none."""
@@ -160,9 +153,19 @@ class AgentLink:
         return LastWords(exit.code, name, self.stderr, noise)
 
     def kill(self) -> None:
-        """End the local process now. An agent on another host sees the end of its input."""
-        if self._watch is not None:
+        """End a local agent now, or the ssh client: the agent at its end sees the end of its input."""
+        if self._watch is not None and self._tail is None:
+            self._watch.send_signal(spawn.END_AGENT)
+            self._watch.send_signal(signal.SIGCONT)
+        elif self._watch is not None:
             self._watch.kill()
+
+    def let_go(self) -> None:
+        """The agent goes on without us."""
+        if self._watch is not None and self._tail is None:
+            self._watch.disown()
+            self._watch = None
+        self.kill()
 
     async def ended(self, timeout: float = _END_S) -> spawn.Exit:
         """How the local process ended; it is killed after `timeout` seconds."""
@@ -173,7 +176,7 @@ class AgentLink:
             if self._watch is None:
                 return spawn.Exit(code=_LOST)
             self.kill()
-            exit = await self.exit
+            exit = await asyncio.shield(self.exit)
         if self._tail is not None:  # what it said comes by another pipe than its end
             await asyncio.wait({self._tail.ended}, timeout=_TAIL_S)
         return exit

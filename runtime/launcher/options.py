@@ -9,13 +9,14 @@ All mistakes come together in one `ConfigError`. Nothing here reads a file or pr
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from runtime.errors import ConfigError, nearest
-from runtime.job import Entry, parse_entry
-from runtime.launcher.flags import BY_NAME, FLAGS, GROUPS, Flag, Streams, modules
+from runtime.job import Entry, JobSpec, parse_entry
+from runtime.launcher.flags import BY_NAME, FLAGS, GROUPS, INSTEAD, Flag, Streams, modules
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,9 @@ class LaunchOptions:
     exclude: str | None = None
     launcher: Literal["local", "ssh", "slurm"] | None = None
     iface: tuple[str, ...] = ()
+    spares: int = 0
+    witness: str | None = None
+    join_timeout: float | None = None
     connect_timeout: float = 30.0
     sync: str | None = None
     ssh_port: int | None = None
@@ -76,10 +80,27 @@ class LaunchOptions:
     drain_timeout: float = 60.0
     port_range: tuple[int, int] | None = None
     config_file: str | None = None
+    name: str | None = None
+    stdin: str | None = None
     detach: bool = False
     dry_run: bool = False
     json: bool = False
     verbosity: int = 0
+
+    # No flags: these are set by whoever makes the `Run`.
+    colour: bool = False
+    notice: float = 60.0
+    """The workers' time after SIGTERM or SIGUSR1: the drain timeout, unless only the shutdown timeout is given."""
+    stdin_fd: int | None = None
+    """The launcher's standard input, as the agent of this machine has inherited it."""
+    job: JobSpec | None = None
+    """In place of what `job_file` holds; its config is pickled."""
+    path: tuple[str, ...] = ()
+    """For the workers' `sys.path`."""
+    driven: bool = False
+    """The launching program is a driver of the job."""
+    join: str | None = None
+    """The job that this machine joins; `hosts` is where its record is."""
 
 
 # Parsing
@@ -113,7 +134,8 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
     if problems:
         raise ConfigError("\n".join(problems))
     kept = {k: v for k, v in values.items() if k not in ("module", "no_python", "entry_text")}
-    return LaunchOptions(entry=entry, **kept)
+    notice = kept.get("drain_timeout", kept.get("shutdown_timeout", LaunchOptions.notice))
+    return LaunchOptions(entry=entry, notice=notice, **kept)
 
 
 def _scan(argv: Sequence[str], problems: list[str]) -> tuple[list[_Given], list[str]]:
@@ -128,7 +150,11 @@ def _scan(argv: Sequence[str], problems: list[str]) -> tuple[list[_Given], list[
         word = words.pop(0)
         name, attached = _split(word)
         flag = BY_NAME.get(name)
-        if flag is None:
+        if name in INSTEAD:
+            problems.append(f"{word}: another launcher's option; {INSTEAD[name]}")
+            if words and re.fullmatch(r"[\w,:]+", words[0]):
+                words.pop(0)  # its value
+        elif flag is None:
             problems.append(f"{word}: unknown option{nearest(name, BY_NAME)}; --help lists all")
         elif flag.convert is None:
             given += _switches(flag, name, attached, problems)
@@ -146,7 +172,7 @@ def _split(word: str) -> tuple[str, str | None]:
     if word.startswith("--"):
         name, equals, value = word.partition("=")
         return "--" + name[2:].replace("_", "-"), value if equals else None
-    if word in BY_NAME or len(word) <= 2:
+    if word in BY_NAME or word in INSTEAD or len(word) <= 2:
         return word, None
     return word[:2], word[2:].removeprefix("=")
 
@@ -222,7 +248,7 @@ def _from_environment(
     elif program:
         settled |= {"entry_text", "job_file"}
     if "job_file" in values:
-        settled |= set(_NOT_WITH_JOB)
+        settled |= set(NOT_WITH_JOB)
     # In a worker these two say who it is; they are no wish for a job that it starts itself.
     identity = {"RUNTIME_JOB_ID", "RUNTIME_ROLE"} if "RUNTIME_GLOBAL_RANK" in env else set()
     found: list[_Given] = []
@@ -267,7 +293,7 @@ def _words(text: str) -> list[str]:
 
 # What fits together
 
-_NOT_WITH_JOB = {
+NOT_WITH_JOB = {
     "nproc_per_node": "--nproc-per-node",
     "total": "-n",
     "role": "--role",
@@ -298,12 +324,23 @@ def _entry(values: Mapping[str, Any], program: list[str], problems: list[str]) -
     if values.get("no_python"):
         return Entry("program", target, args)
     if not values.get("module"):
+        problems += [
+            f"{target}: {advice}"
+            for form, advice in _NO_SCRIPTS.items()
+            if re.fullmatch(form, target)
+        ]
         return Entry("script", target, args)
     if not all(part.isidentifier() for part in target.split(".")):
         problems.append(f"-m {target}: must be the dotted name of a module")
     return Entry("module", target, args)
 
 
+_NO_SCRIPTS = {
+    r".*\.toml": "a job file goes after --job",
+    r"(.*/)?python[\d.]*": "leave it out, the launcher starts Python itself; --python PATH chooses another one",
+    r"(.*/)?(torchrun|deepspeed|accelerate)": "leave it out, this launcher takes its place",
+    r".*\.sh|(.*/)?(ba)?sh": "a program that is no Python script goes after --no-python",
+}
 _WAYS = {"module": "-m", "no_python": "--no-python", "entry_text": "--entry", "job_file": "--job"}
 
 
@@ -324,8 +361,8 @@ def _contradictions(values: Mapping[str, Any]) -> list[str]:
     found = []
     if "job_file" in values:
         found += [
-            f"{flag}: says nothing with --job; the file says it for each role"
-            for key, flag in _NOT_WITH_JOB.items()
+            f"{flag}: cannot be used with --job; set it for each role in the file"
+            for key, flag in NOT_WITH_JOB.items()
             if key in values
         ]
     if "include" in values and "exclude" in values:

@@ -9,21 +9,23 @@ from __future__ import annotations
 
 import math
 import os
-import re
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from itertools import chain, repeat
+from typing import TYPE_CHECKING, Any
 
 from runtime.config import Config
 from runtime.errors import ConfigError
-from runtime.job import ENV_NAME, IDENTITY_ENV, Entry, JobSpec, Restart, RoleSpec, raise_together
+from runtime.job import WITNESS, Entry, JobSpec, Restart, RoleSpec, validate
 from runtime.job_toml import job_from_toml
-from runtime.launcher import slurm
-from runtime.launcher.entries import Sources, check_entry, find_preload
-from runtime.launcher.hosts import mark_local, parse_hostfile, parse_hosts, select_hosts
+from runtime.launcher import byhand, slurm
+from runtime.launcher.envfile import parse_env_file
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.plan import Facts, Host, Plan, make_plan
-from runtime.launcher.tunables import READ_AT_START
+from runtime.plan.devices import MASK, visible
+from runtime.plan.hosts import mark_local, parse_hostfile, parse_hosts, select_hosts
+from runtime.plan.place import Room
+from runtime.plan.plan import Facts, Host, Plan, make_plan, rooms_of, shapes
+from runtime.processes.tunables import READ_AT_START
 
 if TYPE_CHECKING:
     from runtime.launcher.ssh import DialSettings
@@ -32,27 +34,147 @@ if TYPE_CHECKING:
 def needed_files(options: LaunchOptions) -> tuple[str, ...]:
     """The files whose text `prepare` wants in `Facts.files`."""
     hostfile = options.hostfile if options.hosts is None else None
-    return tuple(path for path in (options.job_file, hostfile, *options.env_files) if path)
+    job_file = options.job_file if options.job is None else None
+    return tuple(path for path in (job_file, hostfile, *options.env_files) if path)
 
 
-def prepare(options: LaunchOptions, facts: Facts, sources: Sources | None = None) -> Plan:
-    """The plan of a launch. With `sources`, entries are looked up, and what to preload is found.
+def _given(options: LaunchOptions, facts: Facts) -> JobSpec:
+    assert options.job_file is not None
+    job = options.job or job_from_toml(facts.files[options.job_file], options.job_file)
+    if not options.driven and not any(role.driver for role in job.roles.values()):
+        raise ConfigError(
+            f"{options.job_file}: none of its roles is a driver, so the job would end at once; give one driver = true, or drive it "
+            "from a program with runtime.start(job)"
+        )
+    return job
 
-    Raises `ConfigError`.
-    """
-    hosts = hosts_from_options(options, facts)
+
+def prepare(options: LaunchOptions, facts: Facts) -> Plan:
+    """The plan of a launch. Raises `ConfigError`."""
+    byhand.check(options, _given(options, facts) if options.job_file else None, facts)
+    everyone = hosts_from_options(options, facts)
+    hosts = tuple(host for host in everyone if not host.spare)
+    counts = [0] * len(hosts)
+    if options.job_file is None:
+        counts = _counts(options, hosts, facts)
+        hosts = tuple(
+            replace(h, slots=h.slots or n) for h, n in zip(hosts, counts, strict=True) if n
+        )
+    facts = replace(facts, job_id=options.job_id or facts.job_id)
     job = job_from_options(options, hosts, facts)
-    plan = make_plan(options, hosts, job, facts=facts)
-    if sources is None:
-        return plan
-    return replace(plan, job=_looked_up(plan.job, facts, sources))
+    settings, roles = _settings(options, job, facts), shapes(job)
+    if len(hosts) < settings["fewest"] and settings["join_timeout_s"]:
+        plan = Plan(facts.job_id, validate(job), hosts, ())
+    elif len(hosts) < settings["fewest"] and facts.lost:
+        raise ConfigError(f"the job needs {settings['fewest']} hosts")
+    else:
+        plan = make_plan(job, hosts, facts)
+    if options.job_file is None:
+        roles[0] |= {"per_host": True, "nnodes": [settings["fewest"], settings["most"]]}
+    hosts = (*plan.hosts, *(host for host in everyone if host.spare))
+    given = {host.name: host.slots for host in _named_hosts(options, facts)}
+    rooms = rooms_of(job, [replace(h, slots=given.get(h.name)) for h in hosts], facts)
+    nodes = [
+        node_of(room, count)
+        | {
+            "spare": bool(host.spare),
+            "has_launcher": host.local and not options.detach and sum(h.local for h in hosts) == 1,
+        }
+        for room, host, count in zip(
+            rooms, hosts, chain(filter(None, counts), repeat(0)), strict=False
+        )
+    ]
+    if byhand.is_meant(options, facts.env):
+        nodes[0]["order"] = byhand.node_rank(options)
+    begin = {"settings": settings, "roles": roles, "nodes": nodes, "held": options.driven}
+    return replace(plan, hosts=hosts, begin=begin)
+
+
+def node_of(room: Room, workers: int) -> dict[str, Any]:
+    """What the control plane knows of a host (`control.roster.Node`)."""
+    return {
+        "name": room.name,
+        "slots": room.slots,
+        "role": room.role,
+        "devices": list(room.devices),
+        "workers": workers,
+    }
+
+
+def _settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> dict[str, Any]:
+    """For `control.roster.Settings`."""
+    by_hand = byhand.is_meant(options, facts.env)
+    join_timeout = (
+        byhand.seconds(options, "join_timeout") if by_hand else options.join_timeout or 0.0
+    )
+    if options.job_file is None:
+        named = sum(
+            not h.spare for h in hosts_from_options(options, replace(facts, lost=frozenset()))
+        )
+        fewest, most = options.nnodes or (named, named)
+        fewest = fewest if join_timeout else min(fewest, named)  # -n may leave hosts unused
+    else:
+        fewest = most = max(
+            1, job.node_num or 1, *((role.nnodes or (1,))[0] for role in job.roles.values())
+        )
+        if options.nnodes and join_timeout:
+            fewest, most = options.nnodes
+    return {
+        "stop_timeout_s": options.shutdown_timeout,
+        "timeout_s": options.timeout,
+        "fewest": fewest,
+        "most": most,
+        "join_timeout_s": join_timeout,
+        "last_call_s": byhand.seconds(options, "last_call_timeout") if by_hand else 0.0,
+        "node_num": job.node_num,
+    }
 
 
 def hosts_from_options(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
-    """The hosts that `--hosts` names, else the host file, else Slurm's allocation, else this machine.
+    """The hosts that the job uses, then its spares. A spare stands in for each one that is `Facts.lost`.
 
     Slots stay None where only the host itself can say them and has not been asked yet (`Facts.found`).
     """
+    named = _named_hosts(options, facts)
+    if options.spares >= len(named):
+        raise ConfigError(
+            f"--spares {options.spares}: leaves none of the hosts to work; name the spares with --hosts, too"
+        )
+    hosts, last = named[: len(named) - options.spares], named[len(named) - options.spares :]
+    if options.job_file is None:
+        hosts = hosts[: options.nnodes[1]] if options.nnodes else hosts
+    elif len(hosts) > 1:
+        hosts = hosts[: _given(options, facts).node_num]
+    spares = [host for host in last if host.name not in facts.lost]
+    hosts = tuple(
+        replace(spares.pop(0), role=host.role) if host.name in facts.lost else host
+        for host in hosts
+        if spares or host.name not in facts.lost
+    )
+    hosts = hosts if options.job_file is not None else _used(options, hosts, facts)
+    return (
+        *hosts,
+        *(replace(host, spare=True) for host in spares),
+        *_witness(options, named, facts),
+    )
+
+
+def _witness(options: LaunchOptions, named: Sequence[Host], facts: Facts) -> list[Host]:
+    if options.witness is None:
+        return []
+    host, *more = mark_local(parse_hosts(options.witness, "--witness"), facts.own_names)
+    if host.name in {other.name for other in named}:
+        raise ConfigError(f"--witness {host.name}: is a host of the job already; name one more")
+    if more or len(named) < 2:
+        raise ConfigError(
+            f"--witness {options.witness}: is one more host, without workers, for a job of two hosts"
+        )
+    local = host.local and options.launcher != "ssh"
+    return [] if host.name in facts.lost else [replace(host, spare=True, role=WITNESS, local=local)]
+
+
+def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
+    """The hosts that `--hosts` names, else the host file, else Slurm's allocation, else this machine."""
     in_slurm = slurm.is_meant(options, facts.env)
     if in_slurm:
         hosts = slurm.allocated(options, facts.env)
@@ -64,30 +186,30 @@ def hosts_from_options(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]
         hosts = (Host("localhost"),)
     hosts = select_hosts(hosts, options.include, options.exclude)
     hosts = mark_local(hosts, facts.own_names)
-    if options.job_file is not None and len(hosts) > 1:
-        hosts = hosts[: job_from_toml(facts.files[options.job_file], options.job_file).node_num]
+    if byhand.is_meant(options, facts.env) and facts.own_names:
+        hosts = (replace(hosts[0], name=facts.own_names[0]),)
     if options.launcher == "ssh" or (in_slurm and slurm.is_confined(facts.env)):
         hosts = tuple(replace(host, local=False) for host in hosts)
     remote = [host.name for host in hosts if not host.local]
     if remote and options.launcher == "local":
         names = ", ".join(remote)
         raise ConfigError(f"--launcher local: this machine only, and it is not {names}")
-    return hosts if options.job_file is not None else _used(options, hosts, facts)
+    return hosts
 
 
 def _used(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> tuple[Host, ...]:
     """Of the hosts, those that the one role of a command line uses; their slots filled in."""
     low, high = options.nnodes or (1, len(hosts))
-    if low > len(hosts):
-        names = ", ".join(host.name for host in hosts)
+    if low > len(hosts) and not (options.join_timeout or byhand.is_meant(options, facts.env)):
+        names = ", ".join(host.name for host in hosts) + ", beside --spares" * bool(options.spares)
         raise ConfigError(
             f"--nnodes {low}: found {len(hosts)} host{'s' if len(hosts) > 1 else ''} ({names}); name "
-            "them with --hosts or --hostfile (starting by hand on every node is not possible yet)"
+            "them with --hosts or --hostfile, or start this command on each with the same --rdzv-endpoint HOST:PORT"
         )
     used = hosts[:high]
     if options.standalone and len(used) > 1:
         raise ConfigError(f"--standalone: is one host, but {len(used)} are named")
-    if any(_on_host(options, host, facts) is None for host in used):
+    if any(workers_on(options, host, facts) is None for host in used):
         return used
     counts = _counts(options, used, facts)
     return tuple(
@@ -107,7 +229,7 @@ def dial_settings(
     from runtime.launcher.ssh import DialSettings, forwarded  # most launches have one host
 
     if options.job_file is not None:
-        roles = list(job_from_toml(facts.files[options.job_file], options.job_file).roles.values())
+        roles = list(_given(options, facts).roles.values())
         runs = [(role.entry, role.workdir, role.python) for role in roles]
     else:
         assert options.entry is not None  # else refused when the options were parsed
@@ -137,21 +259,40 @@ def dial_settings(
 def job_from_options(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> JobSpec:
     """The job of `--job`, or one elastic role that runs the program. The command line beats the file."""
     if options.job_file is not None:
-        job = job_from_toml(facts.files[options.job_file], options.job_file)
+        job = _given(options, facts)
     else:
         assert options.entry is not None  # else refused when the options were parsed
         role = _role_from_options(options, options.entry, hosts, facts)
-        job = JobSpec(role.name, {role.name: role})
+        job = JobSpec(_name_of(role), {role.name: role})
+    if byhand.is_meant(options, facts.env):  # they say where the nodes meet
+        options = replace(options, master_addr=None, master_port=None)
+    elastic = [role.name for role in job.roles.values() if role.kind == "elastic"]
+    if options.master_port and len(elastic) > 1:
+        raise ConfigError(
+            f"--master-port {options.master_port}: one port cannot serve the roles {', '.join(elastic)}; "
+            "leave it out, and each gets a free one"
+        )
     env = dict(job.global_env)
     for path in options.env_files:
-        env |= parse_env_file(facts.files[path], path)
+        env |= parse_env_file(facts.files[path], path, {**facts.env, **env})
     roles = {name: _overridden(role, options) for name, role in job.roles.items()}
-    return replace(job, roles=roles, global_env={**env, **options.env})
+    return replace(
+        job, name=options.name or job.name, roles=roles, global_env={**env, **options.env}
+    )
+
+
+def _name_of(role: RoleSpec) -> str:
+    """Of a job of one role: the role's name if it was given one, else the program's."""
+    program = os.path.basename(role.entry.target.rstrip("/")).removesuffix(".py")
+    return program if role.name == "default" else role.name
 
 
 def _overridden(role: RoleSpec, options: LaunchOptions) -> RoleSpec:
+    master = {"MASTER_ADDR": options.master_addr, "MASTER_PORT": options.master_port}
+    chosen = {name: str(value) for name, value in master.items() if value}
     return replace(
         role,
+        env={**role.env, **chosen} if role.kind == "elastic" else role.env,
         python=options.python or role.python,
         workdir=options.workdir or role.workdir,
         preload=role.preload if options.preload is None else options.preload,
@@ -202,7 +343,7 @@ def _counts(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> li
 
 
 def _known(options: LaunchOptions, host: Host, facts: Facts) -> int:
-    count = _on_host(options, host, facts)
+    count = workers_on(options, host, facts)
     if count is not None:
         return count
     if options.nproc_per_node is None:
@@ -213,7 +354,7 @@ def _known(options: LaunchOptions, host: Host, facts: Facts) -> int:
     )
 
 
-def _on_host(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
+def workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
     """`--nproc-per-node` on one host. None: the host must be asked first."""
     wanted = options.nproc_per_node
     if isinstance(wanted, int):
@@ -228,59 +369,11 @@ def _on_host(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
     if not host.local and host.name not in facts.found:
         return None
     cpus, gpus = facts.found.get(host.name, (facts.cpu_count, facts.gpu_count))
+    if MASK in options.env and gpus:
+        gpus = len(visible(options.env[MASK]))
     if wanted is None:
         return gpus or 1 if _named(options) else 1
     if wanted == "gpu" and not gpus:
         where = "this machine" if host.local else f"host {host.name}"
         raise ConfigError(f"--nproc-per-node gpu: {where} has no GPU (allowed: N, cpu, auto)")
     return cpus if wanted == "cpu" else gpus or cpus
-
-
-def parse_env_file(text: str, source: str) -> dict[str, str]:
-    """Read NAME=VALUE lines: `export` before the name, quotes around the value and # comments allowed.
-
-    Raises one `ConfigError` naming each wrong line.
-    """
-    env: dict[str, str] = {}
-    problems: list[str] = []
-    for number, line in enumerate(text.splitlines(), 1):
-        stripped = line.strip().removeprefix("export ").strip()
-        if not stripped or stripped.startswith("#"):
-            continue
-        name, equals, value = stripped.partition("=")
-        name = name.rstrip()
-        if not equals or not ENV_NAME.fullmatch(name):
-            problems.append(f"{source}:{number}: must be NAME=VALUE, not {line.strip()!r}")
-        elif name in IDENTITY_ENV:
-            problems.append(
-                f"{source}:{number}: {name} is set by the launcher and cannot be chosen"
-            )
-        else:
-            env[name] = _unquoted(value.strip())
-    raise_together(problems)
-    return env
-
-
-def _unquoted(value: str) -> str:
-    if quoted := re.fullmatch(r"""(["'])(.*?)\1(\s+#.*)?""", value):
-        return quoted[2]
-    return value.partition(" #")[0].rstrip()
-
-
-def _looked_up(job: JobSpec, facts: Facts, sources: Sources) -> JobSpec:
-    """The job with each role's preload filled in, if all of its entries can be found."""
-    problems: list[str] = []
-    roles: dict[str, RoleSpec] = {}
-    for name, role in job.roles.items():
-        here = sources.at(role.workdir or facts.cwd)
-        if not here.has_directory():
-            problems.append(f"role {name}: workdir {role.workdir}: no such directory")
-            continue
-        # Another interpreter has another path: what it can import is not known here.
-        if role.python is None:
-            problems += [f"role {name}: {line}" for line in check_entry(role.entry, here)]
-        roles[name] = role
-        if role.preload is None:
-            roles[name] = replace(role, preload=find_preload(role, here))
-    raise_together(problems)
-    return replace(job, roles=roles)

@@ -1,106 +1,64 @@
-"""An agent's part in finding out which addresses reach it: it listens, and tries those of other hosts.
+"""An agent's part in choosing addresses (`addresses.py`): the first one listens, the others connect to it.
 
-It listens on each of its candidate addresses, on a port of its own, until the launcher (`survey.py`) says
-that all have tried. A stranger who connects gets no byte: only who knows the question, which the launcher
-told the agents, gets the answer, which only this host and those that the launcher told know. So neither an
-echo nor somebody else's server at the same address (a docker bridge has one address on every host) passes.
+The launcher gives them a secret: its first half is the question, its second the answer. So a stranger gets no byte,
+and neither an echo nor another machine with the same address is taken for the first host.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
-import random
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from contextlib import ExitStack
 from typing import Any
 
-from runtime.launcher.channel import Frames, Kind
+from runtime.errors import RuntimeFault
+from runtime.host.ports import PortChooser
+from runtime.processes.channel import Channel, Frame, Kind
 
 _HALF = 16
 
 
-async def serve(command: Mapping[str, Any], channel: Frames) -> None:
-    """Take part in a probe that began with `command` ("probe"), until "probed" or the end of input."""
-    listeners = _Listeners(command["secret"], command["ports"])
-    message = command
-    try:
-        while message["op"] != "probed":
-            if message["op"] == "probe":
-                opened, refused = await listeners.open(message["addresses"])
-                channel.send_message(
-                    Kind.EVENT, {"event": "probing", "opened": opened, "refused": refused}
-                )
-            elif message["op"] == "try":
-                trials = await _try_all(message["targets"], message["patience"])
-                channel.send_message(Kind.EVENT, {"event": "tried", "trials": trials})
-            frame = await channel.receive()
-            if frame is None:
-                return
-            message = frame.message()
-    finally:
-        listeners.close()
+async def serve(channel: Channel) -> Frame | None:
+    """Answer the commands "listen" and "try". Gives the first frame that is no command; nothing listens then."""
+    with ExitStack() as opened:
+        while (frame := await channel.receive()) is not None and frame.kind is Kind.COMMAND:
+            command = frame.message()
+            work = _listen(command, opened) if command["op"] == "listen" else _try_all(command)
+            channel.send_message(Kind.EVENT, {"event": "probed", **await work})
+    return frame
 
 
-class _Listeners:
-    """Listening sockets that answer one question. `ports`: (lowest, highest), or None for any."""
-
-    def __init__(self, secret: bytes, ports: tuple[int, int] | None) -> None:
-        self._secret, self._ports = secret, ports
-        self._servers: list[asyncio.Server] = []
-        self._connections: set[asyncio.Transport] = set()
-
-    async def open(self, addresses: Sequence[str]) -> tuple[dict[str, int], dict[str, str]]:
-        """Listen at each address: the ports by address, and why there is none."""
-        opened, refused = {}, {}
-        for address in addresses:
-            try:
-                opened[address] = await self._listen(address)
-            except OSError as error:
-                refused[address] = _reason(error)
-        return opened, refused
-
-    async def _listen(self, address: str) -> int:
-        low, high = self._ports or (0, 0)
-        ports = list(range(low, high + 1))
-        start = random.randrange(len(ports))
-        for port in ports[start:] + ports[:start]:
-            family, where = _numeric(address, port)
-            sock = socket.socket(family, socket.SOCK_STREAM)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                sock.bind(where)
-                server = await asyncio.get_running_loop().create_server(
-                    lambda: _Answer(self._secret, self._connections), sock=sock
-                )
-            except OSError as error:
-                sock.close()
-                if error.errno == errno.EADDRINUSE and self._ports:
-                    continue
-                raise
-            self._servers.append(server)
-            return int(sock.getsockname()[1])
-        raise OSError(f"no free port in {low}:{high}")
-
-    def close(self) -> None:
-        for server in self._servers:
-            server.close()
-        for connection in self._connections:
-            connection.abort()
+async def _listen(command: Mapping[str, Any], stack: ExitStack) -> dict[str, Any]:
+    opened, refused, ports = {}, {}, PortChooser(command["ports"])
+    for address in command["addresses"]:
+        try:
+            family, where = _numeric(address, ports.choose())
+            server = await asyncio.get_running_loop().create_server(
+                lambda: _Answer(command["secret"], stack),
+                sock=socket.create_server(where, family=family),
+                backlog=socket.SOMAXCONN,
+            )
+        except (OSError, RuntimeFault) as error:
+            refused[address] = _reason(error)
+        else:
+            stack.callback(server.close)
+            opened[address] = where[1]
+    return {"opened": opened, "refused": refused}
 
 
 class _Answer(asyncio.Protocol):
     """One connection to us: the answer to the right question, else nothing."""
 
-    def __init__(self, secret: bytes, connections: set[asyncio.Transport]) -> None:
-        self._secret, self._connections = secret, connections
+    def __init__(self, secret: bytes, stack: ExitStack) -> None:
+        self._secret, self._stack = secret, stack
         self._heard = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self._connections.add(transport)
+        self._stack.callback(transport.abort)
 
     def data_received(self, data: bytes) -> None:
         self._heard += data
@@ -109,49 +67,38 @@ class _Answer(asyncio.Protocol):
                 self._transport.write(self._secret[_HALF:])
             self._transport.close()
 
-    def connection_lost(self, _error: Exception | None) -> None:
-        self._connections.discard(self._transport)
+
+async def _try_all(command: Mapping[str, Any]) -> dict[str, Any]:
+    """For each target, the first of the sources that reaches it; "" among them lets the kernel choose."""
+
+    async def first(address: str) -> tuple[str, str]:
+        sources = [own for own in command["sources"] if not own or (":" in own) == (":" in address)]
+        met = await asyncio.gather(*(_try(source, address, command) for source in sources))
+        return min(met, key=lambda trial: bool(trial[1]), default=("", "no address of that kind"))
+
+    targets = command["targets"]
+    return {"met": dict(zip(targets, await asyncio.gather(*map(first, targets)), strict=True))}
 
 
-# The other side
-
-
-async def _try_all(
-    targets: Sequence[tuple[str, str, int, bytes]], patience: float
-) -> list[tuple[str, str, float | None, str]]:
-    """Connect to (host, address, port, secret) all at once: (host, address, seconds or None, reason)."""
-    async with asyncio.TaskGroup() as group:
-        tasks = [
-            group.create_task(_try(address, port, secret, patience), name=f"probe of {host}")
-            for host, address, port, secret in targets
-        ]
-    return [
-        (host, address, *task.result())
-        for (host, address, _, _), task in zip(targets, tasks, strict=True)
-    ]
-
-
-async def _try(address: str, port: int, secret: bytes, patience: float) -> tuple[float | None, str]:
-    loop = asyncio.get_running_loop()
-    began = loop.time()
+async def _try(source: str, address: str, command: Mapping[str, Any]) -> tuple[str, str]:
+    """Our address in a connection to the first host, or else why there is none."""
+    loop, secret = asyncio.get_running_loop(), command["secret"]
     try:
-        family, where = _numeric(address, port)
-        async with asyncio.timeout(patience):
+        family, where = _numeric(address, command["targets"][address])
+        async with asyncio.timeout(command["patience"]):
             with socket.socket(family, socket.SOCK_STREAM) as sock:
                 sock.setblocking(False)
+                if source:
+                    sock.bind(_numeric(source, 0)[1])
                 await loop.sock_connect(sock, where)
-                took = loop.time() - began
                 await loop.sock_sendall(sock, secret[:_HALF])
-                answer = b""
-                while len(answer) < _HALF and (more := await loop.sock_recv(sock, _HALF)):
-                    answer += more
-                if answer == secret[_HALF:]:
-                    return took, ""
-                return None, "somebody else answers"
+                if await loop.sock_recv(sock, _HALF) == secret[_HALF:]:
+                    return sock.getsockname()[0], ""
+                return "", "somebody else answers"
     except TimeoutError:
-        return None, "no answer"
+        return "", "no answer"
     except OSError as error:
-        return None, _reason(error)
+        return "", _reason(error)
 
 
 def _numeric(address: str, port: int) -> tuple[int, Any]:
@@ -162,7 +109,6 @@ def _numeric(address: str, port: int) -> tuple[int, Any]:
     return family, where
 
 
-def _reason(error: OSError) -> str:
-    if (error.errno or 0) > 0:  # asyncio puts its own words before those of the system
-        return os.strerror(error.errno or 0).lower()
-    return (error.strerror or str(error)).lower()
+def _reason(error: Exception) -> str:
+    number = getattr(error, "errno", None) or 0
+    return os.strerror(number).lower() if number > 0 else str(error.args[-1])

@@ -1,43 +1,35 @@
-"""The launcher's part while a job runs: hand the agents their assignments, show what they say, pass on signals.
+"""The launcher's talk with the agents while a job runs: assignments and commands go down, events come up.
 
-The first agent decides; the others only hear of what the launcher alone can know: which link has ended.
-The first signal asks the job to stop, the second kills it, the third does not even wait for that. An agent
-whose link ends without a last word is lost with its host. Of this machine, what it leaves is removed from here.
+The master decides; the launcher only tells it what nobody else can know: which link has ended. An agent whose link
+ends without a last word is lost with its host.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import pickle
 import signal
-import socket
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
 from runtime import aio
+from runtime.control.failures import HOST_LOST, USAGE
 from runtime.errors import ConfigError, WireError
-from runtime.launcher import jobs, report, spawn
-from runtime.launcher.assignment import Assignment, remove_job_dir
-from runtime.launcher.channel import Frame, Kind
-from runtime.launcher.console import Console
 from runtime.launcher.link import AgentLink
-from runtime.launcher.outcome import from_plain
-from runtime.launcher.records import JobEndpoint, JobHost
-from runtime.observe.logs import configure_logging
+from runtime.plan.assignment import Assignment
+from runtime.processes import spawn
+from runtime.processes.channel import Frame, Kind
+from runtime.processes.disks import in_a_home, on_disk
+from runtime.processes.jobdir import remove_job_dir
+from runtime.status import jobs, report
+from runtime.status.outcome import from_plain
+from runtime.status.records import JobEndpoint
+from runtime.status.screens import start_text
 
-_SIGNALS: Mapping[int, tuple[report.End, str]] = {
-    signal.SIGINT: ("interrupted", "Ctrl-C"),
-    signal.SIGTERM: ("terminated", "SIGTERM"),
-    signal.SIGHUP: ("hangup", "SIGHUP"),
-    signal.SIGQUIT: ("quit", "SIGQUIT"),
-}
-_TOLD_EVERY_S = 2.0
 _CLEANUP_S = 3.0
 _AFTER_END_S = 5.0
 _LAST_S = 3.0
@@ -49,17 +41,28 @@ _FILES_S = 2.0
 """Nobody waits longer for a home directory whose server is stuck."""
 
 
-class Signalled(NamedTuple):
-    """The first signal that the launcher got."""
+class Event(NamedTuple):
+    """Something that a job does. `kind`:
 
-    number: int
-    end: report.End
-    name: str
+    - "begun": all hosts are there, and the workers are being started; `text` says which, and where
+    - "started", "exited": the worker `name`; `text` is the cause of its end
+    - "stdout", "stderr": `data` are whole lines of workers, with their prefix
+    - "restarting", "message": `text` is for the user
+    """
+
+    kind: str
+    text: str = ""
+    name: str = ""
+    data: bytes = b""
+
+
+Listener = Callable[[Event], Awaitable[None]]
+"""A host's next event waits until the listener returns: that is the backpressure on output."""
 
 
 @dataclass(eq=False)
 class _Host:
-    """One agent, and what is known of it. `heard`: when, infinite where it was not greeted and still starts.
+    """One agent, and what is known of it. `heard`: loop time of its last message; infinite for a local agent that still starts.
     `why`: how it was lost."""
 
     rank: int
@@ -82,17 +85,15 @@ class _Host:
 
 
 class Session(aio.Service):
-    """One attached job. `run` gives its outcome; everything it shows is on the console by then.
-
-    `links`, `assignments`: of the plan's hosts, in their order. `quiet`: restarts are not told.
-    """
+    """One attached job. `links`, `assignments`: of the plan's hosts, in their order. `job`: its record, which the first
+    agent completes."""
 
     def __init__(
         self,
         links: Sequence[AgentLink],
         assignments: Sequence[Assignment],
-        *,
-        quiet: bool = False,
+        job: JobEndpoint,
+        listener: Listener,
     ) -> None:
         super().__init__("session")
         now = asyncio.get_running_loop().time()
@@ -102,66 +103,106 @@ class Session(aio.Service):
             for rank, (link, assignment) in pairs
         ]
         self._first = self._hosts[0]
-        self._settings, self._quiet = self._first.assignment, quiet
-        beat = self._settings.settings.coordinator
-        self._silence_s = beat.heartbeat_timeout_ms / 1000
-        self._console = Console()
-        configure_logging(self._settings.settings.log, self._log)
-        self._workers: dict[str, int] = {}
+        self._settings, self.job, self._listener = self._first.assignment, job, listener
+        self._silence_s = self._settings.settings.coordinator.heartbeat_timeout_ms / 1000
         self._started: set[str] = set()
-        self._job: JobEndpoint | None = None
+        self._ours = {f"{role}-{rank}" for host in job.hosts for role, rank in host.ranks}
+        self._begun = self._detaching = self._draining = False
         self._restarts = 0
-        self._signalled: Signalled | None = None
-        self._signals = 0
-        self._hurry = asyncio.Event()
+        self._master, self._voters = (0, 0), (0, [0])
+        """Each after the view from which it is known. Numbers beyond ours are hosts that have joined."""
+        self._orders: dict[object, dict[str, Any]] = {}
+        """What the master was told; the next one is told again."""
+        self._over = asyncio.Event()
+        self._stopped: tuple[int, str] | None = None
 
-    async def run(self) -> report.Outcome:
-        """Until the job has ended. The launcher must be a subreaper before."""
-        loop = asyncio.get_running_loop()
-        for host in self._hosts:
-            host.link.channel.send(Kind.JOB, pickle.dumps(host.assignment, protocol=5))
+    async def run(self) -> report.Outcome | None:
+        """Until the job has ended. None: it is detached, and goes on without us. The caller closes the links."""
         async with self:
             for host in self._hosts:
+                host.link.channel.send(Kind.JOB, pickle.dumps(host.assignment, protocol=5))
                 self.spawn(self._read(host), f"agent of {host.name}")
-            for number in _SIGNALS:
-                loop.add_signal_handler(number, self._on_signal, number)
+            if self._stopped is not None:
+                self.stop(*self._stopped)
             if len(self._hosts) > 1 or not self._first.link.local:
-                loop.add_signal_handler(signal.SIGTSTP, self._suspend)
                 self.spawn(self._ping(), "ping")
-            await self._first.done.wait()
-            if not self._detached:
-                await self._end_others()
-                await self._close_links()
-        if self._detached:
-            return await self._leave()
+            await self._over.wait()
+            if self._detached:
+                for host in self._hosts:
+                    host.link.let_go()
+                return None
+            await self._end_others()
+            await asyncio.gather(*(host.link.ended(_AFTER_END_S) for host in self._hosts))
         outcome = self._outcome()
         await self._keep(outcome)
-        self._say(report.failure_box(outcome, _width()))
-        await self._console.close(self._hurry)
         return outcome
+
+    def stop(
+        self, code: int, reason: str, *, force: bool = False, grace_s: float | None = None
+    ) -> None:
+        """Ask the workers to stop, or kill them. The first code and reason that were given stand."""
+        code, reason = self._stopped = self._stopped or (code, reason)
+        if self.running and self._tasks:  # the assignments are sent
+            self.order("kill" if force else "stop", reason=reason, code=code, grace_s=grace_s)
+            grace_s = (grace_s or self._settings.shutdown_timeout_s) + _AGENT_MARGIN_S
+            self.spawn(self._give_up(_CLEANUP_S if force else grace_s, force), "give up")
+
+    async def _give_up(self, after_s: float, force: bool) -> None:
+        """Neither an agent nor a listener that hangs keeps a job that is to stop."""
+        await asyncio.sleep(after_s)
+        await asyncio.sleep(self._settings.drain_timeout_s * (self._draining and not force))
+        for host in self._hosts:
+            host.link.kill()
+        await asyncio.sleep(_CLEANUP_S)
+        self._over.set()
+
+    def order(self, op: str, **values: Any) -> None:
+        """Send a command to the master, by its own link if we have that."""
+        self._orders[op, values.get("node")] = {"op": op, **values}
+        min(self._hosts, key=lambda host: (host.done.is_set(), host.rank != self._master[1])).tell(
+            op, **values
+        )
+
+    def _review(self) -> None:
+        """After a change of master or the end of a link."""
+        done, voters = {host.rank for host in self._hosts if host.done.is_set()}, self._voters[1]
+        gone = {host.rank for host in self._hosts if host.rank in done and _loss_of(host)}
+        if (
+            self._detached
+            or len(done) == len(self._hosts)
+            or 2 * len(gone.intersection(voters)) >= len(voters)
+            or (self._end or {}).get("decides")
+        ):
+            self._over.set()
+
+    def _order_again(self) -> None:
+        for values in list(self._orders.values()):
+            self.order(**values)
+
+    @property
+    def _end(self) -> dict[str, Any] | None:
+        """The last word that has the job's outcome, the master's by preference."""
+        ends = (host.end for host in self._hosts if host.end and "outcome" in host.end)
+        return max(ends, key=lambda end: bool(end.get("decides")), default=None)
+
+    def tell(self, op: str, **values: Any) -> None:
+        """Send a command to all agents."""
+        for host in self._hosts:
+            host.tell(op, **values)
 
     @property
     def _detached(self) -> bool:
         """Every agent knows that it goes on without us."""
-        return self._first.end is None and all(host.detached for host in self._hosts)
-
-    async def _leave(self) -> report.Outcome:
-        """The job goes on without us."""
-        for host in self._hosts:
-            if not host.link.local:
-                host.link.kill()  # the ssh client, not the agent
-            await host.link.channel.close()
-        assert self._job is not None
-        self._console.write("stdout", f"{self._job.job_id}\n".encode())
-        self._say(jobs.detached_text(self._job))
-        await self._console.close(self._hurry)
-        return report.Outcome("finished", self._job.job_id)
+        return (
+            self._end is None
+            and any(host.detached for host in self._hosts)
+            and all(host.detached or host.done.is_set() for host in self._hosts)
+        )
 
     async def _end_others(self) -> None:
-        """The first agent has ended, or is gone: nobody else has anything more to do."""
-        others = self._hosts[1:]
-        end = self._first.end
-        reason = f"{self._first.name} is lost" if end is None else "the job has ended"
+        """The job has ended, or can have no master: nobody else has anything more to do."""
+        others, end = [host for host in self._hosts if not host.done.is_set()], self._end
+        reason = "the control plane is lost" if end is None else "the job has ended"
         gone = end.get("lost_hosts", ()) if end else ()
         # The others hear of the end by the control plane, unless it could not tell them.
         after_s = 0.0 if end is None or end.get("undecided", True) else _LAST_WORDS_S
@@ -175,14 +216,6 @@ class Session(aio.Service):
         for host in others:
             if not host.done.is_set():
                 host.link.kill()
-
-    async def _close_links(self) -> None:
-        """All at last: one may carry others. Agents that have said their last word end by themselves."""
-        async with asyncio.TaskGroup() as group:
-            for host in self._hosts:
-                group.create_task(host.link.ended(_AFTER_END_S), name=f"exit of {host.name}")
-        for host in self._hosts:
-            await host.link.close()
 
     # -- what the agents say ------------------------------------------------------------------
 
@@ -200,12 +233,11 @@ class Session(aio.Service):
         if host.end is None and not self._detached:
             self._lost(host, await host.link.ended(_AFTER_END_S))
         host.done.set()
+        self._review()
 
     async def _take(self, host: _Host, frame: Frame) -> None:
         if frame.kind in (Kind.STDOUT, Kind.STDERR):
-            stream = "stdout" if frame.kind is Kind.STDOUT else "stderr"
-            self._console.write(stream, frame.body)  # type: ignore[arg-type]
-            await self._console.drain()
+            await self._listener(Event(frame.kind.name.lower(), data=frame.body))
             return
         event = frame.message()
         match event["event"]:
@@ -213,86 +245,105 @@ class Session(aio.Service):
                 for other in self._hosts[1:]:
                     other.tell("control", peer=event["peer"], address=event["address"])
                 await self._register(event)
+            case "hosts":
+                self.job = jobs.with_nodes(self.job, event["nodes"])
+                self._ours = {
+                    name for name, node in event["placed"].items() if node < len(self._hosts)
+                }
+                self._maybe_detach()
+            case "master" if event["view"] > self._master[0]:
+                self._master, self._voters = (
+                    (event["view"], event["node"]),
+                    max(self._voters, (event["view"], [-1])),
+                )
+                self._order_again()
+            case "voters" if event["view"] >= self._voters[0] and self._settings.node_rank == 0:
+                self._voters = event["view"], event["voters"]
+                self._review()
+            case "begun" if not self._begun:
+                self._begun = True
+                self._maybe_detach()
+                await self._listener(Event("begun", start_text(self.job)))
+            case "exited" | "message":
+                await self._listener(
+                    Event(event["event"], event.get("text", ""), event.get("name", ""))
+                )
+            case "draining":
+                self._draining = True
+                await self._listener(Event("message", event["text"]))
             case "started":
-                self._workers[event["name"]] = event["pid"]
-                self._detach_if_all_run(event["name"])
+                self._started.add(event["name"])
+                self._maybe_detach()
+                await self._listener(Event("started", name=event["name"]))
             case "detached":
                 host.detached = True
-                if self._detached:
-                    self._first.done.set()
-            case "exited":
-                self._workers.pop(event["name"], None)
+                self._review()
             case "restarting":
                 self._restarts += 1
-                if not self._quiet:
-                    self._say(f"runtime: {report.restarting(event)}\n")
+                await self._listener(Event("restarting", report.restarting(event)))
             case "log":
-                self._log(self._where(host) + event["text"])
-            case "message":
-                self._say(f"runtime: {event['text']}\n")
+                await self._listener(Event("message", self._where(host) + event["text"].rstrip()))
             case "end" | "refused":
                 self._ended(host, event)
 
     async def _register(self, event: Mapping[str, Any]) -> None:
         """Let the job be found by those who want to see or stop it."""
-        self._job = _endpoint(self._hosts, event)
+        first = self.job.hosts[0]._replace(
+            log_dir=event["log_dir"], process=tuple(event["process"])
+        )
+        self.job = self.job._replace(peer=event["peer"], hosts=(first, *self.job.hosts[1:]))
         try:
-            async with asyncio.timeout(_FILES_S):
-                await asyncio.to_thread(jobs.register, self._job)
-        except (ConfigError, TimeoutError) as error:
-            why = error if isinstance(error, ConfigError) else "the home directory is too slow"
-            self._say(f"runtime: nobody else can find this job: {why}\n")
+            await in_a_home(partial(jobs.register, self.job), _FILES_S)
+        except (ConfigError, OSError) as why:
+            await self._listener(Event("message", f"nobody else can find this job: {why}"))
+        self._first.tell("register", record=jobs.to_plain(self.job), written=self._first.link.local)
 
     async def _keep(self, outcome: report.Outcome) -> None:
-        """Where its first agent could not, or on another machine: say here how the job ended."""
-        if self._job is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_FILES_S):
-                    await asyncio.to_thread(jobs.remember, self._job, outcome)
+        """Write the outcome down on this machine, unless the first agent has."""
+        if self.job.peer:
+            with suppress(OSError):
+                await on_disk(jobs.remember, self.job, outcome, limit=_FILES_S)
 
-    def _detach_if_all_run(self, name: str) -> None:
-        before, planned = len(self._started), len(self._settings.plan.launches)
-        self._started.add(name)
-        if self._settings.detached and before < len(self._started) == planned:
-            for host in self._hosts:
-                host.tell("detach")
+    def _maybe_detach(self) -> None:
+        """When all workers of the hosts that we have started run."""
+        if not (self._settings.detached and self._begun) or self._detaching or self._stopped:
+            return
+        if self._ours <= self._started:
+            self._detaching = True
+            self.tell("detach")
 
     def _ended(self, host: _Host, event: dict[str, Any]) -> None:
         """The last word of an agent."""
         host.end = event
         host.done.set()
         why = event.get("lost") or event.get("text")
-        if why and host is not self._first:
-            self._first.tell("lost", node_rank=host.rank, why=why)
+        if why:
+            self.order("gone", node=host.rank, cause=why)
+        self._review()
 
     def _lost(self, host: _Host, exit: spawn.Exit) -> None:
-        """A link has ended without a last word. Of an agent of this machine the workers have the
-        parent-death signal; the rest is ours to end."""
-        how = f"killed by {exit.cause}" if exit.signal else f"ended with {exit.cause}"
-        if host.link.local:
+        """A link has ended without a last word."""
+        by_guard = 128 < exit.code < 128 + signal.NSIG
+        exit = spawn.Exit(signal=exit.code - 128) if by_guard else exit
+        how = f"was killed by {exit.cause}" if exit.signal else f"ended with {exit.cause}"
+        if host.link.local or by_guard:
             host.why = host.why or f"its agent {how}"
-            if len(self._hosts) == 1:
-                spawn.kill_descendants(_CLEANUP_S)
-            remove_job_dir(host.assignment.job_dir)
-        elif not host.why:
-            how = f"{'was ' if exit.signal else ''}{how}"
+        else:
             words = host.link.last_words() or "or its agent was killed"
-            host.why = f"its connection {how}: {words}"
-        if host is not self._first:
-            self._first.tell("lost", node_rank=host.rank, why=host.why)
-
-    def _say(self, text: str) -> None:
-        """The launcher's own words: to standard error."""
-        if text:
-            self._console.write("stderr", text.encode(errors="backslashreplace"))
-
-    def _log(self, line: str) -> None:
-        self._say(f"runtime: {line}")
+            host.why = host.why or f"its connection {how}: {words}"
+        if host.link.local:
+            remove_job_dir(host.assignment.job_dir)  # its guard may have been killed, too
+        host.done.set()
+        self.order("gone", node=host.rank, cause=host.why)
 
     # -- signs of life ------------------------------------------------------------------------
 
     async def _ping(self) -> None:
-        """Say each second that we are there, and end the links to hosts that say nothing any more."""
+        """Say each second that we are there, and end the links to hosts that say nothing any more.
+
+        On a host of the job, the pipe to its agent tells of our death, so our silence means nothing: the program may be
+        in a debugger."""
+        vital = not any(host.link.local for host in self._hosts)
         clock = asyncio.get_running_loop().time
         last = clock()
         while True:
@@ -302,127 +353,55 @@ class Session(aio.Service):
                     host.heard = max(host.heard, now)
             last = now
             for host in self._hosts:
-                host.tell("ping")
+                host.tell("ping", vital=vital)
                 link = host.link
-                if not host.reading or link.channel.held:
+                if not host.reading:
                     host.heard = now
-                if now - host.heard > self._silence_s + link.late_s and not host.why:
-                    host.why = f"no sign of life for {self._silence_s:g} s{link.via}"
+                if now - host.heard > self._silence_s and not host.why:
+                    host.why = f"no sign of life for {self._silence_s:g} s"
                     link.kill()
             await asyncio.sleep(_PING_S)
-
-    def _suspend(self) -> None:
-        """Ctrl-Z: the job goes on, and is not to take our silence for our death."""
-        for host in self._hosts:
-            host.tell("suspended")
-        os.kill(os.getpid(), signal.SIGSTOP)
-
-    # -- signals ------------------------------------------------------------------------------
-
-    def _on_signal(self, number: int) -> None:
-        self._signals += 1
-        self._hurry.set()
-        if not self.running:  # the job has ended; only its last output is still being written
-            return
-        if self._signalled is None:
-            self._signalled = Signalled(number, *_SIGNALS[number])
-            limit = self._settings.shutdown_timeout_s
-            self._say(
-                f"runtime: {self._signalled.name}: stopping the job, for at most {limit:g} s "
-                "(again: kill it now)\n"
-            )
-            self._command("stop")
-            self._expect_end_within(limit + _AGENT_MARGIN_S)
-            self.spawn(self._tell_who_is_left(), "who is left")
-        elif self._signals == 2:
-            self._say("runtime: killing the job\n")
-            self._command("kill")
-            self._expect_end_within(_CLEANUP_S)
-        else:
-            self._kill_agents()
-
-    def _expect_end_within(self, seconds: float) -> None:
-        """An agent that is stopped itself, or hangs, must not keep the launcher."""
-        asyncio.get_running_loop().call_later(seconds, self._kill_agents)
-
-    def _kill_agents(self) -> None:
-        if self.running:
-            for host in self._hosts:
-                host.link.kill()
-
-    def _command(self, op: str) -> None:
-        assert self._signalled is not None
-        code = 128 + self._signalled.number
-        self._first.tell(op, reason=f"stopped by {self._signalled.name}", code=code)
-
-    async def _tell_who_is_left(self) -> None:
-        while True:
-            await asyncio.sleep(_TOLD_EVERY_S)
-            if self._workers:
-                self._say(f"runtime: {report.waiting_for(sorted(self._workers))}\n")
 
     # -- the end ------------------------------------------------------------------------------
 
     def _outcome(self) -> report.Outcome:
-        plan = self._settings.plan
-        folder = self._settings.log_folder
+        folder = self.job.log_dir
         base = report.Outcome(
-            "finished", plan.job_id, plan.job.name, log_dir=folder, restarts=self._restarts
+            0, "finished", self.job.job_id, self.job.name, log_dir=folder, restarts=self._restarts
         )
         for host in self._hosts:
-            if host.end is not None and host.end["event"] == "refused":
+            if host.end is not None and host.end["event"] == "refused" and not self._begun:
                 detail = self._where(host) + host.end["text"]
-                return replace(base, end="usage", detail=detail, log_dir="")
-        end = self._first.end
-        if end is None:
-            gone: report.End = self._signalled.end if self._signalled else "host_lost"
-            return replace(base, end=gone, detail=_lost_words(self._hosts))
+                return replace(
+                    base, code=USAGE, summary="could not start", detail=detail, log_dir=""
+                )
+        if (end := self._end) is None:
+            code, words = self._stopped or (HOST_LOST, "lost a host")
+            return replace(
+                base, code=code, summary=words, detail=_lost_words(self._hosts, self._voters[1])
+            )
         return from_plain(end["outcome"])
 
     def _where(self, host: _Host) -> str:
         return f"{host.name}: " if len(self._hosts) > 1 else ""
 
 
-def _lost_words(hosts: Sequence[_Host]) -> str:
-    """Of a job whose first agent is lost."""
-    name, why = hosts[0].name, hosts[0].why
+def _loss_of(host: _Host) -> str:
+    return str(host.end.get("lost") or host.end.get("text") or "") if host.end else host.why
+
+
+def _lost_words(hosts: Sequence[_Host], voters: list[int]) -> str:
+    """Of a job that can have no master any more."""
+    lost = (
+        [host for host in hosts if host.rank in voters and _loss_of(host)]
+        or [*filter(_loss_of, hosts)][:3]
+        or hosts[:1]
+    )
+    name, why = lost[0].name, _loss_of(lost[0]) or "given up"
+    if len(lost) > 1:
+        causes = "; ".join(f"host {host.name}: {_loss_of(host)}" for host in lost)
+        return f"QuorumLost: too many of the hosts that hold the control plane were lost at once, or this machine is cut off ({causes})"
     if len(hosts) == 1 and hosts[0].link.local:
-        return f"agent of host {name} {why.removeprefix('its agent ')}; its workers were ended"
+        return f"agent of host {name} {why.removeprefix('its agent ').removeprefix('was ')}; its workers were ended"
     what = ", which held the control plane," if len(hosts) > 1 else ""
     return f"host {name}{what} was lost: {why}; its workers were ended"
-
-
-def _endpoint(hosts: Sequence[_Host], event: Mapping[str, Any]) -> JobEndpoint:
-    settings = hosts[0].assignment
-    return JobEndpoint(
-        job_id=settings.plan.job_id,
-        name=settings.plan.job.name,
-        started=datetime.now(UTC).timestamp(),
-        hosts=tuple(_job_host(host, event) for host in hosts),
-        peer=event["peer"],
-        address=event["address"],
-        detached=settings.detached,
-        shutdown_timeout_s=settings.shutdown_timeout_s,
-        machine=socket.gethostname(),
-        security=settings.security,
-    )
-
-
-def _job_host(host: _Host, event: Mapping[str, Any]) -> JobHost:
-    process = event["process"] if host.link.hello is None else host.link.hello.process
-    launches = host.assignment.plan.launches
-    return JobHost(
-        host.name,
-        event["log_dir"] if host.rank == 0 else host.assignment.log_folder,
-        (process[0], process[1]),
-        tuple((launch.role, launch.rank) for launch in launches if launch.host == host.name),
-        host.link.way,
-        host.link.local,
-    )
-
-
-def _width() -> int:
-    try:
-        return min(os.get_terminal_size(sys.stderr.fileno()).columns or 100, 120)
-    except (OSError, ValueError):
-        return 100

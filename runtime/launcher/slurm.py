@@ -2,7 +2,7 @@
 
 Inside an allocation its nodes are the hosts and `srun` starts the agents, each a step of one task whose
 standard input and output carry the frames. Nothing is asked of Slurm but what its variables say. When every
-task of a step runs the launcher (`srun -N3 python -m runtime.launch ...`), the first one launches for all.
+task of a step runs the launcher (`srun -N3 python -m runtime.launch ...`), the first one launches on the step's nodes.
 """
 
 from __future__ import annotations
@@ -12,23 +12,25 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from runtime.errors import ConfigError
-from runtime.launcher.hosts import parse_hosts
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.plan import Host
+from runtime.plan.hosts import parse_hosts
+from runtime.plan.plan import Host
 
 NAME = "slurm"
 """What `--hosts` calls the nodes of the allocation."""
 
 _PART = "SLURM_JOB_NODELIST_HET_GROUP_"
+_LAST_STEP = 0xFFFFFFF0
+"""Ids above it are of batch scripts and of the shell of `salloc`."""
 _SRUN = (
     "srun", "--nodes=1", "--ntasks=1", "--overlap", "--export=ALL", "--mpi=none", "--cpu-bind=none",
     "--job-name=runtime", "--quiet",
 )  # fmt: skip
 _NOT_FOR_AGENTS = (
     "SLURM_GPUS_PER_TASK", "SLURM_NTASKS_PER_GPU", "SLURM_TRES_PER_TASK", "SLURM_LABELIO",
-    "SLURM_UNBUFFEREDIO",
+    "SLURM_UNBUFFEREDIO", "SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", "SLURM_CPUS_PER_GPU", "SLURM_EXACT",
 )  # fmt: skip
-"""Wishes for the job's own tasks that `srun` reads: an agent has all of its node, and binary output."""
+"""Per-task options that `srun` reads: an agent has all of its node, and binary output."""
 
 
 def is_meant(options: LaunchOptions, env: Mapping[str, str]) -> bool:
@@ -60,9 +62,36 @@ def is_to_submit(options: LaunchOptions, env: Mapping[str, str]) -> bool:
 
 
 def is_follower(options: LaunchOptions, env: Mapping[str, str]) -> bool:
-    """Whether another task of the same step launches the job."""
-    launches = not is_confined(env) or env.get("SLURM_PROCID", "0") == "0"
-    return not launches and is_meant(options, env)
+    """Whether this is one of several launchers of a job, and not the first, which starts it on all hosts."""
+    meant = is_meant(options, env)
+    if meant and is_confined(env) and env.get("SLURM_PROCID", "0") != "0":
+        return True
+    if meant and is_confined(env) and len(_of_step(env)) != 1:
+        return False  # the step's first task, whichever node rank it was given
+    return bool(options.node_rank and (meant or options.hosts or options.hostfile))
+
+
+def _of_step(env: Mapping[str, str]) -> tuple[Host, ...]:
+    """The nodes of the step that we run in; none outside of a step."""
+    step, nodes = env.get("SLURM_STEP_ID", "0"), env.get("SLURM_STEP_NODELIST")
+    inside = step.isdecimal() and int(step) <= _LAST_STEP
+    return parse_hosts(nodes, "SLURM_STEP_NODELIST") if nodes and inside else ()
+
+
+def _nodes(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
+    """The step's; the allocation's outside of one, and where more are asked for, as by a loop over `srun -N1`."""
+    nodes, own = parse_hosts(env["SLURM_JOB_NODELIST"], "SLURM_JOB_NODELIST"), _of_step(env)
+    if not own or options.hosts == NAME:
+        return nodes
+    low, high = options.nnodes or (1, 1)
+    if low <= len(own):
+        return own
+    if high < len(nodes):
+        raise ConfigError(
+            f"--nnodes {low}: this step has {len(own)} of the allocation's {len(nodes)} nodes; say with --hosts "
+            f"which are meant, or start one step: srun -N {low} ..."
+        )
+    return tuple(dict.fromkeys((*own, *nodes)))
 
 
 def is_confined(env: Mapping[str, str]) -> bool:
@@ -71,12 +100,12 @@ def is_confined(env: Mapping[str, str]) -> bool:
 
 
 def allocated(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
-    """The nodes of the allocation, each with as many slots as GPUs or, where tasks were asked for, tasks.
+    """The job's nodes, each with as many slots as GPUs or, where tasks were asked for, tasks.
 
     Who says `--nproc-per-node N` is not held to that. Raises `ConfigError`: a variable of Slurm's does not
     say what it should.
     """
-    hosts = parse_hosts(env["SLURM_JOB_NODELIST"], "SLURM_JOB_NODELIST")
+    hosts = _nodes(options, env)
     if isinstance(options.nproc_per_node, int):
         return hosts
     gpus = env.get("SLURM_GPUS_ON_NODE", "")
@@ -84,6 +113,8 @@ def allocated(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...
         return tuple(replace(host, slots=int(gpus)) for host in hosts)
     if not env.keys() & {"SLURM_NTASKS", "SLURM_NTASKS_PER_NODE"}:
         return hosts  # nobody said how many: one task a node is only Slurm's default
+    if 0 < len(_of_step(env)) < len(hosts):
+        return hosts  # the tasks are those of the step
     counts = _tasks_per_node(env.get("SLURM_TASKS_PER_NODE", ""))
     if len(counts) != len(hosts):
         raise ConfigError(
@@ -112,7 +143,7 @@ def carries(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, str
     inside = {host.name for host in parse_hosts(env["SLURM_JOB_NODELIST"], "SLURM_JOB_NODELIST")}
     if not inside.issuperset(host.name for host in hosts if not host.local):
         return False
-    if options.detach:
+    if options.detach and not all(host.local for host in hosts):
         raise ConfigError(
             "--detach: what srun starts ends with the launcher; outside the allocation "
             "--launcher slurm submits a job of its own, and --launcher ssh does without srun"

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
-from runtime.launcher.plan import Host
+from runtime.plan.plan import Host
 
 LOST = 255
 """ssh's own exit code: the host was not reached, or the connection ended."""
@@ -30,7 +30,7 @@ class DialSettings:
     `python`: the interpreter of a host that names none. `workdir`, `pythons` and `paths` must exist on every
     host. `env`: what the interpreter there is started with, so that its workers can be forked from what starts
     first. `timeout_s`: by then all hosts have answered or are named. At most `at_once` hosts are dialled at
-    once; with `tree_from` hosts or more, each of the first dials up to `fan_out` others, and so on.
+    once.
     """
 
     python: str
@@ -45,9 +45,7 @@ class DialSettings:
     timeout_s: float = 30.0
     alive_interval_s: int = 5
     alive_count: int = 3
-    at_once: int = 8
-    tree_from: int = 32
-    fan_out: int = 8
+    at_once: int = 32
 
     @property
     def greeting(self) -> dict[str, Any]:
@@ -117,7 +115,7 @@ def marked_version(line: bytes, token: str) -> str | None:
 # Environment
 
 _FORWARDED = (
-    "PATH", "LD_LIBRARY_PATH", "LIBRARY_PATH", "VIRTUAL_ENV", "CONDA_PREFIX",
+    "PATH", "LD_LIBRARY_PATH", "LIBRARY_PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "SLURM_CPUS_PER_TASK",
 )  # fmt: skip
 _FORWARDED_PREFIXES = (
     "PYTHON", "CUDA", "TORCH", "PYTORCH", "NCCL", "UCX", "GLOO", "HF_", "HUGGINGFACE", "WANDB",

@@ -11,8 +11,8 @@ from pathlib import PurePath
 from runtime.errors import ConfigError
 from runtime.job_toml import job_from_toml
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.plan import Facts
 from runtime.launcher.prepare import hosts_from_options
+from runtime.plan.plan import Facts
 
 
 def submit(options: LaunchOptions, argv: Sequence[str], facts: Facts) -> str:
@@ -21,7 +21,7 @@ def submit(options: LaunchOptions, argv: Sequence[str], facts: Facts) -> str:
     Raises `ConfigError`: there is no `sbatch`, or it does not take the job.
     """
     sbatch = _sbatch(options, facts)
-    words = [sys.executable, "-m", "runtime.launch", *argv]
+    words = [sys.executable, *_own_command(), *argv]
     if options.dry_run and "--dry-run" in words:
         words.remove("--dry-run")  # what would be submitted
     script = f"#!/bin/sh\nexec {shlex.join(words)}\n"
@@ -45,6 +45,15 @@ def submit(options: LaunchOptions, argv: Sequence[str], facts: Facts) -> str:
     )
 
 
+def _own_command() -> list[str]:
+    """As the user has typed it: a project may have a package `runtime` of its own."""
+    return (
+        [sys.argv[0], "launch"]
+        if sys.argv[0].endswith("peer-runtime")
+        else ["-m", "runtime.launch"]
+    )
+
+
 def _sbatch(options: LaunchOptions, facts: Facts) -> list[str]:
     """The command: what follows from the job, then what the user says."""
     named = options.hosts is not None or options.hostfile is not None
@@ -58,7 +67,7 @@ def _sbatch(options: LaunchOptions, facts: Facts) -> list[str]:
         target = options.entry.target
         name = PurePath(target).stem if options.entry.form == "script" else target
     low, high = nodes or (max(1, len(hosts)),) * 2
-    argv = ["sbatch", "--parsable", f"--job-name={name}"]
+    argv = ["sbatch", "--parsable", f"--job-name={options.name or name}"]
     argv.append(f"--nodes={low}" if low == high else f"--nodes={low}-{high}")
     if isinstance(tasks, int):
         argv.append(f"--ntasks-per-node={tasks}")

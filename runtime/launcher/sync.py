@@ -7,6 +7,7 @@ long as it takes, but a line that is dead ends it (ssh's keep-alives).
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import os
@@ -17,41 +18,48 @@ import subprocess
 import tarfile
 import tempfile
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import IO
 
 from runtime.errors import ConfigError
-from runtime.launcher import spawn, ssh
+from runtime.launcher import ssh
 from runtime.launcher.dial import carried
 from runtime.launcher.link import HostsFailed
-from runtime.launcher.plan import Host
 from runtime.launcher.ssh import DialSettings, Failure, LastWords
+from runtime.plan.plan import Host
+from runtime.processes import spawn
+from runtime.processes.watch import Watch
 
+_AT_ONCE = 8
 _OF_SSH = frozenset((126, 127, ssh.LOST))
 
 
-def copy_to(hosts: Sequence[Host], directory: str, settings: DialSettings) -> None:
-    """Copy `directory` to each of `hosts` that is not this machine; blocks.
+async def copy_to(hosts: Sequence[Host], directory: str, settings: DialSettings) -> None:
+    """Copy `directory` to each of `hosts` that is not this machine.
 
     Raises `ConfigError` when there is no such directory here, `HostsFailed` for all hosts that do not get it.
     """
-    if not os.path.isdir(directory):
+    if not await asyncio.to_thread(os.path.isdir, directory):
         raise ConfigError(f"--sync {directory}: no such directory")
-    folder = os.path.abspath(directory)
+    folder = await asyncio.to_thread(os.path.abspath, directory)
     remote = [host for host in hosts if not host.local]
-    with ThreadPoolExecutor(settings.at_once, thread_name_prefix="sync") as pool:
-        ended = list(pool.map(lambda host: _copy(host, folder, settings), remote))
+    gate = asyncio.Semaphore(_AT_ONCE)
+
+    async def copy(host: Host) -> Failure | None:
+        async with gate:
+            return await _copy(host, folder, settings)
+
+    ended = await asyncio.gather(*map(copy, remote))
     if failures := [failure for failure in ended if failure is not None]:
         raise HostsFailed.of(failures)
 
 
-def _copy(host: Host, folder: str, settings: DialSettings) -> Failure | None:
-    done = _by_rsync(host, folder, settings)
+async def _copy(host: Host, folder: str, settings: DialSettings) -> Failure | None:
+    done = await _by_rsync(host, folder, settings)
     # Without rsync over there, or where a login shell prints into its protocol; and it does not always say what
     # was wrong.
     if done is None or done.returncode not in (0, ssh.LOST):
         try:
-            done = _by_tar(host, folder, settings)
+            done = await _by_tar(host, folder, settings)
         except OSError as error:
             return Failure(host.name, f"cannot copy {folder} there: {error}")
     return _why(host, folder, done, settings) if done.returncode else None
@@ -60,11 +68,11 @@ def _copy(host: Host, folder: str, settings: DialSettings) -> Failure | None:
 _Done = subprocess.CompletedProcess[bytes]
 
 
-def _by_rsync(host: Host, folder: str, settings: DialSettings) -> _Done | None:
+async def _by_rsync(host: Host, folder: str, settings: DialSettings) -> _Done | None:
     if settings.carrier != "ssh" or shutil.which("rsync") is None:
         return None
     argv = rsync_argv(host, folder, settings)
-    return subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True)
+    return await _run(argv)
 
 
 def rsync_argv(host: Host, folder: str, settings: DialSettings) -> list[str]:
@@ -79,25 +87,27 @@ def rsync_argv(host: Host, folder: str, settings: DialSettings) -> list[str]:
     ]  # fmt: skip
 
 
-def _by_tar(host: Host, folder: str, settings: DialSettings) -> _Done:
+async def _by_tar(host: Host, folder: str, settings: DialSettings) -> _Done:
     source = inspect.getsource(stamps)
     code = f"exec({source!r}); import json; print(json.dumps(stamps({folder!r})))"
-    listed = _there(host, code, settings)
+    listed = await _there(host, code, settings)
     if listed.returncode:
         return listed
     try:
         there = json.loads(listed.stdout.splitlines()[-1])
     except (ValueError, IndexError):
         raise OSError("what its login shell prints hides what is there") from None
-    if not (changed := changed_files(stamps(folder), there)):
+    if not (changed := changed_files(await asyncio.to_thread(stamps, folder), there)):
         return listed
     with tempfile.TemporaryFile() as archive:
         with tarfile.open(fileobj=archive, mode="w") as tar:
             for name in changed:
-                tar.add(os.path.join(folder, name), name)
+                await asyncio.to_thread(tar.add, os.path.join(folder, name), name)
         archive.seek(0)
-        code = f'import tarfile; tarfile.open(fileobj=sys.stdin.buffer, mode="r|").extractall({folder!r})'
-        return _there(host, code, settings, archive)
+        # The archive is our own. From Python 3.14 on, the default filter refuses absolute links.
+        code = 'import tarfile; tar = tarfile.open(fileobj=sys.stdin.buffer, mode="r|"); '
+        code += f"tar.extraction_filter = lambda member, path: member; tar.extractall({folder!r})"
+        return await _there(host, code, settings, archive)
 
 
 def stamps(folder: str) -> dict[str, list[int]]:
@@ -127,11 +137,30 @@ def changed_files(
     return sorted(name for name, stamp in here.items() if there.get(name) != stamp)
 
 
-def _there(host: Host, code: str, settings: DialSettings, stdin: IO[bytes] | None = None) -> _Done:
+async def _there(
+    host: Host, code: str, settings: DialSettings, stdin: IO[bytes] | None = None
+) -> _Done:
     """Run Python code on the host, by its interpreter."""
     command = ssh.remote_command(host.python or settings.python, code, secrets.token_hex(8))
     argv = carried(host, settings, command, settings.timeout_s)
-    return subprocess.run(argv, stdin=stdin or subprocess.DEVNULL, capture_output=True)
+    return await _run(argv, stdin)
+
+
+async def _run(argv: list[str], stdin: IO[bytes] | None = None) -> _Done:
+    """As `subprocess.run`; cancelling kills it."""
+    with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
+        streams = spawn.Streams(stdin.fileno() if stdin else None, out.fileno(), err.fileno())
+        ended = asyncio.Event()
+        watch = Watch(spawn.start(argv, streams=streams, tied=True), lambda *_: ended.set())
+        try:
+            await ended.wait()
+        finally:
+            watch.kill()
+            await ended.wait()
+        assert watch.exit is not None
+        out.seek(0)
+        err.seek(0)
+        return _Done(argv, watch.exit.shell_code, out.read(), err.read())
 
 
 def _why(host: Host, folder: str, done: _Done, settings: DialSettings) -> Failure:

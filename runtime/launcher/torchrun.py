@@ -14,7 +14,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from runtime.errors import ConfigError, MisuseError
-from runtime.launcher.hosts import parse_hosts
+from runtime.plan.hosts import parse_hosts
 
 _LOWEST_PORT = 20_000
 _PORTS = 10_000
@@ -22,7 +22,7 @@ _NEIGHBOURS = 8
 
 
 class Place(NamedTuple):
-    """Where the ranks meet: a host under one or several addresses. `ports` are tried in order; `served`: torchrun
+    """Where the ranks meet: one of `hosts`, at one of `ports`, which are tried in order; `served`: torchrun
     serves the store itself."""
 
     hosts: tuple[str, ...]
@@ -55,7 +55,10 @@ def find(env: Mapping[str, str]) -> Outer | None:
         return _torchrun(env)
     if "OMPI_COMM_WORLD_RANK" in env:  # before Slurm's: mpirun starts its daemons by srun
         return _mpirun(env)
-    if "SLURM_PROCID" in env and "SLURM_STEP_ID" in env:
+    # From Slurm 26.11 on a batch script has a step id, too: a negative one. It has no SLURM_STEP_NUM_TASKS of its
+    # own, but inherits that of a step in which `sbatch` was run.
+    step = env.get("SLURM_STEP_ID", "").isdecimal() and "SLURM_STEP_NUM_TASKS" in env
+    if step and "SLURM_PROCID" in env:
         return _srun(env)
     return None
 
@@ -83,10 +86,9 @@ def _srun(env: Mapping[str, str]) -> Outer:
     job = env.get("SLURM_JOB_ID") or env.get("SLURM_JOBID", "")
     run_id = f"{job}.{env['SLURM_STEP_ID']}"
     rank = _number(env, "SLURM_PROCID")
-    size = _number(env, "SLURM_STEP_NUM_TASKS", _number(env, "SLURM_NTASKS", 1))
-    nodes = env.get("SLURM_STEP_NODELIST") or env.get("SLURM_JOB_NODELIST", "")
-    host = env.get("MASTER_ADDR") or _first_node(nodes)
-    place = Place((host,), _ports(env, f"slurm {run_id}"))
+    size = _number(env, "SLURM_STEP_NUM_TASKS")
+    hosts = (env["MASTER_ADDR"],) if env.get("MASTER_ADDR") else _nodes_to_try(env)
+    place = Place(hosts, _ports(env, f"slurm {run_id}"))
     local_rank, node = _number(env, "SLURM_LOCALID"), str(_number(env, "SLURM_NODEID"))
     return Outer("srun", run_id, rank, size, local_rank, rank, place, node=node)
 
@@ -117,17 +119,21 @@ def _where_mpirun_is(env: Mapping[str, str], rank: int, size: int) -> tuple[str,
     return tuple(address for part in found for address in part.strip("[]").split(",") if address)
 
 
-def _first_node(nodes: str) -> str:
-    """Where rank 0 is: "gpu[01-03,07],login" begins with gpu01."""
+def _nodes_to_try(env: Mapping[str, str]) -> tuple[str, ...]:
+    """Rank 0 is usually on the first. In a heterogeneous step it can be on any, since Slurm sorts the nodes of all
+    parts into one list; and inside a plain allocation such a step has no SLURM_HET_SIZE to tell it by."""
+    nodes = env.get("SLURM_STEP_NODELIST") or env.get("SLURM_JOB_NODELIST", "")
     if not nodes:
         raise ConfigError("SLURM_STEP_NODELIST is not set: set MASTER_ADDR to the host of rank 0")
-    return parse_hosts(nodes, "SLURM_STEP_NODELIST")[0].name
+    return tuple(host.name for host in parse_hosts(nodes, "SLURM_STEP_NODELIST"))
 
 
 def _ports(env: Mapping[str, str], job: str) -> tuple[int, ...]:
     """The one that is set, else some below those that the kernel gives to outgoing connections."""
     if env.get("MASTER_PORT"):
-        return (_number(env, "MASTER_PORT"),)
+        if not 0 < (port := _number(env, "MASTER_PORT")) < 2**16:
+            raise ConfigError(f"MASTER_PORT={port} in the environment: must be from 1 to 65535")
+        return (port,)
     start = crc32(job.encode())
     return tuple(_LOWEST_PORT + (start + n) % _PORTS for n in range(_NEIGHBOURS))
 

@@ -8,7 +8,7 @@ refused before anything is; the calls themselves are made on the peer loop.
 from __future__ import annotations
 
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from runtime.job import ActorInfo
 from runtime.peer import context, gather
@@ -17,6 +17,12 @@ from runtime.peer.feed import Feed, Source, Stream
 from runtime.peer.future import Future
 from runtime.peer.gather import Method
 from runtime.peer.outgoing import DEFAULT, CallOptions, Outgoing
+
+
+def no_attribute(self: object, name: str) -> NoReturn:
+    """A `__getattr__` that helps those who write `group.hello("x")`, as with Ray."""
+    hint = "" if name.startswith("_") else f'; to call a remote method, write call("{name}", ...)'
+    raise AttributeError(f"{type(self).__name__} has no attribute {name!r}{hint}")
 
 
 class RoleActor:
@@ -54,8 +60,9 @@ class RoleActor:
         (what the handler raised, and an instance of its class), `NotExposedError`, `ArgumentError`,
         `PeerLostError` or `Timeout`.
         """
-        endpoint, target, calls = self._endpoint, self.info.name, list[Outgoing]()
-        request = self._request(method, args, kwargs)
+        endpoint, target = self._endpoint, self.info.name
+        request = gather.request(endpoint, (target,), method, args, kwargs, self._options)
+        calls: list[Outgoing] = []
         future = gather.future_of(endpoint, request.method, target, calls)
         endpoint.mailbox.run(gather.start, endpoint, target, request, gather.one(future), calls)
         return future
@@ -83,6 +90,9 @@ class RoleActor:
 
     def _request(self, method: Method, args: Any, kwargs: Any) -> gather.Request:
         return gather.request(self._endpoint, (self.name,), method, args, kwargs, self._options)
+
+    if not TYPE_CHECKING:  # or type checkers would accept every attribute
+        __getattr__ = no_attribute
 
     def __repr__(self) -> str:
         return f"RoleActor({self.name!r})"

@@ -43,10 +43,8 @@ class Balanced:
         if options.timeout is not None:
             left = options.timeout - (self._clock() - self._begun)
             options = options._replace(timeout=max(0.0, left))
-        if self._left:
-            options = options._replace(
-                retry=0
-            )  # another member is sooner there than its next start
+        if self._left:  # another member is sooner there than its next start
+            options = options._replace(retry=0)
         self._calls.clear()
         gather.start(
             self._endpoint, target, gather.Request(method, parcel, options), self._told, self._calls

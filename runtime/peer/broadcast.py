@@ -96,8 +96,9 @@ class Broadcast:
             if error is None:
                 self._share_out(members, value)
             elif isinstance(error, PeerLostError) and not isinstance(error, RemoteError):
-                (first, _), *others = members.items()
-                self._together.take(first, None, error)
+                others = list(members.items())
+                if not options.retry:
+                    self._together.take(others.pop(0)[0], None, error)
                 for place, info in others:
                     self._call(place, info)
                 again = {call.target: call for call in self._calls}

@@ -210,7 +210,7 @@ class Caller:
 
     def outstanding(self) -> int:
         """Calls that somebody awaits the answer of."""
-        return sum(call.waiter not in (None, _one_way) for call in self._calls.values())
+        return sum(call.waiter not in (None, _one_way) for call in self._calls.copy().values())
 
     def _routed(self, target: Target) -> Route:
         if self._closed:
@@ -337,9 +337,12 @@ class Caller:
         self._settle(call)
 
     def _settle(self, call: Outgoing) -> None:
+        """A settled call holds on to nobody."""
         self._timers.forget(call)
         self._load[call.target] -= 1
-        call.settle()
+        call.waiter = call.parcel = None
+        if call.options.within is not None:
+            call.options = call.options._replace(within=None)
         call.route.over(call)
 
     def close(self) -> None:

@@ -7,11 +7,12 @@ slot, and the list of declared functions in `method.py`, no module of the packag
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from runtime.errors import MisuseError
+from runtime.job import ActorInfo
 from runtime.peer.directory import Directory as Directory
 from runtime.peer.directory import PeerAddress as PeerAddress
 from runtime.peer.method import listen
@@ -35,7 +36,7 @@ class Context:
     """On the loop: what a process whose program has returned sees through, unless nobody else is left."""
 
 
-_OUTSIDE = "this process is not part of a job: start it with `python -m runtime.launch script.py`"
+_OUTSIDE = "this process is not part of a job: start it with `python -m runtime.launch script.py`, or use runtime.start(job)"
 
 
 class _Slot:
@@ -43,6 +44,7 @@ class _Slot:
     starter: Callable[[], None] | None = None
     absent: str = _OUTSIDE
     held: Any = None
+    identity: Any = None
 
 
 _slot = _Slot()
@@ -67,7 +69,7 @@ def on_first_use(starter: Callable[[], None] | None, absent: str = _OUTSIDE) -> 
 
 
 def hold(spec: Any) -> None:
-    """Keep what this process was started as (a `launcher.plan.WorkerSpec`) for a node that the program
+    """Keep what this process was started as (a `plan.plan.WorkerSpec`) for a node that the program
     makes itself; None: it may not make one (any more)."""
     _slot.held = spec
 
@@ -75,6 +77,16 @@ def hold(spec: Any) -> None:
 def held() -> Any:
     """What `hold` kept; None in a process that has no node to make."""
     return _slot.held
+
+
+def identify(spec: Any) -> None:
+    """Keep who this process is in its job (a `plan.plan.WorkerSpec`), whether or not its node runs."""
+    _slot.identity = spec
+
+
+def identity() -> Any:
+    """What `identify` kept; None outside of a job."""
+    return _slot.identity
 
 
 def current() -> Context:
@@ -85,3 +97,17 @@ def current() -> Context:
     if _slot.current is None:
         raise MisuseError(_slot.absent)
     return _slot.current
+
+
+def roles(wanted: str) -> Mapping[str, list[ActorInfo]]:
+    """The job's actors by role. The master is asked if the role `wanted` is not known, unless that would block the loop."""
+    here = current()
+    if (
+        wanted not in here.directory.roles()
+        and here.control
+        and not here.endpoint.mailbox.on_loop_thread()
+    ):
+        import asyncio
+
+        asyncio.run_coroutine_threadsafe(here.control.refresh(), here.loop).result()
+    return here.directory.roles()

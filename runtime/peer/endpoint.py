@@ -4,7 +4,7 @@ An `Endpoint` owns a transport and is its receiver: every record is decoded once
 (answers to ours) or `serving` (calls of others). A record that is not our protocol ends the link
 that it came by, is counted, and touches nothing else.
 
-Names are looked up in a `Directory`; membership tells `lose` who is dead. Everything here belongs to
+Names are looked up in a `Directory`; the control plane tells `lose` who is dead. Everything here belongs to
 the loop's thread; `future`, `group` and `proxy` are the doors for other threads.
 """
 
@@ -97,7 +97,6 @@ class Endpoint(Service):
         self._prepare = prepare
         self._rejected: Counter[str] = Counter()
         self._mailbox: Mailbox | None = None
-        self._options = DEFAULT
         self._mourners: list[Callable[[str, str], None]] = []
         self._caller: Caller
         self._serving: Serving
@@ -172,9 +171,7 @@ class Endpoint(Service):
         for arguments that cannot be sent; then nothing is sent.
         """
         encoded = self.stage(codec.encode_arguments(args, kwargs))
-        options = self._options
-        if timeout != options.timeout:  # mostly they are those of the call before
-            options = self._options = CallOptions(timeout)
+        options = DEFAULT if timeout is None else CallOptions(timeout)
         return self.caller.future(target, method, encoded, options)
 
     def cast(
@@ -211,7 +208,7 @@ class Endpoint(Service):
             wait_for_room(self.mailbox, self.caller.routes, names, size, timeout)
 
     def lose(self, peer: str, cause: str) -> None:
-        """The process `peer` is dead, says membership: calls to it fail now, with `PeerLostError`;
+        """The process `peer` is dead, says the control plane: calls to it fail now, with `PeerLostError`;
         calls from it are cancelled."""
         self.caller.lose(peer, cause)
         self._serving.gone(peer)
@@ -251,13 +248,12 @@ class Endpoint(Service):
         except WireError as error:
             self._reject(link, error)
             return
-        match message:
-            case messages.Call():
-                self._serving.call(link, message)
-            case messages.Cancel():
-                self._serving.cancel(link, message)
-            case _:
-                self._caller.received(link, message)
+        if isinstance(message, messages.Call):
+            self._serving.call(link, message)
+        elif isinstance(message, messages.Cancel):
+            self._serving.cancel(link, message)
+        else:
+            self._caller.received(link, message)
 
     def link_lost(self, link: Link, reason: str) -> None:
         """See `transport.base.Receiver`."""

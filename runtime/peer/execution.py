@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Protocol
@@ -131,7 +131,14 @@ class Execution:
 
     def _enter(self, call: Incoming) -> Any:
         """Call the handler, on the thread and in the context that it runs in."""
-        args, kwargs = self._arguments(call)
+        (body, buffers), call.parcel = call.parcel, None
+        if call.exported.raw:
+            return call.exported.function(codec.Encoded(body, buffers))
+        try:
+            args, kwargs = codec.decode_arguments(body, buffers, pickle=call.exported.pickle)
+        except WireError as error:
+            text = f"{self.label(call)}(): its arguments cannot be read there: {error}"
+            raise Refused(ArgumentError(text)) from error
         try:
             return call.exported.function(*args, **kwargs)
         except TypeError as error:
@@ -143,17 +150,6 @@ class Execution:
             if wrong is None:
                 raise
             raise Refused(wrong) from None
-
-    def _arguments(self, call: Incoming) -> tuple[Sequence[Any], dict[str, Any]]:
-        body, buffers = call.parcel
-        call.parcel = None
-        if call.exported.raw:
-            return (codec.Encoded(body, buffers),), {}
-        try:
-            return codec.decode_arguments(body, buffers, pickle=call.exported.pickle)
-        except WireError as error:
-            wrong = f"{self.label(call)}(): its arguments cannot be read there: {error}"
-            raise Refused(ArgumentError(wrong)) from error
 
     # -- on the loop --------------------------------------------------------------------------
 
@@ -263,14 +259,10 @@ class Execution:
             del error
 
     def _execute(self, call: Incoming) -> Any:
-        encode = partial(self.encode, call)
-        if call.stream is not None:
-            return call.stream.step(partial(self._begin, call), encode)
-        return encode(self._begin(call))
-
-    def _begin(self, call: Incoming) -> Any:
         current_handler.set(call)
-        return self._enter(call)
+        if call.stream is not None:
+            return call.stream.step(partial(self._enter, call), partial(self.encode, call))
+        return self.encode(call, self._enter(call))
 
     def _plain_done(self, call: Incoming, value: Any, error: BaseException | None) -> None:
         stream = call.stream

@@ -14,6 +14,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Sequence
+from concurrent.futures._base import FINISHED, PENDING, RUNNING
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
@@ -83,6 +84,11 @@ class Future(concurrent.futures.Future[T], Pending[T]):
 
     # -- asking -------------------------------------------------------------------------------
 
+    def done(self) -> bool:
+        """Has it a result or an error, or was it cancelled?"""
+        # No lock: the state is set last.
+        return self._state not in (PENDING, RUNNING)
+
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise what the call failed with.
 
@@ -93,6 +99,8 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         """
         if not self.done():
             self._wait(timeout)
+        if self._state == FINISHED and self._exception is None:
+            return self._result  # type: ignore[return-value]
         self._unseen = False
         try:
             return super().result()
@@ -222,9 +230,7 @@ class Future(concurrent.futures.Future[T], Pending[T]):
     def _done_within(self, seconds: float | None) -> bool:
         try:
             super().exception(seconds)
-        except concurrent.futures.CancelledError:
-            pass
-        except concurrent.futures.TimeoutError:
+        except (concurrent.futures.CancelledError, concurrent.futures.TimeoutError):
             return self.done()
         return True
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from runtime.errors import CallGroupError, MisuseError, RuntimeFault, Timeout, nearest
 from runtime.job import ActorInfo
 from runtime.peer import batch, broadcast, context, gather
-from runtime.peer.actor import RoleActor
+from runtime.peer.actor import RoleActor, no_attribute
 from runtime.peer.balance import Balanced
 from runtime.peer.endpoint import PING
 from runtime.peer.feed import Feed, Source, Stream
@@ -31,7 +31,7 @@ class RoleGroup(Sequence[RoleActor]):
     """The members of one role or of several, in rank order: `RoleGroup("actor")`, or
     `RoleGroup("agents", roles=["actor", "learner"])` with the roles as given, then by rank.
 
-    Raises `MisuseError` for a role that the job does not have; with `optional=True` the group is
+    A group keeps the members that the role had when it was made. Raises `MisuseError` for a role that the job does not have; with `optional=True` the group is
     empty then. Indexing gives a `RoleActor`, slicing a group. What is called is given by name or as a
     function; arguments that cannot be sent are a `MisuseError` before anything is sent.
     """
@@ -48,9 +48,7 @@ class RoleGroup(Sequence[RoleActor]):
         self.name = name or "+".join(wanted)
         self._endpoint = here.endpoint
         self._actors = [
-            RoleActor(info, here.endpoint)
-            for role in wanted
-            for info in _members(here.directory, role, optional)
+            RoleActor(info, here.endpoint) for role in wanted for info in _members(role, optional)
         ]
         self._options = DEFAULT
         self._return_exceptions = False
@@ -98,6 +96,9 @@ class RoleGroup(Sequence[RoleActor]):
 
     def __iter__(self) -> Iterator[RoleActor]:
         return iter(self._actors)
+
+    if not TYPE_CHECKING:  # or type checkers would accept every attribute
+        __getattr__ = no_attribute
 
     def __repr__(self) -> str:
         return f"RoleGroup({self.name!r}, {len(self)} members)"
@@ -309,8 +310,8 @@ class RoleGroup(Sequence[RoleActor]):
         return lambda item: (rank, item)
 
 
-def _members(directory: context.Directory, role: str, optional: bool) -> list[ActorInfo]:
-    roles = directory.roles()
+def _members(role: str, optional: bool) -> list[ActorInfo]:
+    roles = context.roles(role)
     found = roles.get(role)
     if not found and not optional:
         known = ", ".join(roles) or "none"

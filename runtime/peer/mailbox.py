@@ -66,7 +66,7 @@ class Mailbox:
         mailbox is, or the loop."""
         self._queue.append((work, args))
         if self._closed or self.loop.is_closed():
-            raise Closed("the peer loop of this process has been closed")
+            raise Closed("the job has ended for this process: its peer loop has been closed")
         if not self._woken:
             self._woken = True
             os.eventfd_write(self._fd, 1)

@@ -195,7 +195,7 @@ def _mark(function: F, method: Method) -> F:
         raise MisuseError(f"@rpc: {function!r} cannot be called")
     setattr(inner, _MARK, method)
     if (method.export and not _is_method(inner)) or _is_of_script(inner):
-        _declared.functions.append(inner)
+        _declared.functions = [*(f for f in _declared.functions if not _redefines(inner, f)), inner]
         if _declared.listener is not None:
             _declared.listener(inner)
     return function
@@ -209,6 +209,12 @@ def _is_method(function: Any) -> bool:
 def _is_of_script(function: Any) -> bool:
     where = getattr(function, "__module__", None)
     return where == "__main__" and "." not in getattr(function, "__qualname__", ".")
+
+
+def _redefines(new: Any, old: Any) -> bool:
+    """As when the cell of a notebook is run again."""
+    named = new is not old and _is_of_script(new) and new.__qualname__.isidentifier()
+    return named and _where(new) == _where(old)
 
 
 def method_of(function: Any) -> Method | None:
@@ -307,7 +313,7 @@ class Exports:
         if not callable(function):
             raise MisuseError(f"{name!r} cannot be exported: {function!r} is not callable")
         taken = self._methods.get(name)
-        if taken is not None:
+        if taken is not None and not _redefines(function, taken.function):
             if taken.function == function:
                 return taken
             raise MisuseError(
@@ -351,7 +357,7 @@ class Exports:
         names = self.names()
         return NotExposedError(
             f"{self.owner} exposes no method {name!r}{nearest(name, names, quoted=True)}; "
-            f"it exposes {_list(names)}",
+            f"it exposes {_list(names)}. Mark a function with @rpc to expose it",
             names,
         )
 

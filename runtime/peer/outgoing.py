@@ -64,14 +64,6 @@ class Outgoing:
         self.waiter: Waiter | None = None
         self.link: Link | None = None
 
-    def settle(self) -> Waiter | None:
-        """Who is to be told the outcome, once: a settled call holds on to nobody."""
-        waiter, self.waiter = self.waiter, None
-        self.parcel = None
-        if self.options.within is not None:
-            self.options = self.options._replace(within=None)
-        return waiter
-
     def __repr__(self) -> str:
         return f"{self.target}.{self.method}()"
 

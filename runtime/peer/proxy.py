@@ -7,6 +7,7 @@ stream to iterate. The class is only looked at for its methods: it is never cons
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
@@ -86,6 +87,7 @@ def create_rpc_proxy(owner: str | RoleActor | ActorInfo, name: str | None, cls: 
     elif isinstance(owner, ActorInfo):
         actor = RoleActor(owner, here.endpoint)
     else:
+        context.roles(re.sub(r"-\d+$", "", str(owner)))  # its role may be new
         actor = RoleActor(find_actor(here.directory, owner), here.endpoint)
     return cast(C, UserRpcProxy(actor, name, cls, here.endpoint))
 

@@ -173,7 +173,7 @@ class Serving:
 
     def running(self) -> int:
         """Calls that came in and are not over."""
-        return sum(map(len, self._calls.values()))
+        return sum(map(len, self._calls.copy().values()))
 
     def waiting(self) -> int:
         """Calls that wait for their turn."""
@@ -181,7 +181,7 @@ class Serving:
 
     def unsent(self) -> int:
         """Bytes of answers that have not left yet."""
-        return sum(link.queued_bytes() for link in self._calls)
+        return sum(link.queued_bytes() for link in self._calls.copy())
 
     async def close(self) -> None:
         """Cancel what runs, and return once the async handlers have ended."""
@@ -222,16 +222,12 @@ class Serving:
             self._over(call)
         if call.how != messages.CAST and error is None:
             try:
-                self._send(call, messages.Result(call.id, *value))
+                call.link.send(messages.encode(messages.Result(call.id, *value)), False)
             except MisuseError as refused:
                 text = f"{self._execution.label(call)}(): its result: {refused}"
                 error = Refused(MisuseError(text))
         if error is not None:
             self._fail(call, error)
-
-    def _send(self, call: Incoming, message: messages.Result | messages.Error) -> None:
-        """Raises `MisuseError` for what no peer would accept."""
-        call.link.send(messages.encode(message), False)
 
     def _fail(self, call: Incoming, error: BaseException) -> None:
         self.errors += 1
@@ -243,11 +239,11 @@ class Serving:
             return
         encoded = codec.encode_error(fault, own=own, pickle=call.exported.pickle)
         try:
-            self._send(call, messages.Error(call.id, *encoded))
+            call.link.send(messages.encode(messages.Error(call.id, *encoded)), False)
         except MisuseError as refused:
             text = f"{name}() raised {type(fault).__name__}, which cannot be sent: {refused}"
             encoded = codec.encode_error(RuntimeFault(text), own=True)
-            self._send(call, messages.Error(call.id, *encoded))
+            call.link.send(messages.encode(messages.Error(call.id, *encoded)), False)
 
     def _refuse(self, link: Link, id: int, how: int, error: RuntimeFault) -> None:
         self.errors += 1

@@ -56,10 +56,6 @@ class ThreadRunner:
         for _ in self._threads:
             self._work.put(None)
 
-    def alive(self) -> bool:
-        """Does any thread still run?"""
-        return any(thread.is_alive() for thread in self._threads)
-
     def _run(self) -> None:
         try:
             if self._prepare is not None:

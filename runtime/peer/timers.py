@@ -29,9 +29,6 @@ class Timers(Generic[T]):
         self._over = 0
         self._handle: asyncio.TimerHandle | None = None
 
-    def __len__(self) -> int:
-        return len(self._heap) - self._over
-
     def add(self, item: T) -> None:
         """Watch `item`, whose `deadline` (loop time) is set."""
         assert item.deadline is not None

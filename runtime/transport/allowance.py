@@ -12,6 +12,8 @@ import os
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
+from runtime import syscalls
+
 logger = logging.getLogger(__name__)
 
 _CELL_BYTES = 8
@@ -32,8 +34,8 @@ class Allowances:
 
     def __init__(self, size: int, members: int) -> None:
         """Raises `OSError`."""
-        self._size = size
-        self._fd = os.memfd_create("allowances", os.MFD_CLOEXEC)
+        self._size, self._free = size, list(range(members))
+        self._fd = syscalls.memfd_create("allowances")
         os.posix_fallocate(self._fd, 0, _CELL_BYTES * members)
 
     @classmethod
@@ -51,9 +53,14 @@ class Allowances:
         """For the worker of that place."""
         return AllowanceSpec(f"/proc/{os.getpid()}/fd/{self._fd}", place, self._size)
 
+    def take(self) -> AllowanceSpec | None:
+        """For a new worker; None when all places are taken."""
+        return self.spec(self._free.pop()) if self._free else None
+
     def clear(self, place: int) -> None:
         """The worker there is dead."""
         os.pwrite(self._fd, bytes(_CELL_BYTES), _CELL_BYTES * place)
+        self._free.append(place)
 
 
 class Allowance:
@@ -77,7 +84,7 @@ class Allowance:
         return True
 
     def give_back(self, size: int) -> None:
-        self._cells[self._place] -= size
+        self._cells[self._place] = max(0, self._cells[self._place] - size)  # the agent may clear it
 
 
 def default_size() -> int:

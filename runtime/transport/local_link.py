@@ -5,6 +5,8 @@ while we receive. Records that the kernel has no room for wait as they are; noth
 
 Buffers in shared memory do not go through the socket: the descriptor of the memory comes with the message, and the
 receiver says RELEASED when it needs it no longer. Both ends count the descriptors that have passed: so each has a number.
+That message wakes two loops, so it is sent once in `_RELEASE_S` at most. Meanwhile the newest number rides with whatever
+leaves anyway; to hear a number twice does no harm.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import asyncio
 import contextlib
 import logging
 import struct
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 
@@ -30,6 +32,7 @@ from runtime.wire import frames
 _log = logging.getLogger(__name__)
 
 _MOMENT_S = 0.0001
+_RELEASE_S = 0.005
 _SMALL_BYTES = 4096
 
 
@@ -50,7 +53,7 @@ class LocalHub:
         self.received = receiver.received
         self.lost = receiver.link_lost
         self.handshake, self.forget = handshake, forget
-        self.counts: Counter[str] = Counter()
+        self.counts = defaultdict[str, int](int)  # counts in half the time of a `Counter`
         self.rejected: Counter[str] = Counter()
         self.linger_s = settings.linger_s
         self.space = new_space()
@@ -115,9 +118,11 @@ class LocalLink(Timed):
         self._lent: dict[int, shared.Shown] = {}
         """Memory of ours that the other end uses, by number."""
         self._sent_descriptors = self._got_descriptors = 0
-        self._released: deque[int] = deque()
+        self._released: deque[bytes] = deque()
         """Memory of the other end's that we need no longer; below 0: it may not be used again."""
         self._tells = False
+        self._rider = b""
+        """The newest of them, as a message. Threads may lose or repeat it: all are told in their time."""
 
     # sending
 
@@ -133,7 +138,7 @@ class LocalLink(Timed):
             return
         outbox, hub, pipe = self._outbox, self._hub, self.pipe
         free = self.up and pipe is not None and not (hub.corked or outbox.queued or pipe.unsent)
-        if free and not buffers and hub.is_lone():
+        if free and (size >= self._early or hub.is_lone()):
             self._write(pipe, frames.encode_batch((record,)))  # type: ignore[arg-type]
             self._count(1, size)
             return
@@ -149,8 +154,8 @@ class LocalLink(Timed):
         pipe = self.pipe
         if buffers or len(header) > _SMALL_BYTES or not self.up or self.closing or pipe is None:
             return False
-        (part,) = frames.encode_batch((record,))
-        return pipe.write_now(PREFIX.pack(len(part), 0, 0) + part)
+        rider, self._rider = self._rider, b""
+        return pipe.write_now(rider + _framed(*frames.encode_batch((record,))))
 
     def flush(self) -> None:
         """Write what waits, as far as the kernel takes it."""
@@ -172,8 +177,9 @@ class LocalLink(Timed):
         counts["bytes_out"] += size
 
     def _write(self, pipe: Pipe, parts: list[Buffer]) -> None:
+        rider, self._rider = self._rider, b""
         if len(parts) == 1:
-            pipe.write(PREFIX.pack(len(parts[0]), 0, 0) + parts[0])
+            pipe.write(rider + _framed(parts[0]))
             return
         lent: dict[shared.Memory, shared.Shown] = {}
         handles = set()
@@ -189,8 +195,11 @@ class LocalLink(Timed):
         for shown in lent.values():
             self._lent[self._sent_descriptors] = shown
             self._sent_descriptors += 1
-        chunks = encode(parts, frozenset(handles), len(lent))
-        pipe.put(chunks, [memory.fd for memory in lent])
+        first, *others = encode(parts, frozenset(handles), len(lent))
+        if others:
+            pipe.put([rider + first, *others], [memory.fd for memory in lent])
+        else:
+            pipe.write(rider + first, [memory.fd for memory in lent])
 
     def say(self, kind: int, *texts: str) -> None:
         """Write a message about the link itself, unless another one is being written."""
@@ -266,7 +275,9 @@ class LocalLink(Timed):
 
     def _release(self, number: int, again: bool) -> None:
         """On any thread, wherever the collector runs."""
-        self._released.append(number if again else -number - 1)
+        said = struct.pack("<q", number if again else -number - 1)
+        self._released.append(said)
+        self._rider = _release_message(said)
         if not self._tells:
             self._tells = True
             with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -274,10 +285,11 @@ class LocalLink(Timed):
 
     def _tell_released(self) -> None:
         self._tells = False  # whoever appends after this line calls us again
-        numbers = [self._released.popleft() for _ in range(len(self._released))]
-        if self.up and self.pipe is not None:
-            text = struct.pack(f"<{len(numbers)}q", *numbers)
-            self._write(self.pipe, frames.encode_batch([Record(text)], frames.RELEASED))
+        if self._released and self.up and self.pipe is not None:
+            self._tells, self._rider = True, b""
+            self._hub.loop.call_later(_RELEASE_S, self._tell_released)
+            numbers = [self._released.popleft() for _ in range(len(self._released))]
+            self.pipe.write(_release_message(b"".join(numbers)))
 
     def _take_back(self, batch: frames.Batch) -> None:
         text = batch.records[0].header if len(batch.records) == 1 else b""
@@ -334,3 +346,11 @@ class LocalLink(Timed):
         self._lent.clear()
         self._outbox.clear()
         self._hub.forget(self)
+
+
+def _framed(part: Buffer) -> bytes:
+    return PREFIX.pack(len(part), 0, 0) + part
+
+
+def _release_message(numbers: bytes) -> bytes:
+    return _framed(*frames.encode_batch([Record(numbers)], frames.RELEASED))

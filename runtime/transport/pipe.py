@@ -64,20 +64,20 @@ class Pipe:
 
     # writing
 
-    def write(self, data: bytes) -> None:
-        """One small message."""
+    def write(self, data: bytes, descriptors: Sequence[int] = ()) -> None:
+        """One small message; see `put`."""
         if self.unsent or not self._lock.acquire(False):  # or a thread writes now
-            self.put([data])
+            self.put([data], descriptors)
             return
         try:
-            sent = self._send(data)
+            sent = self._send_with([data], descriptors) if descriptors else self._send(data)
         except (BlockingIOError, InterruptedError):
             sent = 0
         except OSError:
             sent = len(data)
             self._break()
         if sent < len(data):  # seen by `write_now` before it may write
-            self._keep(memoryview(data)[sent:], ())
+            self._keep(memoryview(data)[sent:], () if sent else descriptors)
             self._await_room()
         self._lock.release()
 
@@ -101,6 +101,10 @@ class Pipe:
         if idle and self._drain():
             self._await_room()
 
+    def _send_with(self, chunks: Sequence[Buffer], descriptors: Sequence[int]) -> int:
+        passed = socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors)
+        return self._socket.sendmsg(chunks, [passed] if descriptors else [])
+
     def _keep(self, view: memoryview, descriptors: Sequence[int]) -> None:
         self._backlog.append((view, descriptors))
         self.unsent += len(view)
@@ -120,7 +124,7 @@ class Pipe:
             if not self._lock.acquire(False):  # a thread writes now
                 return True
             try:
-                sent = self._socket.sendmsg(views, _passing(descriptors))
+                sent = self._send_with(views, descriptors)
             except (BlockingIOError, InterruptedError):
                 return True
             except OSError:
@@ -162,9 +166,7 @@ class Pipe:
         count, ancillary, flags, _ = self._receive([room], _ANCILLARY, _CLOEXEC)
         if ancillary or flags & _TRUNCATED:
             for _, _, data in ancillary:
-                numbers = array.array("i")
-                numbers.frombytes(data[: len(data) - len(data) % 4])
-                self._arrived.extend(numbers)
+                self._arrived.extend(array.array("i", data[: len(data) - len(data) % 4]))
             if flags & _TRUNCATED:
                 raise WireError("descriptors", "this process has none left (see `ulimit -n`)")
             if len(self._arrived) > 2 * MAX_DESCRIPTORS:
@@ -184,8 +186,8 @@ class Pipe:
         self._loop.remove_reader(self._socket.fileno())
         self._stop_writing()
         self._drop_backlog()
-        _close_all(self._arrived)
-        self._arrived.clear()
+        while self._arrived:
+            os.close(self._arrived.pop())
         self._closed = True
         self._close_socket()
 
@@ -199,14 +201,3 @@ class Pipe:
     def _drop_backlog(self) -> None:
         self._backlog.clear()
         self.unsent = 0
-
-
-def _passing(descriptors: Sequence[int]) -> list[tuple[int, int, array.array[int]]]:
-    if not descriptors:
-        return []
-    return [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))]
-
-
-def _close_all(descriptors: Iterable[int]) -> None:
-    for number in descriptors:
-        os.close(number)

@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from runtime import syscalls
 from runtime.errors import WireError
 from runtime.transport.allowance import Allowance, AllowanceSpec
 from runtime.transport.memory import allocate
@@ -186,7 +187,7 @@ class Pool:
                 if not self._allowance.take(size):
                     return None
         try:
-            fd = os.memfd_create("runtime", os.MFD_CLOEXEC)
+            fd = syscalls.memfd_create("runtime")
             if fd >= _most_descriptors():
                 os.close(fd)
                 raise OSError(errno.EMFILE, "the rest is for others")

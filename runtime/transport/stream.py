@@ -42,27 +42,20 @@ def new_space() -> memoryview:
 
 def encode(parts: Sequence[Buffer], shared: frozenset[int], descriptors: int) -> list[Buffer]:
     """What to write for the parts of one message, the small ones joined. `shared`: which are handles."""
-    views = [memoryview(part).cast("B") for part in parts]
-    sizes = [
-        view.nbytes | SHARED if index in shared else view.nbytes for index, view in enumerate(views)
-    ]
+    sizes: list[int] = []
     count = len(parts) - 1
-    small: list[Buffer] = [
-        PREFIX.pack(sizes[0], count, descriptors),
-        struct.pack(f"<{count}Q", *sizes[1:]),
-    ]
-    chunks: list[Buffer] = []
-    for view in views:
-        if view.nbytes < LARGE:
-            small.append(view)
-            continue
-        if small:
-            chunks.append(b"".join(small))
-            small = []
-        chunks.append(view)
-    if small:
-        chunks.append(b"".join(small))
-    return chunks
+    first = small = bytearray(PREFIX.size + 8 * count)
+    chunks: list[Buffer] = [first]
+    for index, part in enumerate(parts):
+        view = part if type(part) is bytes else memoryview(part).cast("B")
+        sizes.append(len(view) | SHARED if index in shared else len(view))
+        if len(view) < LARGE:
+            small += view
+        else:
+            small = bytearray()
+            chunks += view, small
+    struct.pack_into(f"<III{count}Q", first, 0, sizes[0], count, descriptors, *sizes[1:])
+    return list(filter(len, chunks))
 
 
 class Decoder:
@@ -80,11 +73,6 @@ class Decoder:
         self._rest = b""
         self._own, self._lengths, self._filled = _NOTHING, list[int](), 0
         """Memory of a message that is too large for the space."""
-
-    @property
-    def pending(self) -> bool:
-        """Whether a part of a message has come, but not all of it."""
-        return self._at < self._end or bool(self._rest) or bool(self._lengths)
 
     def room(self) -> memoryview:
         """Where the next bytes go."""
@@ -129,12 +117,13 @@ class Decoder:
         table = start + 8 * count
         if table > self._end:
             return self._keep()
-        sizes = [head, *struct.unpack_from(f"<{count}Q", self._space, start)]
-        for size in sizes:
-            if size > limits.buffer_bytes and size != SHARED + HANDLE.size:
+        lengths, self.shared = [head, *struct.unpack_from(f"<{count}Q", self._space, start)], []
+        for index, size in enumerate(lengths):
+            if size == SHARED + HANDLE.size:
+                self.shared.append(index)
+                lengths[index] = HANDLE.size
+            elif size > limits.buffer_bytes:
                 raise WireError("oversized buffer", f"{size} bytes, at most {limits.buffer_bytes}")
-        self.shared = [index for index, size in enumerate(sizes) if size & SHARED]
-        lengths = [size & ~SHARED for size in sizes]
         stop = table + sum(lengths)
         self._at = min(stop, self._end)
         came = self._space[table : self._at]

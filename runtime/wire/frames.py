@@ -114,8 +114,10 @@ def decode_batch(parts: Sequence[Buffer], limits: Limits = LIMITS) -> Batch:
     """The records of one message. Raises `WireError`, and nothing else, for anything amiss."""
     if not parts:
         raise WireError("truncated", "a message without parts")
-    if not 0 < len(parts[0]) <= limits.batch_bytes:
-        raise _head_error(parts[0], limits)
+    if len(parts[0]) == 0:
+        raise WireError("truncated", "an empty first part")
+    if len(parts[0]) > limits.batch_bytes:
+        raise WireError("oversized header", f"{len(parts[0])} bytes, at most {limits.batch_bytes}")
     head = bytes(parts[0])  # no copy where it is that already
     if head.startswith(_ONE):
         return _single(head, parts, limits)
@@ -138,7 +140,7 @@ def _single(head: bytes, parts: Sequence[Buffer], limits: Limits) -> Batch:
         raise WireError("oversized header", f"{size} bytes, at most {limits.header_bytes}")
     if len(parts) - 1 > limits.record_buffers:
         raise WireError("buffer count", f"{len(parts) - 1}, at most {limits.record_buffers}")
-    return Batch(DATA, [_new(Record, (head[_PREAMBLE_BYTES:], parts[1:]))])
+    return _new(Batch, (DATA, [_new(Record, (head[_PREAMBLE_BYTES:], parts[1:]))]))
 
 
 def _records_with_buffers(
@@ -195,12 +197,6 @@ def _phrase(text: str) -> str:
     if "max_array_len" in text:
         return "record count"
     return "truncated" if "incomplete" in text else "malformed header"
-
-
-def _head_error(head: Buffer, limits: Limits) -> WireError:
-    if len(head) == 0:
-        return WireError("truncated", "an empty first part")
-    return WireError("oversized header", f"{len(head)} bytes, at most {limits.batch_bytes}")
 
 
 def _preamble_error(head: bytes) -> WireError:

@@ -7,6 +7,7 @@ of more than `INLINE_BODY` bytes travels as the first buffer instead, so that he
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -66,40 +67,26 @@ class Taken(NamedTuple):
 Message = Call | Result | Error | Cancel | Taken
 
 
-def _is_id(field: object) -> bool:
-    return type(field) is int and 0 <= field < 2**63
+def _is_id(id: object) -> bool:
+    return type(id) is int and 0 <= id < 2**63
 
 
-def _is_name(field: object) -> bool:
-    return type(field) is str and 0 < len(field) <= MAX_NAME
-
-
-def _is_deadline(field: object) -> bool:
+def _is_call(id: object, method: object, left: object, how: object) -> bool:
+    named = type(method) is str and 0 < len(method) <= MAX_NAME
     # Written so that NaN fails, too.
-    return field is None or ((type(field) is float or type(field) is int) and 0 <= field <= 1e9)
+    timed = left is None or ((type(left) is float or type(left) is int) and 0 <= left <= 1e9)
+    return _is_id(id) and named and timed and type(how) is int and ONE <= how <= STREAM
 
 
-def _is_how(field: object) -> bool:
-    return type(field) is int and ONE <= field <= STREAM
-
-
-class _Kind(NamedTuple):
-    number: int
-    made: type[Any]
-    checks: tuple[Callable[[object], bool], ...]
-    """Of each field before the body."""
-    body: bool
-
-
-_DECLARED = (
-    _Kind(1, Call, (_is_id, _is_name, _is_deadline, _is_how), body=True),
-    _Kind(2, Result, (_is_id,), body=True),
-    _Kind(3, Error, (_is_id,), body=True),
-    _Kind(4, Cancel, (_is_id,), body=False),
-    _Kind(5, Taken, (_is_id,), body=False),
-)
-_BY_TYPE = {kind.made: kind for kind in _DECLARED}
-_BY_NUMBER = {kind.number: kind for kind in _DECLARED}
+_DECLARED: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
+    1: (Call, _is_call, True),
+    2: (Result, _is_id, True),
+    3: (Error, _is_id, True),
+    4: (Cancel, _is_id, False),
+    5: (Taken, _is_id, False),
+}
+"""By its number: a kind, the check of its fields before the body, and whether it has a body."""
+_BY_TYPE = {kind: (number, has_body) for number, (kind, _, has_body) in _DECLARED.items()}
 _new = tuple.__new__
 """Makes tuples with names in half the time that their classes take: for what is done for every call."""
 _unpack = msgpack.unpackb
@@ -108,13 +95,14 @@ _pack = msgpack.Packer().pack  # runs no code of ours or of users while it packs
 
 def encode(message: Message) -> Record:
     """The record of a message that this process vouches for."""
-    kind, fields = _BY_TYPE[type(message)], tuple[Any, ...](message)
-    if not kind.body:
-        return Record(_pack((kind.number, *fields)))
-    body, buffers = fields[-2:]
+    fields: tuple[Any, ...] = message
+    number, has_body = _BY_TYPE[type(message)]
+    if not has_body:
+        return Record(_pack((number, *fields)))
+    body, buffers = fields[-2], fields[-1]
     if len(body) <= INLINE_BODY:
-        return _new(Record, (_pack((kind.number, *fields[:-1])), buffers))
-    return Record(_pack((kind.number, *fields[:-2], None)), (body, *buffers))
+        return _new(Record, (_pack((number, *fields[:-1])), buffers))
+    return Record(_pack((number, *fields[:-2], None)), (body, *buffers))
 
 
 def decode(record: Record) -> Message:
@@ -122,29 +110,22 @@ def decode(record: Record) -> Message:
     header, buffers = record
     try:
         number, *fields = _unpack(header, max_array_len=len(Call._fields), max_map_len=0)
-        kind = _BY_NUMBER.get(number)
-    except (ValueError, TypeError) as error:
+        kind, check, has_body = _DECLARED[number]
+        body = fields.pop() if has_body else None
+        fits = check(*fields)  # `TypeError` for too many or too few
+    except KeyError:
+        raise WireError("unknown message", str(number)[:20]) from None
+    except (ValueError, TypeError, IndexError) as error:
         raise WireError("malformed message", str(error)[:200]) from None
-    if kind is None:
-        raise WireError("unknown message", str(number)[:20])
-    if kind.body and fields:
-        body = fields.pop()
-        if body is None and buffers:
-            body, buffers = buffers[0], buffers[1:]
-        elif type(body) is not bytes:
-            raise WireError("malformed message", f"no body in kind {number}")
-        rest: tuple[Any, ...] = (body, buffers)
-    elif buffers:
-        raise WireError("malformed message", f"buffers in kind {number}")
-    else:
-        rest = ()
-    checks = kind.checks
-    if len(fields) != len(checks):
-        raise WireError("malformed message", f"{len(fields)} fields in kind {number}")
-    for check, field in zip(checks, fields, strict=True):
-        if not check(field):
-            raise WireError("malformed message", f"{field!r:.60} in kind {number}")
-    message: Message = _new(kind.made, (*fields, *rest))
+    if not fits:
+        raise WireError("malformed message", f"{reprlib.repr(fields):.200} in kind {number}")
+    if type(body) is bytes:
+        fields += body, buffers
+    elif has_body and body is None and buffers:
+        fields += buffers[0], buffers[1:]
+    elif has_body or buffers:
+        raise WireError("malformed message", f"no body, or stray buffers, in kind {number}")
+    message: Message = _new(kind, fields)
     return message
 
 

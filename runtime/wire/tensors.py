@@ -19,6 +19,7 @@ import importlib
 import re
 import sys
 from collections.abc import Callable, Sequence
+from functools import cache
 from pickle import PickleBuffer
 from typing import Any
 
@@ -38,6 +39,7 @@ _MISFITS = (
 """What numpy and torch raise for descriptions that make no sense."""
 
 _BUFFERS = frozenset({bytes, bytearray, memoryview})
+_module = cache(importlib.import_module)
 
 Description = list[Any]
 """Plain data: what `restore_*` needs beside the buffer."""
@@ -175,7 +177,7 @@ def _restore_tensor(
     *,
     buffer: Buffer,
 ) -> Any:
-    torch = importlib.import_module("torch")
+    torch = _module("torch")
     kind = vars(torch).get(dtype) if type(dtype) is str else None  # getattr would import modules
     if not isinstance(kind, torch.dtype):
         raise WireError("malformed tensor", f"no such dtype: {dtype!r}")
@@ -215,12 +217,9 @@ def _describe_array(array: Any, _known: Known) -> Described | None:
     descr = _describe_dtype(array.dtype)
     if descr is None:
         return None
-    fortran = array.flags.f_contiguous and not array.flags.c_contiguous
-    if fortran:
-        flat = array.T
-    else:
-        flat = array if array.flags.c_contiguous else numpy.ascontiguousarray(array)
-    raw = b"" if array.nbytes == 0 else flat.reshape(-1).view(numpy.uint8).data
+    fortran = array.flags.fnc  # in Fortran's order, and not in C's
+    # `ravel` copies only what has gaps, or another order.
+    raw = array.ravel("F" if fortran else "C").view(numpy.uint8).data if array.nbytes else b""
     return ARRAY, [descr, list(array.shape), fortran], raw
 
 
@@ -240,7 +239,7 @@ def _lists(value: Any) -> Any:
 
 
 def _restore_dtype(descr: Any) -> Any:
-    numpy = importlib.import_module("numpy")
+    numpy = _module("numpy")
     if type(descr) is str:
         return numpy.dtype(_dtype_text(descr))
     return numpy.lib.format.descr_to_dtype([_field(field) for field in descr])
@@ -261,7 +260,7 @@ def _field(field: Any) -> tuple[Any, ...]:
 
 
 def _restore_array(descr: Any, shape: list[int], fortran: bool, *, buffer: Buffer) -> Any:
-    numpy = importlib.import_module("numpy")
+    numpy = _module("numpy")
     dtype = _restore_dtype(descr)
     if dtype.hasobject:
         raise WireError("malformed tensor", "an array of objects cannot be raw")
@@ -270,7 +269,7 @@ def _restore_array(descr: Any, shape: list[int], fortran: bool, *, buffer: Buffe
         raise WireError("malformed tensor", f"{len(buffer)} bytes, {dtype}{shape} has {size}")
     if size == 0:
         return numpy.empty(shape, dtype, order="F" if fortran else "C")
-    array = numpy.frombuffer(writable(buffer), numpy.uint8).view(dtype)
+    array = numpy.frombuffer(writable(buffer), dtype)
     if not array.flags.aligned:
         array = array.copy()
     return array.reshape(shape[::-1]).T if fortran else array.reshape(shape)
@@ -284,7 +283,7 @@ def _describe_scalar(scalar: Any, _known: Known) -> Described | None:
 
 
 def _restore_scalar(descr: str, *, buffer: Buffer) -> Any:
-    numpy = importlib.import_module("numpy")
+    numpy = _module("numpy")
     dtype = numpy.dtype(_dtype_text(descr))
     if dtype.kind not in _SCALAR_KINDS or dtype.itemsize != len(buffer):
         raise WireError("malformed tensor", f"{len(buffer)} bytes for a {descr}")

@@ -74,10 +74,10 @@ def encode(value: Any, *, pickle: bool = True, what: str = "the value") -> Encod
     Raises `MisuseError`, naming the type and its place in `what`, for what cannot be pickled, or would have
     to be although `pickle` is off.
     """
-    if type(value) is bytes and len(value) < APART_BYTES:
-        return tuple.__new__(Encoded, (_pack(value), []))
     try:
         try:
+            if type(value) in _LEAVES or (type(value) is bytes and len(value) < APART_BYTES):
+                return tuple.__new__(Encoded, (_pack(value), []))
             return _encode_plain(value, share=not pickle)
         except (OverflowError, UnicodeEncodeError):
             # An int or str, seen by msgpack only, that it cannot carry: look at each one.
@@ -247,6 +247,10 @@ def dump(value: Any) -> Encoded:
     return Encoded(_pack(msgpack.ExtType(_PICKLE, b"")), buffers)
 
 
+PICKLER: type[pickling.Pickler] = pickling.Pickler
+"""`by_value` replaces it in processes that send code."""
+
+
 def _pickler(stream: io.BytesIO, buffers: list[Buffer]) -> pickling.Pickler:
     """One that keeps buffers apart, of torch tensors too (torch's own pickles copy them)."""
 
@@ -257,13 +261,14 @@ def _pickler(stream: io.BytesIO, buffers: list[Buffer]) -> pickling.Pickler:
         buffers.append(raw)
         return False
 
-    pickler = pickling.Pickler(stream, protocol=5, buffer_callback=keep)
+    pickler = PICKLER(stream, protocol=5, buffer_callback=keep)
     torch = sys.modules.get("torch")
     if torch is not None and hasattr(torch, "Tensor"):
         known: tensors.Known = {}
         own: dict[type, Any] = {torch.Tensor: lambda tensor: tensors.reduce_tensor(tensor, known)}
-        table: dict[type, Any] = copyreg.dispatch_table
-        pickler.dispatch_table = ChainMap(own, table)
+        table: Any = getattr(pickler, "dispatch_table", copyreg.dispatch_table)
+        # By the descriptor: an attribute of a subclass would hide it from the C pickler.
+        vars(pickling.Pickler)["dispatch_table"].__set__(pickler, ChainMap(own, table))
     return pickler
 
 
@@ -288,12 +293,12 @@ def _unpicklable(value: Any, error: BaseException, what: str) -> MisuseError:
                 break
         else:
             break
-    return MisuseError(f"{place} ({_type_name(value)}) cannot be pickled: {error}")
+    return MisuseError(f"{place} ({class_name(type(value))}) cannot be pickled: {error}")
 
 
 def _refusal(value: Any, culprit: object, what: str) -> MisuseError:
     place = _find(value, culprit, what, 32) or what
-    name = _type_name(culprit)
+    name = class_name(type(culprit))
     return MisuseError(f"{place} ({name}) would have to be pickled, and pickle is off here")
 
 
@@ -317,10 +322,6 @@ def _children(value: Any) -> list[tuple[str, Any]]:
     if isinstance(value, set | frozenset):
         return [(f"{{{item!r:.60}}}", item) for item in value]
     return [(f".{name}", item) for name, item in getattr(value, "__dict__", {}).items()]
-
-
-def _type_name(value: object) -> str:
-    return class_name(type(value))
 
 
 def class_name(kind: type) -> str:

@@ -421,8 +421,8 @@ async def test_what_is_not_bytes_is_refused_saying_how_to_make_it_bytes(
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"backend": "s3"}, "S3 are not there yet"),
-        ({"backend": "ftp"}, "backend='ftp': allowed is 'local'"),
+        ({"backend": "s3"}, "needs a bucket"),
+        ({"backend": "ftp"}, "backend='ftp': allowed are 'local' and 's3'"),
         ({"keep_last_n": 0}, "keep_last_n=0: allowed are whole numbers from 1 on"),
         ({"keep_last_n": "5"}, "keep_last_n='5'"),
         ({"rank": -1}, "rank=-1"),

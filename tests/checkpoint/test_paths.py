@@ -41,7 +41,7 @@ def test_a_relative_path_is_below_the_working_directory(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("path", "words"),
     [
-        ("s3://bucket/run", "S3 and the like are not there yet"),
+        ("az://bucket/run", "is an address"),
         ("gs://bucket/run", "write the path of a folder"),
         (Path("gs://bucket/run"), "write the path of a folder"),
         ("file:///data/run", "write the path of a folder"),

@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from runtime.checkpoint.backends import LocalBackend
 from runtime.checkpoint.files import SystemFiles
-from runtime.checkpoint.store import Folder, LocalBackend
+from runtime.checkpoint.store import Folder, host_mark, put
 from runtime.errors import CheckpointError, MisuseError
 from tests.checkpoint.faults import FailingFiles, RecordingFiles, SlowDisk
 
-LEFTOVER = ".checkpoint-1.ckpt.0123456789ab.tmp"
+LEFTOVER = f".checkpoint-1.ckpt.{host_mark()}6789ab.tmp"
 
 
 def _everything(path: Path) -> list[str]:
@@ -26,7 +27,7 @@ def _everything(path: Path) -> list[str]:
 
 def test_a_file_is_synced_before_it_has_its_name_and_the_folder_after(tmp_path: Path) -> None:
     files = RecordingFiles()
-    Folder(tmp_path, files).put("a", b"hello")
+    put(Folder(tmp_path, files), "a", [b"hello"])
     operations = [operation for operation, _ in files.done]
     assert operations[:5] == ["create", "pwrite", "fsync", "rename", "sync_directory"]
     assert (tmp_path / "a").read_bytes() == b"hello"
@@ -34,13 +35,13 @@ def test_a_file_is_synced_before_it_has_its_name_and_the_folder_after(tmp_path: 
 
 def test_a_short_write_is_gone_on_with(tmp_path: Path) -> None:
     data = bytes(range(256))
-    Folder(tmp_path, SlowDisk()).put("a", data)
+    put(Folder(tmp_path, SlowDisk()), "a", [data])
     assert (tmp_path / "a").read_bytes() == data
 
 
 def test_what_is_staged_but_not_published_is_gone(tmp_path: Path) -> None:
     with Folder(tmp_path).staged("a", [b"x"]) as staged:
-        assert os.path.exists(staged.path)
+        assert os.path.exists(staged.handle)
     assert _everything(tmp_path) == []
 
 
@@ -48,6 +49,13 @@ def test_a_leftover_of_a_dead_writer_is_swept_away(tmp_path: Path) -> None:
     (tmp_path / LEFTOVER).write_bytes(b"half")
     assert Folder(tmp_path).sweep() == [LEFTOVER]
     assert _everything(tmp_path) == []
+
+
+def test_another_host_s_file_is_swept_away_only_when_it_is_old(tmp_path):
+    (theirs := tmp_path / ".a.0123456789ab.tmp").touch()
+    assert Folder(tmp_path).sweep() == []
+    os.utime(theirs, (0, 0))
+    assert Folder(tmp_path).sweep() == [theirs.name]
 
 
 def test_the_file_of_a_living_writer_is_not_swept_away(tmp_path: Path) -> None:
@@ -77,7 +85,7 @@ def test_a_file_that_was_swept_before_its_writer_had_locked_it_is_made_anew(tmp_
                 os.unlink(path)
             return fd
 
-    Folder(tmp_path, Swept()).put("a", b"x")
+    put(Folder(tmp_path, Swept()), "a", [b"x"])
     assert _everything(tmp_path) == ["a"]
 
 
@@ -121,7 +129,7 @@ def test_without_locks_in_the_file_system_files_are_written_all_the_same(
     folder = Folder(tmp_path)
     (tmp_path / LEFTOVER).touch()
     with folder.locked():
-        folder.put("a", b"x")
+        put(folder, "a", [b"x"])
     assert folder.sweep() == []
     assert folder.read("a") == b"x"
 
@@ -191,7 +199,8 @@ async def test_names_that_lead_out_of_the_directory_are_refused(
 
 @pytest.mark.may_block
 async def test_what_the_file_system_says_is_an_error_of_ours_with_the_path(tmp_path: Path) -> None:
-    backend = LocalBackend(tmp_path, FailingFiles("pwrite", errno.ENOSPC))
+    backend = LocalBackend(tmp_path)
+    backend._store = Folder(tmp_path, FailingFiles("pwrite", errno.ENOSPC))
     with pytest.raises(CheckpointError, match="No space left on device") as raised:
         await backend.write("a", b"x")
     assert str(tmp_path) in str(raised.value)
@@ -203,7 +212,7 @@ async def test_what_the_file_system_says_is_an_error_of_ours_with_the_path(tmp_p
 async def test_a_failed_write_leaves_what_was_there(tmp_path: Path) -> None:
     await LocalBackend(tmp_path).write("a", b"before")
     for operation in ("create", "pwrite", "fsync", "rename"):
-        with pytest.raises(CheckpointError):
-            await LocalBackend(tmp_path, FailingFiles(operation, errno.EIO)).write("a", b"after")
+        with pytest.raises(OSError):
+            put(Folder(tmp_path, FailingFiles(operation, errno.EIO)), "a", [b"after"])
         assert _everything(tmp_path) == ["a"]
         assert await LocalBackend(tmp_path).read("a") == b"before"

@@ -82,7 +82,8 @@ class MachineContract:
     def waiting(self, effects: Sequence[Effect], steps: Sequence[Step]) -> list[Call]:
         """Calls that were made and not answered."""
         answered = {e.call for e in effects if isinstance(e, Reply | Fail)}
-        calls = [step.call for step in steps if step.call is not None]
+        questions = getattr(self.make(), "questions", ())
+        calls = [step.call for step in steps if step.call and step.message["op"] not in questions]
         ended = self.ended(steps)
         return [call for call in calls if call not in answered and call.client not in ended]
 

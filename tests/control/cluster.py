@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 from runtime.control.client import ControlClient
+from runtime.control.master import Master
 from runtime.control.plane import Plane, standard_machines
 from runtime.control.service import ControlService
 from runtime.job import ActorInfo
 from runtime.peer.context import PeerAddress
 from runtime.peer.endpoint import Endpoint
+from tests.control.rig import role
 from tests.sim.network import MemoryNetwork, NetworkSettings
 
 AGENT = "agent-0.00000000"
@@ -46,7 +49,6 @@ class Job:
     service: ControlService
     endpoint: Endpoint
     plan: Sequence[ActorInfo]
-    sent: list[Any] = field(default_factory=list)
     events: list[Any] = field(default_factory=list)
     incarnations: dict[str, int] = field(default_factory=dict)
 
@@ -56,14 +58,11 @@ class Job:
         info = next(actor for actor in self.plan if actor.name == name)
         incarnation = self.incarnations[name] = self.incarnations.get(name, -1) + 1
         peer = f"{name}.{incarnation:08x}"
-        who = {"name": name, "incarnation": incarnation, "peer": peer}
-        await self.service.ask("membership", {"op": "starting", **who, "host": "h", "pid": 1})
         endpoint = Endpoint(self.network.transport(peer), role=info.role, rank=info.rank)
         client = ControlClient(
             endpoint,
             self.endpoint.address,
             me=info,
-            incarnation=incarnation,
             actors=self.plan,
         )
         endpoint.directory = client
@@ -74,9 +73,28 @@ class Job:
 
     async def exited(self, worker: Worker, cause: str, code: int, *, final: bool) -> None:
         """What the agent says when a worker has ended."""
-        who = {"name": worker.info.name, "incarnation": worker.incarnation, "peer": worker.peer}
-        report = {"op": "exited", **who, "cause": cause, "code": code, "final": final}
-        await self.service.ask("membership", report)
+        report = {"op": "exited", "peer": worker.peer, "cause": cause, "code": code}
+        await ask_own(self.endpoint, "actors", {**report, "error": {"final": final}})
+
+
+def ask_own(endpoint, *question, **options):
+    """The agent asks the control plane that it hosts."""
+    client = vars(endpoint).setdefault(
+        "own_client", ControlClient(endpoint, endpoint.address, me=None)
+    )
+    return client.ask(*question, **options)
+
+
+def begin(plan: Sequence[ActorInfo]) -> dict[str, Any]:
+    """The entry that starts these actors on the host "h"."""
+    roles = [role(name, count, "one", 99) for name, count in Counter(a.role for a in plan).items()]
+    return {
+        "op": "begin",
+        "settings": {},
+        "nodes": [{"name": "h"}],
+        "roles": roles,
+        "address": "mem://agent",
+    }
 
 
 @asynccontextmanager
@@ -84,20 +102,15 @@ async def job(
     plan: Sequence[ActorInfo],
     *,
     settings: NetworkSettings | None = None,
-    machines: Callable[[], dict[str, Any]] = standard_machines,
 ) -> AsyncIterator[Job]:
     """A running job with its control plane, and no worker yet."""
     network = MemoryNetwork(seed=1, settings=settings)
-    sent: list[Any] = []
     events: list[Any] = []
     endpoint = Endpoint(network.transport(AGENT), role="agent", rank=0)
-    service = ControlService(
-        endpoint, Plane(machines()), me=AGENT, on_send=sent.append, on_emit=events.append
-    )
+    service = ControlService(endpoint, Master(Plane(standard_machines())), on_emit=events.append)
     async with endpoint, service:
-        declared = [{"name": a.name, "role": a.role, "rank": a.rank, "host": "h"} for a in plan]
-        await service.ask("membership", {"op": "declare", "actors": declared})
-        yield Job(network, service, endpoint, plan, sent, events)
+        await ask_own(endpoint, "actors", begin(plan))
+        yield Job(network, service, endpoint, plan, events)
 
 
 @asynccontextmanager

@@ -62,6 +62,17 @@ def test_arrivals_of_one_member_never_complete_it() -> None:
     assert len(_arrive(machine, "t-2.0", 1)) == 7
 
 
+def test_a_visitor_that_leaves_does_not_break_a_barrier_of_the_whole_job() -> None:
+    machine, arrive = Barrier(visitors="driver"), {"op": "arrive", "name": "x", "role": "*"}
+    _tell(machine, "t-0", 0)
+    _tell(machine, "t-1", 0)
+    machine.handle(arrive, Call("t-0.0", 1), 0)
+    assert _tell(machine, "driver-0", 0, role="driver", state="exited", gone=True) == []
+    assert machine.handle(arrive, Call("t-1.0", 1), 0) == [
+        Reply(Call(peer, 1), {"generation": 1}) for peer in ("t-0.0", "t-1.0")
+    ]
+
+
 def test_an_arrival_stands_until_its_last_call_is_given_up() -> None:
     machine = _barrier(2)
     _arrive(machine, "t-0.0", 1)

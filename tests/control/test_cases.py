@@ -15,23 +15,15 @@ import pytest
 from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import Kv
-from runtime.control.membership import Membership
-from runtime.control.rendezvous import Rendezvous
 from runtime.errors import RuntimeFault
-from runtime.machine import Call, Effect, Emit, Fail, Machine, Reply, Send
+from runtime.machine import Call, Changed, Effect, Emit, Fail, Later, Machine, Reply
 
 _CASES = Path(__file__).parent.parent / "cases"
 _MACHINES: dict[str, Callable[[], Machine]] = {
     "barrier": Barrier,
     "directory": NameDirectory,
     "kv": Kv,
-    "membership": Membership,
-    "rendezvous": Rendezvous,
 }
-
-
-_SHOWN = ("name", "state", "incarnation", "peer", "cause")
-"""What is shown of a member's event; the rest would bury it."""
 
 
 class _Stage:
@@ -104,10 +96,10 @@ def _one(effect: Effect) -> str:
             return f"reply {call.client} {call.id} {json.dumps(value)}"
         case Fail(call, error):
             return f"fail {call.client} {call.id} {type(error).__name__}: {error}"
-        case Send(to, message):
-            return f"send {to} {json.dumps(message)}"
-        case Emit(event) if event["kind"] == "member":
-            return " ".join(["emit member", *(str(event[key]) for key in _SHOWN)]).rstrip()
+        case Later(topic, why):
+            return f"later ({topic}): {why}"
+        case Changed(topic):
+            return f"changed {topic}"
         case Emit(event):
             return f"emit {json.dumps(event)}"
 

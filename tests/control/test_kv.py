@@ -28,7 +28,6 @@ class TestKv(MachineContract):
             ask(3, "b.0", 4, "watch", key="l", since=2),
             ask(7, "b.0", 5, "get", key="k"),
             ask(8, "b.0", 6, "delete", key="l"),
-            ask(8, "b.0", 7, "keys"),
             ask(9, "b.0", 8, "watch", key="k", since=0),
         ]
 

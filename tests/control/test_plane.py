@@ -9,16 +9,14 @@ import pytest
 from runtime.control.messages import error_from, error_state
 from runtime.control.plane import Entry, Plane, standard_machines
 from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict
-from runtime.machine import Call, Effect, Emit, Fail, Machine, Reply
+from runtime.machine import Call, Changed, Effect, Emit, Fail, Machine, Reply
 from tests.contracts.machine_contract import MachineContract, Step, ask
+from tests.control.cluster import actors, begin
 
-_A, _B = "t-0.0", "t-1.0"
+_A, _B = "t-0.00000000", "t-1.00000000"
 AGENT = "agent-0.x"
-_PLAN = [{"name": f"t-{rank}", "role": "t", "rank": rank, "host": "h"} for rank in range(2)]
-
-
-def _who(name: str, incarnation: int = 0) -> dict[str, Any]:
-    return {"name": name, "incarnation": incarnation, "peer": f"{name}.{incarnation}"}
+_BEGIN = begin(actors(("t", 2)))
+_KILLED = {"op": "exited", "peer": _A, "cause": "SIGKILL", "signal": 9, "error": {"final": True}}
 
 
 class TestPlane(MachineContract):
@@ -33,17 +31,12 @@ class TestPlane(MachineContract):
             return ask(now, client, number, "ask", machine=machine, message=message, open=[])
 
         return [
-            plane(0, AGENT, 1, "membership", "declare", actors=_PLAN),
-            plane(0, AGENT, 2, "membership", "starting", **_who("t-0"), host="h", pid=7),
-            plane(0, AGENT, 3, "membership", "starting", **_who("t-1"), host="h", pid=8),
-            plane(1, "t-0.0", 1, "membership", "join", **_who("t-0"), address="mem://a"),
-            plane(2, "t-0.0", 2, "barrier", "arrive", name="x"),
-            plane(3, "t-1.0", 1, "kv", "put", key="k", value=1, ttl_s=2),
-            ask(4, AGENT, 4, "why", id=9, open=[]),
-            plane(
-                5, AGENT, 5, "membership", "exited", **_who("t-1"), cause="x", code=1, final=True
-            ),
-            plane(6, "t-1.0", 2, "kv", "get", key="k"),
+            plane(0, AGENT, 1, "actors", **_BEGIN),
+            plane(1, _B, 1, "actors", "join", address="mem://a"),
+            plane(2, _B, 2, "barrier", "arrive", name="x"),
+            plane(3, _A, 1, "kv", "put", key="k", value=1, ttl_s=2),
+            plane(5, AGENT, 5, "actors", **_KILLED),
+            plane(6, _A, 2, "kv", "delete", key="k"),
         ]
 
     def test_unknown_calls_and_peers_are_ignored(self) -> None:
@@ -59,11 +52,7 @@ class TestPlane(MachineContract):
 def _plane() -> Plane:
     """Two running trainers."""
     plane = Plane(standard_machines())
-    plan = [{"name": f"t-{rank}", "role": "t", "rank": rank} for rank in range(2)]
-    _ask(plane, "agent", 1, "membership", {"op": "declare", "actors": plan})
-    for rank in range(2):
-        who = {"name": f"t-{rank}", "incarnation": 0, "peer": f"t-{rank}.0"}
-        _ask(plane, f"t-{rank}.0", 0, "membership", {"op": "join", **who, "address": "mem://x"})
+    _ask(plane, "agent", 1, "actors", _BEGIN)
     return plane
 
 
@@ -77,7 +66,9 @@ def _ask(
     now: float = 0,
 ) -> list[Effect]:
     command = {"op": "ask", "machine": machine, "message": message, "open": list(open)}
-    return plane.handle(command, Call(client, number), now)
+    return [
+        e for e in plane.handle(command, Call(client, number), now) if not isinstance(e, Changed)
+    ]
 
 
 def _put(plane: Plane, number: int, open: Any = ()) -> list[Effect]:
@@ -169,7 +160,7 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
     plane = _plane()
     _ask(plane, _A, 1, "directory", {"op": "register", "name": "q", "value": 1})
     _ask(plane, _A, 2, "barrier", {"op": "arrive", "name": "x"})
-    effects = plane.lost(_A, "SIGKILL", 1)
+    effects = _ask(plane, "agent", 2, "actors", _KILLED)
     assert {e.event["kind"] for e in effects if isinstance(e, Emit)} == {"lost", "member"}
     assert _A not in plane.dump()["clients"]
     assert plane.machines["directory"].dump()["names"] == {}
@@ -179,11 +170,10 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
     assert plane.lost(_A, "SIGKILL", 1) == []
 
 
-def test_what_membership_decides_reaches_the_barrier_in_the_same_entry() -> None:
+def test_a_death_reaches_the_barrier_in_the_same_entry() -> None:
     plane = _plane()
     _ask(plane, _B, 1, "barrier", {"op": "arrive", "name": "x"})
-    report = {"op": "exited", "name": "t-0", "incarnation": 0, "peer": _A, "cause": "SIGKILL"}
-    effects = _ask(plane, "agent", 2, "membership", {**report, "code": -9, "final": True})
+    effects = _ask(plane, "agent", 2, "actors", _KILLED)
     broken = [e for e in effects if isinstance(e, Fail)]
     assert [e.call for e in broken] == [Call(_B, 1)]
     assert isinstance(broken[0].error, BarrierBroken)
@@ -192,9 +182,9 @@ def test_what_membership_decides_reaches_the_barrier_in_the_same_entry() -> None
 def test_unknown_machines_and_operations_are_named() -> None:
     plane = _plane()
     (failed,) = _ask(plane, _A, 1, "queue", {"op": "x"})
-    assert "no machine 'queue'; there are barrier, directory, kv" in str(failed)
+    assert "no machine 'queue'; there are actors, barrier" in str(failed)
     (failed,) = plane.handle({"op": "dance", "id": 1}, Call(_A, 2), 0)
-    assert "the plane has no operation 'dance'; it has ask, why, withdraw" in str(failed)
+    assert "the plane has no operation 'dance'; it has ask, withdraw" in str(failed)
     (refused,) = plane.handle({"op": "ask", "machine": "kv", "message": {"op": "get"}}, None, 0)
     assert isinstance(refused, Emit)
     assert refused.event["kind"] == "refused"

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from random import Random
 
 import pytest
 
 from runtime.control.client import ControlClient
-from runtime.control.plane import standard_machines
 from runtime.control.service import LogClock
 from runtime.errors import BarrierBroken, Closed, MisuseError, PeerLostError, Timeout
-from runtime.machine import Call, Effect, Machine, Message, Reply, Send
 from runtime.peer.endpoint import Endpoint
-from tests.control.cluster import AGENT, Job, actors, job, running
+from tests.control.cluster import actors, ask_own, job, running
 from tests.sim.network import NetworkSettings
 
 pytestmark = pytest.mark.looptime
@@ -208,7 +205,7 @@ async def test_the_fate_of_a_process_is_told_when_it_is_known() -> None:
 
 async def test_a_process_that_was_given_up_is_not_heard_any_more() -> None:
     async with running(actors(("a", 2))) as (made, (one, two)):
-        made.service.lost(two.peer, "host unreachable")
+        await made.exited(two, "host unreachable", 69, final=True)
         await asyncio.sleep(0.1)
         with pytest.raises(MisuseError, match="declared lost"):
             await two.client.ask("kv", {"op": "get", "key": "k"}, timeout=5)
@@ -228,23 +225,25 @@ async def test_leaving_is_told_and_the_verdict_stays_the_agents() -> None:
 
 async def test_the_agent_asks_as_others_do() -> None:
     async with job(actors(("a", 1))) as made:
-        assert await made.service.ask("kv", {"op": "put", "key": "k", "value": 1}) == {"version": 1}
-        with pytest.raises(MisuseError, match="no machine 'nothing'; there are barrier, directory"):
-            await made.service.ask("nothing", {"op": "x"})
+        assert await ask_own(made.endpoint, "kv", {"op": "put", "key": "k", "value": 1}) == {
+            "version": 1
+        }
+        with pytest.raises(MisuseError, match="no machine 'nothing'; there are actors, barrier"):
+            await ask_own(made.endpoint, "nothing", {"op": "x"})
         with pytest.raises(Timeout, match="waiting for key 'z' to appear"):
-            await made.service.ask("kv", {"op": "watch", "key": "z", "since": 0}, timeout=1)
+            await ask_own(made.endpoint, "kv", {"op": "watch", "key": "z", "since": 0}, timeout=1)
 
 
 async def test_questions_end_with_the_control_plane() -> None:
     async with job(actors(("a", 1))) as made:
         waiting = asyncio.gather(
-            made.service.ask("kv", {"op": "watch", "key": "z"}), return_exceptions=True
+            ask_own(made.endpoint, "kv", {"op": "watch", "key": "z"}), return_exceptions=True
         )
         await asyncio.sleep(1)
         await made.service.close()
         assert isinstance((await waiting)[0], Closed)
         with pytest.raises(Closed):
-            await made.service.ask("kv", {"op": "get", "key": "z"})
+            await ask_own(made.endpoint, "kv", {"op": "get", "key": "z"})
 
 
 async def test_a_lost_control_plane_is_a_lost_peer_after_some_seconds() -> None:
@@ -271,91 +270,6 @@ async def test_a_broken_link_does_not_lose_an_arrival() -> None:
         await waiting
 
 
-class _Teller:
-    """A machine that sends on what it is told to."""
-
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        number = {"number": message["number"]} if "number" in message else {}
-        return [
-            Send(message["to"], {"op": "hello", **number}),
-            *([Reply(call, {})] if call else []),
-        ]
-
-    def tick(self, now: float) -> list[Effect]:
-        return []
-
-    def deadline(self) -> float | None:
-        return None
-
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
-        return []
-
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
-        return []
-
-    def why(self, call: Call) -> str | None:
-        return None
-
-    def dump(self) -> dict[str, object]:
-        return {}
-
-    def load(self, state: dict[str, object]) -> None: ...
-
-
-@asynccontextmanager
-async def _another_agent(made: Job, peer: str) -> AsyncIterator[list[object]]:
-    """An agent of another host; gives what it is told."""
-    told: list[object] = []
-    endpoint = Endpoint(made.network.transport(peer))
-    client = ControlClient(endpoint, made.endpoint.address, me=None, patience=30)
-    client.told = told.append
-    async with endpoint, client:
-        where = {"host": "h2", "address": endpoint.address.address, "node_rank": 1}
-        await client.ask("membership", {"op": "agent", **where})
-        yield told
-
-
-def _with_teller() -> dict[str, Machine]:
-    return {**standard_machines(), "teller": _Teller()}
-
-
-async def test_what_machines_send_reaches_agents(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO)
-    async with job((), machines=_with_teller) as made, _another_agent(made, "@agent-1.x") as told:
-        for to in (AGENT, "@agent-1.x", "b-0.0"):
-            await made.service.ask("teller", {"op": "tell", "to": to})
-        await made.service.flush(1)
-        assert made.sent == [{"op": "hello"}]
-        assert told == [{"op": "hello"}]
-        assert "no agent b-0.0 (any more) to send hello to" in caplog.text
-
-
-async def test_what_an_agent_is_told_survives_a_broken_link_once_and_in_order() -> None:
-    async with job((), machines=_with_teller) as made, _another_agent(made, "@agent-1.x") as told:
-        for number in range(4):
-            if number % 2:
-                made.network.part([made.endpoint.peer], ["@agent-1.x"])
-            message = {"op": "tell", "to": "@agent-1.x", "number": number}
-            made.service._running_driver().handle(
-                {"op": "ask", "machine": "teller", "message": message}
-            )
-            await asyncio.sleep(2)
-            made.network.heal()
-        await made.service.flush(20)
-        assert [item["number"] for item in told] == [*range(4)]  # type: ignore[index]
-
-
-async def test_nothing_more_is_told_to_an_agent_that_is_lost() -> None:
-    async with job((), machines=_with_teller) as made, _another_agent(made, "@agent-1.x") as told:
-        made.service.lost("@agent-1.x", "its ssh ended")
-        await asyncio.sleep(1)
-        await made.service.ask("teller", {"op": "tell", "to": "@agent-1.x"})
-        await made.service.flush(1)
-        assert told == []
-        (lost,) = (e for e in made.events if e["kind"] == "lost")
-        assert lost["cause"] == "its ssh ended"
-
-
 async def test_leaving_unheard_is_no_error_and_soon_over() -> None:
     async with running(actors(("a", 1))) as (made, (one,)):
         made.network.part([one.peer], [made.endpoint.peer])
@@ -369,9 +283,9 @@ async def test_only_actors_can_join_or_leave() -> None:
         endpoint = Endpoint(made.network.transport("cli.0"))
         client = ControlClient(endpoint, made.endpoint.address, me=None)
         async with endpoint, client:
-            with pytest.raises(MisuseError, match=r"cli.0 is no actor of the job and cannot join"):
+            with pytest.raises(MisuseError, match=r"cli.0 is no running process of the job"):
                 await client.join("mem://cli")
-            assert [member.state for member in await client.members()] == ["expected"]
+            assert [member.state for member in await client.members()] == ["starting"]
 
 
 async def test_a_resolve_that_is_given_up_leaves_the_others_waiting() -> None:

@@ -4,17 +4,22 @@ those that use the testbed `hosts`, too."""
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
+import sys
 import textwrap
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.integration.support.hosts import hosts, testbed
-from tests.integration.support.job import Job
+from tests.integration.support.job import ROOT, Job
+from tests.integration.support.s3 import s3, s3_server
 
-__all__ = ["hosts", "testbed"]
+__all__ = ["hosts", "s3", "s3_server", "testbed"]
 
 _HERE = Path(__file__).parent
 
@@ -56,3 +61,35 @@ def launch(tmp_path: Path) -> Iterator[Callable[..., Job]]:
     yield launch
     for job in jobs:
         job.close()
+
+
+@pytest.fixture
+def shell(tmp_path: Path) -> Callable[..., str]:
+    """`shell(script, code=0)`: what bash prints on both streams. It runs in the test's folder, which is its home, too."""
+
+    def shell(script: str, code: int = 0) -> str:
+        path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
+        env = os.environ | {
+            "PATH": path,
+            "HOME": str(tmp_path),
+            "TMPDIR": str(tmp_path),
+            "PYTHONPATH": str(ROOT),
+        }
+        streams = {
+            "stdin": subprocess.DEVNULL,
+            "stdout": subprocess.PIPE,
+            "stderr": subprocess.STDOUT,
+        }
+        argv = ["bash", "-ec", textwrap.dedent(script)]
+        with subprocess.Popen(
+            argv, cwd=tmp_path, env=env, start_new_session=True, **streams
+        ) as bash:
+            try:
+                text = bash.communicate(timeout=170)[0].decode(errors="replace")
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(bash.pid, signal.SIGKILL)
+        assert bash.returncode == code, text
+        return text
+
+    return shell

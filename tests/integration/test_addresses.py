@@ -21,10 +21,8 @@ NAMES = ("host1", "host2", "host3")
 def choose(hosts: Hosts) -> Callable[..., dict[str, Any]]:
     """`choose("fd00::/8")`: what host1 finds for the three hosts, with such `--iface`."""
 
-    def choose(*iface: str) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(
-            hosts.python("host1", PROGRAM, " ".join(NAMES), *iface).stdout
-        )
+    def choose(*iface: str, names: str = " ".join(NAMES)) -> dict[str, Any]:
+        found: dict[str, Any] = json.loads(hosts.python("host1", PROGRAM, names, *iface).stdout)
         return found
 
     return choose
@@ -75,20 +73,18 @@ def test_an_interface_that_leads_nowhere_is_refused_with_what_was_tried(
     found = choose("docker0")
     assert set(found["failed"]) == {"host2", "host3"}
     assert re.match(
-        r"host1, host2 cannot reach it \(172\.17\.0\.1 \(docker0\): connection refused[,)]",
+        r"it cannot reach host1 at 172\.17\.0\.1 \(docker0\): connection refused",
         found["failed"]["host3"],
     )
     assert found["seconds"] < 10.0
 
 
-def test_a_cut_between_two_hosts_names_them(
+def test_a_host_that_is_cut_off_from_the_first_one_is_named(
     hosts: Hosts, choose: Callable[..., dict[str, Any]]
 ) -> None:
     hosts.cut("host2", "host3")
-    found = choose(f"{hosts.address('host1')}/24")
-    reason = (
-        f"host2 cannot reach it ({hosts.address('host3')} (eth0): no answer); it cannot reach host2"
-    )
+    found = choose(f"{hosts.address('host1')}/24", names="host2 host1 host3")
+    reason = f"it cannot reach host2 at {hosts.address('host2')} (eth0): no answer"
     assert found["failed"] == {"host3": reason}
     assert found["seconds"] < 10.0
 

@@ -190,32 +190,31 @@ def test_a_missing_module_of_m_is_named(launch: Launch) -> None:
     refused(launch("-m", "nowhere.at_all"), "nowhere")
 
 
-def test_an_entry_that_is_no_callable_is_refused_with_what_it_is(
-    write: Write, launch: Launch
-) -> None:
-    write("program.py", "run = 7\n")
-    for options in (("--entry", "program:run"), ("--job", write("job.toml", GOOD_ROLE))):
-        refused(launch(*options), "program:run", "is 7, which cannot be called", "a class")
-
-
 @pytest.mark.parametrize(
-    ("body", "words"),
+    ("body", "code", "words"),
     [
-        ("def run(first, second): pass", ("needs 2 arguments", "without arguments or with one")),
-        ("def run(*, first): pass", ("needs", "argument")),
-        (
-            "class run:\n    def __init__(self, size): pass\n    def run(self): pass",
-            ("constructor needs 1 argument",),
-        ),
+        ("run = 7", 2, "expected a function or a class"),
+        ("def ran(): pass", 2, "did you mean 'ran'"),
+        ("def run(first, second): pass", 2, "needs the arguments (first, second)"),
+        ("class run:\n    def __init__(self, size): pass", 2, "constructed without arguments"),
+        ("import not_installed", 1, "No module named 'not_installed'"),
     ],
-    ids=["function", "keyword", "constructor"],
 )
-def test_an_entry_with_arguments_that_nobody_gives_is_refused(
-    write: Write, told: Told, body: str, words: tuple[str, ...]
-) -> None:
-    program = write("program.py", f"open('started', 'w')\n{body}\n")
-    told(["--job", write("job.toml", GOOD_ROLE)], ["worker", "program:run", *words])
-    assert not program.with_name("started").exists()
+def test_an_entry_that_cannot_be_loaded_ends_the_job_without_a_restart(
+    write, launch, body, code, words
+):
+    write("program.py", body)
+    job = launch("--job", write("job.toml", GOOD_ROLE))
+    assert job.wait() == code, job.describe()
+    assert words in job.err
+    assert "restart" not in job.err.replace(str(job.cwd), "")
+    job.assert_nothing_left()
+
+
+def test_an_entry_that_only_an_import_makes_is_run(write, launch):
+    write("program.py", "vars()['run'] = lambda: print('ran')")
+    job = launch("--job", write("job.toml", GOOD_ROLE))
+    assert (job.wait(), job.out) == (0, "[worker 0] ran\n"), job.describe()
 
 
 def test_an_entry_without_a_name_behind_the_colon_is_refused(launch: Launch) -> None:

@@ -300,7 +300,7 @@ sys.exit"""
     away.detach(program, "--log-dir", "/tmp/logs", "--hosts", "host2,host3")
     (tmp_path / "enough").touch()
     hosts.assert_empty(20.0)
-    assert " unknown " in away.run("runtime", "list").stdout
+    assert " failed " in away.run("runtime", "list").stdout
     asked = away.run("runtime", "status")
     assert asked.returncode == 0, asked.stderr
     for words in ("failed", "default rank 1 on host3", "\n  hot\n", "logs       /tmp/logs/"):
@@ -316,7 +316,7 @@ def test_a_host_that_is_cut_off_is_named_when_the_job_is_stopped(hosts: Hosts, a
     hosts.cut("host3")
     stopped = away.run("runtime", "stop")
     assert stopped.returncode == 1
-    assert "host3: the agent of host3 " in stopped.stderr
+    assert "runtime: host3: " in stopped.stderr
     assert "what is left there is not known" in stopped.stderr
     for host in ("host1", "host2"):
         assert hosts.processes(host) == []

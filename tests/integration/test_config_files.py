@@ -44,5 +44,5 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file or directory"):
         read_config(env={"RUNTIME_CONFIG": str(tmp_path / "gone.toml")})
     (tmp_path / "bad.toml").write_bytes(b"\xff")
-    with pytest.raises(ConfigError, match=r"bad.toml: not UTF-8 text"):
+    with pytest.raises(ConfigError, match=r"bad.toml:1: not UTF-8 text"):
         read_config(str(tmp_path / "bad.toml"), {})

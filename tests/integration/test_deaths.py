@@ -242,7 +242,7 @@ def test_an_entry_module_with_an_import_error_ends_the_job_with_1(
 @pytest.mark.parametrize(
     ("entry", "wrong"), [("nowhere_at_all:run", "nowhere_at_all"), ("program:nope", "nope")]
 )
-def test_a_missing_module_or_attribute_is_told_before_anything_starts(
+def test_a_missing_module_is_told_before_the_start_and_an_attribute_by_the_worker(
     write: Write, launch: Launch, entry: str, wrong: str
 ) -> None:
     write("program.py", "open('started', 'w')\ndef run(): pass\n")
@@ -251,7 +251,7 @@ def test_a_missing_module_or_attribute_is_told_before_anything_starts(
         assert job.wait() == 2
         assert wrong in job.err
         assert "Traceback" not in job.err
-        assert not job.logs.exists()
+        assert job.logs.exists() == (entry == "program:nope")
         job.assert_nothing_left()
 
 
@@ -263,11 +263,11 @@ def test_a_missing_module_or_attribute_is_told_before_anything_starts(
     ],
     ids=["no callable", "two arguments"],
 )
-def test_an_entry_that_only_its_module_can_show_to_be_wrong_ends_the_job_with_1(
+def test_an_entry_that_only_its_module_can_show_to_be_wrong_ends_the_job_with_2(
     write: Write, launch: Launch, body: str, words: tuple[str, ...]
 ) -> None:
     job = run_simple(write, launch, body)
-    assert job.wait() == 1
+    assert job.wait() == 2
     assert_first_failure(job, role="worker", rank=0, words=words)
     assert_no_noise(job)
     job.assert_nothing_left()
@@ -480,6 +480,7 @@ def test_ctrl_c_before_the_agent_has_looked_at_its_job_is_not_lost(
         lambda: any(p.parent == job.pid and "runtime.agent" in p.command for p in job.processes()),
         "the agent was started",
     )
+    job.wait_until(lambda: len(job.processes()) > 2, "its guard has forked it")
     agent = job.agent().pid
     os.kill(agent, signal.SIGSTOP)
     time.sleep(1.0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -365,12 +366,17 @@ def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: W
         assert not hosts.path(host, f"/tmp/runtime-{os.getuid()}").exists()
 
 
-def test_srun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write) -> None:
+@pytest.mark.parametrize(
+    "srun",
+    ["srun -N2 -n2 --overlap", "salloc -N1 -w host2 : -N1 -w host1 srun --het-group=0,1"],
+    ids=["plain", "heterogeneous"],
+)
+def test_srun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write, srun: str) -> None:
     need(shutil.which("slurmctld"), "slurm-wlm and munge")
     script = write("train.py", PLAIN)
     hosts.slurm("up")
     try:
-        step = ("srun", "-N2", "-n2", "--overlap", sys.executable, script)
+        step = (*srun.split(), sys.executable, script)
         done = hosts.exec("host1", *step, env={"OMP_NUM_THREADS": "1"}, timeout=120)
         assert "RESULT [0, 1] host1 host2" in done.stdout.splitlines(), done.stdout + done.stderr
     finally:
@@ -397,3 +403,31 @@ def test_the_example_trains_under_torchrun_and_asks_all_ranks(outside: Outside) 
     assert len(losses) == 2
     assert max(losses) < 0.01
     outside.assert_nothing_left()
+
+
+@pytest.mark.parametrize("options", [(), ("--virtual-local-rank",)], ids=["plain", "virtual"])
+def test_the_script_of_the_manual_runs_as_printed(
+    outside: Outside, write: Write, options: tuple[str, ...]
+) -> None:
+    page = (ROOT / "docs" / "torchrun.md").read_text()
+    script = write("train.py", page.partition("```python\n")[2].partition("```")[0])
+    outside.start(*TORCHRUN, "--standalone", "--nproc-per-node=2", *options, script)
+    assert outside.wait() == [0], outside.output()
+    assert outside.lines("losses") == ["losses: [1.0, 0.5]"]
+    outside.assert_nothing_left()
+
+
+@pytest.mark.parametrize("ctrl_c", [False, True])
+def test_a_master_that_never_answers_does_not_hold_init(
+    outside: Outside, write: Write, ctrl_c: bool
+) -> None:
+    script = write("train.py", f"import runtime\nruntime.init(timeout={300 if ctrl_c else 1})\n")
+    env = {"TORCHELASTIC_RUN_ID": "x", "TORCHELASTIC_USE_AGENT_STORE": "True"}
+    env |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        rank = outside.start(sys.executable, script, MASTER_PORT=str(mute.getsockname()[1]), **env)
+        with mute.accept()[0], mute.accept()[0]:  # our probe, then torch
+            if ctrl_c:
+                rank.send_signal(signal.SIGINT)
+            assert outside.wait(30) == [-signal.SIGINT if ctrl_c else 1], outside.output()
+    assert ctrl_c or "what answers there is no store of this job" in outside.output()

@@ -29,6 +29,6 @@ def test_an_example_runs_over_hosts_as_on_one(
         "host1", run, *options, cwd=tmp_path, env={"HOME": str(tmp_path)}, timeout=200
     )
     assert all(word in done.stdout for word in words), done.stdout
-    assert "runtime" not in done.stderr, done.stderr  # torch has something to say
+    assert done.stderr.count("runtime: ") == 2, done.stderr  # the first and the last line
     assert len(list((tmp_path / "out").glob("curve.*"))) == 2
     hosts.assert_empty()

@@ -139,7 +139,7 @@ def test_a_killed_launcher_leaves_nothing_on_any_host(start: Start, launcher: st
     ("fault", "host", "launcher", "words"),
     [
         ("power", "host2", "host1", "trainer rank 2 on host2"),
-        ("power", "host1", "host4", "host host1, which held the control plane, was lost"),
+        ("power", "host1", "host4", "trainer rank 0 on host1"),
         ("freeze", "host2", "host1", "trainer rank 2 on host2"),
         ("cable", "host2", "host1", "trainer rank 2 on host2"),
     ],
@@ -205,7 +205,7 @@ def test_a_cable_that_is_cut_for_3_s_disturbs_nobody(
     hosts.heal()
     (tmp_path / "go").touch()
     assert job.wait() == 0, job.describe()
-    assert job.err == ""
+    assert [line[:13] for line in job.err.splitlines()] == ["runtime: job "] * 2
     job.assert_nothing_left()
 
 
@@ -222,7 +222,7 @@ def test_a_full_disk_is_told_and_no_reason_to_stop(
     finally:
         hosts.exec("host2", "umount", "-l", logs)
     assert job.out.count("the end") == 6
-    assert re.search(r"runtime: host2: .*stdout.log gets no more of the output: No space", job.err)
+    assert re.search(r"runtime: host2: .*output is missing in .*stdout.log: No space", job.err)
     job.assert_nothing_left()
 
 

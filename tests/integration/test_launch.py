@@ -261,10 +261,14 @@ def test_verbosity_adds_what_the_agent_does_and_quiet_leaves_progress_out(
     assert ("restarting default-0" in job.err) is shown
 
 
-def test_an_interrupt_while_the_launcher_still_imports_is_quiet(write: Write) -> None:
+def test_an_interrupt_while_the_launcher_still_imports_is_one_line(write: Write) -> None:
     command = [sys.executable, "-c", IMPORTING, str(write("w.py", "print('ran')"))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=50)
-    assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
+    assert (done.returncode, done.stdout, done.stderr) == (
+        130,
+        "",
+        "runtime: stopped by Ctrl-C before the job had begun\n",
+    )
 
 
 IMPORTING = """

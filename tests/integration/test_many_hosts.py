@@ -1,4 +1,4 @@
-"""A job over thirty-two hosts, whose links are a tree: it runs as over two, and the loss of an inner host is told as such."""
+"""A job over thirty-two hosts runs as over two, and the loss of one is told as such."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_every_worker_of_many_hosts_reaches_every_other(many: Hosts, tmp_path: P
         job.close()
 
 
-def test_an_inner_host_of_the_tree_that_loses_power_is_the_one_that_is_named(
+def test_one_of_many_hosts_that_loses_power_is_the_one_that_is_named(
     many: Hosts, tmp_path: Path
 ) -> None:
     job = start(many, tmp_path, WRITE_PID + SLEEP_FOR_LONG)
@@ -70,8 +70,7 @@ def test_an_inner_host_of_the_tree_that_loses_power_is_the_one_that_is_named(
         names = [tmp_path / f"pid.{rank}.0" for rank in range(COUNT)]
         job.wait_until(lambda: all(map(Path.exists, names)), "all workers", 150)
         links = {host: len(job.pids(host, SSH)) for host in many.names}
-        assert {links[host] for host in many.names[1:9]} == {2, 3}, links
-        assert (links["host1"], sum(links.values())) == (8, COUNT - 1)
+        assert (links["host1"], sum(links.values())) == (COUNT - 1, COUNT - 1)
         many.kill("host5")
         began = time.monotonic()
         assert job.wait(60) == 69, job.describe()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -13,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from runtime.embedding import _run_aside
+from runtime.blocking import Aside
 from runtime.errors import RendezvousError
 from runtime.launcher.torchrun import Outer, Place
 from runtime.meeting import Meeting
@@ -82,7 +83,7 @@ def test_ranks_that_rank_0_does_not_call_say_so(
 
 
 def test_the_store_is_found_at_whichever_address_leads_to_it(served: Served) -> None:
-    place = Place(("255.255.255.255", HOST), (served.port,), served=True)
+    place = Place((*["no..name"] * 10, HOST), (served.port,), served=True)
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
 
 
@@ -101,9 +102,29 @@ def test_where_no_port_is_left_rank_0_names_it(
     assert "rank 0 cannot serve a store" in zero
     assert str(served.port) in zero
     why = "what answers there is no store of this job"
-    assert (
-        one == f"rank 0 does not serve a store at {HOST}, port {served.port}, within 0.3 s: {why}"
+    assert one.startswith(
+        f"rank 0 does not serve a store at {HOST}, port {served.port}, within 0.3 s: {why}"
     )
+
+
+@pytest.mark.parametrize("host", ["192.0.2.1", "no..name", HOST])
+def test_rank_0_says_when_the_others_look_for_it_on_another_host(
+    host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 sends nothing to that host."""
+    monkeypatch.setattr("runtime.meeting._PROBE_S", 10.0)
+    (said,) = meet(Place((host,), (0,)), {0: "a"}, timeout=0.1)
+    assert f"the others look for it at {host}" in said
+    assert (f"not this host: set MASTER_ADDR={socket.gethostname()}" in said) == (host != HOST)
+
+
+def test_a_name_server_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    over = threading.Event()
+    monkeypatch.setattr("socket.getaddrinfo", lambda *_: over.wait() and [])
+    monkeypatch.setattr("runtime.meeting._LAST_TRY_S", 0.1)
+    (said,) = meet(Place((HOST,), (1,), served=True), {0: "a"}, timeout=0.1)
+    over.set()
+    assert "the name server does not answer" in said
 
 
 def test_who_serves_the_store_stays_until_all_have_read_it() -> None:
@@ -175,5 +196,5 @@ def test_what_interrupts_the_caller_ends_what_runs_aside() -> None:
             await asyncio.sleep(0.01)  # as who waits for the end of a process
             ended.set()
 
-    interrupted(0.1, lambda: _run_aside(work()))
+    interrupted(0.1, lambda: Aside(work(), "test").result())
     assert ended.is_set()

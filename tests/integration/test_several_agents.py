@@ -160,7 +160,10 @@ def test_a_failure_on_any_host_restarts_the_gang_on_all(write: Write, start: Sta
     )
     job = start("--max-restarts", "1", write("train.py", body))
     assert job.wait() == 0
-    assert "trainer-3 failed (exit 1): restarting all 5 of trainer, attempt 1 of 1" in job.err
+    assert (
+        "trainer-3 failed (ValueError: once): restarting all 5 of trainer, attempt 1 of 1"
+        in job.err
+    )
     assert len(list(job.cwd.glob("env.1.*"))) == 5
     job.assert_nothing_left()
 
@@ -189,20 +192,18 @@ def test_a_killed_agent_is_its_host_lost_and_named(write: Write, start: Start) -
     assert job.wait(20) == 69
     assert time.monotonic() - killed < 12
     assert "trainer rank 2 on h2" in box(job)
-    assert "its agent killed by SIGKILL" in box(job)
+    assert "its agent was killed by SIGKILL" in box(job)
     job.assert_nothing_left()
 
 
-def test_the_loss_of_the_control_planes_host_has_a_message_of_its_own(
-    write: Write, start: Start
-) -> None:
+def test_the_loss_of_the_master_is_told_by_the_next_one(write: Write, start: Start) -> None:
     job = start(write("train.py", WAITING))
     _all_run(job)
     os.kill(job.agents()[0].pid, signal.SIGKILL)
     killed = time.monotonic()
     assert job.wait(20) == 69
     assert time.monotonic() - killed < 12
-    assert "host h1, which held the control plane, was lost" in " ".join(box(job).split())
+    assert "trainer rank 0 on h1" in " ".join(box(job).split())
     job.assert_nothing_left()
 
 
@@ -233,7 +234,7 @@ def test_a_first_agent_that_hangs_keeps_neither_the_others_nor_the_launcher(
         timeout=TIMEOUT_S + 5,
     )
     assert job.wait(20) == 69
-    words = "host h1, which held the control plane, was lost: no sign of life for 2 s"
+    words = "trainer rank 0 on h1"
     assert words in " ".join(box(job).split())
     job.assert_nothing_left()
 

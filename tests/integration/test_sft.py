@@ -200,7 +200,7 @@ def test_a_damaged_newest_checkpoint_is_passed_over(
     tmp_path: Path, launch: Launch, undisturbed: Undisturbed
 ) -> None:
     shutil.copytree(undisturbed.out, tmp_path / "out")
-    newest = tmp_path / "out" / "checkpoints" / f"checkpoint-{STEPS}.ckpt"
+    newest = max(tmp_path.glob(f"out/checkpoints/checkpoint-{STEPS}.*/*.bin"))
     newest.write_bytes(newest.read_bytes()[:-100])
     resumed = resume(launch, tmp_path)
     assert f"steps {STEPS - 5} to {STEPS}" in resumed.out

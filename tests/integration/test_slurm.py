@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.support.driving import PRELUDE
 from tests.integration.support.hosts import Hosts
 from tests.integration.support.needs import need
 
@@ -127,3 +128,40 @@ def test_nothing_is_left_of_a_job_whose_launcher_was_killed(
         job.stdout.close()
         job.kill()
         job.wait(10)
+
+
+def test_a_program_drives_and_asks_a_job_that_only_srun_leads_to(on_host1, hosts, write, tmp_path):
+    text = """
+import subprocess
+with runtime.start(SERVICE, log_dir="/tmp/logs") as run:
+    run.group("s").call("do", print, "x").result()
+    until(lambda: sorted(run.logs()) == ["[s 0 host2] x", "[s 1 host3] x"])
+    outside = {name: value for name, value in os.environ.items() if "SLURM" not in name}
+    subprocess.run([sys.executable, "-m", "runtime", "stop"], env=outside, check=True)
+    assert run.wait() == 143
+"""
+    command = ("salloc", "-N2", "-w", "host2,host3", sys.executable, write("p.py", PRELUDE + text))
+    hosts.exec("host1", *command, env={"HOME": str(tmp_path)}, timeout=120)
+
+
+def test_a_loop_over_srun_is_one_job_and_a_step_alone_keeps_to_its_node(hosts, on_host1, write):
+    hello = write("hello.py", HELLO)
+    each, alone = (
+        " ".join(
+            map(str, on_host1("srun -N1 -n1 -w host$((i + 1))", options=options, script=hello))
+        )
+        for options in ("--nnodes 3 --node-rank $i --master-addr host1 --nproc-per-node 1", "")
+    )
+    script = f"for i in 0 1 2; do {each} & done; wait; {alone}"
+    done = hosts.exec("host1", "salloc", "-Q", "-N3", "-whost[1-3]", "sh", "-c", script)
+    assert ranks(done.stdout) == sorted([*ON_THREE, "0 host3 1"]), done.stderr
+
+
+def test_agents_have_their_whole_node_whatever_a_task_is_to_have(hosts, on_host1, write):
+    script = write(
+        "t.py",
+        "from os import environ as e; print(e['SLURM_CPUS_ON_NODE'], e['SLURM_CPUS_PER_TASK'])",
+    )
+    before = "salloc -Q -N2 -whost[1-2] --ntasks-per-node=2 -c1 env SRUN_CPUS_PER_TASK=1"
+    done = hosts.exec("host1", *on_host1(*before.split(), options="--include host2", script=script))
+    assert ranks(done.stdout) == ["2 1"] * 2

@@ -107,8 +107,11 @@ def test_a_program_may_end_the_group_or_itself(several: Job) -> None:
     assert _lines(several, "leaving") == ["('gloo', True, 1.0)"]
 
 
-def test_a_job_that_goes_well_says_nothing_on_stderr(several: Job) -> None:
-    assert several.err == ""
+def test_a_job_that_goes_well_says_only_that_it_starts_and_ends(several: Job) -> None:
+    assert re.fullmatch(
+        r"runtime: job .* starting 2 × checked, .* on localhost; logs in /.*\nruntime: job .* finished in .*\n",
+        several.err,
+    )
 
 
 @pytest.fixture

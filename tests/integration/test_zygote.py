@@ -176,7 +176,11 @@ print(how, (x @ x).sum().item())
     job = launch("--nproc-per-node", "1", *options, script)
     assert job.wait(120) == 0, job.describe()
     assert said(job) == {f"execed {900.0**3}"}, job.describe()
-    told = [line for line in job.err.splitlines() if line.startswith("runtime:")]
+    told = [
+        line
+        for line in job.err.splitlines()
+        if line.startswith("runtime: ") and not line.startswith("runtime: job ")
+    ]
     assert len(told) == 1, job.describe()
     assert "native thread" in told[0]
 
@@ -192,7 +196,11 @@ def test_a_preload_with_a_thread_of_its_own_is_exec_with_one_line(
     job = launch(*TWO, "--preload", "warm", write("train.py", FORKED + "print(how)\n"))
     assert job.wait() == 0, job.describe()
     assert said(job) == {"execed"}
-    told = [line for line in job.err.splitlines() if line.startswith("runtime:")]
+    told = [
+        line
+        for line in job.err.splitlines()
+        if line.startswith("runtime: ") and not line.startswith("runtime: job ")
+    ]
     assert len(told) == 1, job.describe()
     assert "mine" in told[0]
 
@@ -204,7 +212,11 @@ def test_a_preload_that_kills_its_process_is_exec_with_one_line(
     job = launch(*TWO, "--preload", "warm", write("train.py", FORKED + "print(how)\n"))
     assert job.wait() == 0, job.describe()
     assert said(job) == {"execed"}
-    told = [line for line in job.err.splitlines() if line.startswith("runtime:")]
+    told = [
+        line
+        for line in job.err.splitlines()
+        if line.startswith("runtime: ") and not line.startswith("runtime: job ")
+    ]
     assert len(told) == 1, job.describe()
 
 

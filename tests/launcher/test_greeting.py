@@ -10,8 +10,8 @@ import pytest
 
 from runtime import __version__
 from runtime.errors import WireError
-from runtime.launcher.channel import Frame, Kind
 from runtime.launcher.greeting import Hello, ahead_s, check, describe, read_hello
+from runtime.processes.channel import Frame, Kind
 
 OWN = Hello("here", "3.11.7", "2.9.0", "0.1.0", 2, 8, 0)
 

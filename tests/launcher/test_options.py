@@ -217,7 +217,7 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         ("--entry t.py", "--entry t.py: must be PKG.MOD:OBJ; scripts and modules go without --entry"),
         ("--entry foo", '--entry: entry \'foo\' is not understood: say "pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'),
         ("--job j.toml --entry a:b", "--entry and --job: one of them, not both"),
-        ("--job j.toml -n 2", "-n: says nothing with --job; the file says it for each role"),
+        ("--job j.toml -n 2", "-n: cannot be used with --job; set it for each role in the file"),
         ("--job j.toml t.py", "--job: takes no program beside it (found 't.py')"),
     ],
 )  # fmt: skip
@@ -316,3 +316,13 @@ def test_a_home_is_found_where_the_shell_leaves_it(monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("HOME", "/home/me")
     options = parse_options(["--workdir=~/x", "--sync=~/y", "t.py"], {})
     assert (options.workdir, options.sync) == ("/home/me/x", "/home/me/y")
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [("-np 2 python t.py", "leave it out"), ("run.sh", "--no-python"), ("job.toml", "--job"), ("--use_env t.py", "LOCAL_RANK"),
+     ("--num_processes 2 --num_machines 2 t.py", "(?s)-n N.*--nnodes N")],
+)  # fmt: skip
+def test_habits_of_other_launchers_get_advice(words, advice):
+    with pytest.raises(ConfigError, match=advice):
+        parse_options(words.split(), {})

@@ -6,7 +6,7 @@ import asyncio
 import pickle
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,15 +15,16 @@ import pytest
 
 from runtime.config import Config, Coordinator
 from runtime.job import JobSpec
-from runtime.launcher import jobs
-from runtime.launcher.assignment import Assignment
-from runtime.launcher.channel import Frame, Kind
-from runtime.launcher.outcome import outcome_of, to_plain
-from runtime.launcher.plan import Host, Launch, Plan
-from runtime.launcher.report import Outcome, exit_code, failure_box
 from runtime.launcher.session import Session
-from runtime.launcher.spawn import Exit
-from tests.launcher.test_outcome import BASE, end, failure
+from runtime.plan.assignment import Assignment
+from runtime.plan.plan import Host
+from runtime.processes.channel import Frame, Kind
+from runtime.processes.spawn import Exit
+from runtime.status import jobs
+from runtime.status.outcome import outcome_of
+from runtime.status.records import JobEndpoint, JobHost
+from runtime.status.report import Outcome, failure_box
+from tests.status.test_outcome import BASE, end, failure
 
 pytestmark = pytest.mark.looptime
 
@@ -36,8 +37,6 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 class FakeAgent:
     """An agent as its link shows it: `told` is what it was sent, `says` sends an event up."""
-
-    held, late_s, via = False, 0.0, ""
 
     def __init__(self, host: Host) -> None:
         self.host, self.local, self.pid = host, host.local, 0
@@ -58,7 +57,7 @@ class FakeAgent:
             self.exit.set_result(exit or Exit())
             self._frames.put_nowait(None)
 
-    def ops(self, without: Sequence[str] = ("ping",)) -> list[str]:
+    def ops(self, without: Sequence[str] = ("ping", "register")) -> list[str]:
         return [m["op"] for m in self.told if m["op"] not in without]
 
     # -- as a link and its channel ------------------------------------------------------------
@@ -84,6 +83,8 @@ class FakeAgent:
     def kill(self) -> None:
         self.dies(Exit(signal=9))
 
+    let_go = kill
+
     async def ended(self, timeout: float = 2.0) -> Exit:
         await asyncio.wait({self.exit}, timeout=timeout)
         self.kill()
@@ -105,7 +106,7 @@ class Played:
     @property
     def code(self) -> int:
         assert self.outcome is not None
-        return exit_code(self.outcome)
+        return self.outcome.code
 
     def ends_with(
         self, code: int, *failures: dict[str, Any], reason: str = "", lost: Sequence[int] = ()
@@ -113,7 +114,7 @@ class Played:
         """What the first agent says at the end."""
         outcome = outcome_of(end(code, *failures, reason=reason), BASE)
         self.agents[0].says(
-            "end", outcome=to_plain(outcome), lost_hosts=list(lost), undecided=False
+            "end", decides=True, outcome=asdict(outcome), lost_hosts=list(lost), undecided=False
         )
         self.agents[0].dies()
 
@@ -129,18 +130,33 @@ async def play(
     """Run a session on hosts of these names beside the block; it must end soon after that. `detached`: the
     workers of a job that it is to leave when they run; `started`: all agents have been heard of."""
     hosts = tuple(Host(name, 1, local=local) for name in names)
-    launches = tuple(Launch(names[0], name, 0, 0, (), {}) for name in detached)
-    plan = Plan("job-1", JobSpec("train", {}), hosts, launches)
     beat = Coordinator(heartbeat_timeout_ms=int(silence_s * 1000))
     assignments = [
-        Assignment(plan, n, "/nowhere", "/logs", "/", {}, node_rank=i, settings=Config(beat))
+        Assignment(
+            "job-1",
+            JobSpec("train", {}),
+            n,
+            "/nowhere",
+            "/logs",
+            "/",
+            {},
+            node_rank=i,
+            settings=Config(beat),
+        )
         for i, n in enumerate(names)
     ]
     assignments = [replace(a, detached=bool(detached)) for a in assignments]
     agents = [FakeAgent(host) for host in hosts]
     for agent in agents if started else ():
         agent.says("pong")
-    session = Session(agents, assignments)  # type: ignore[arg-type]
+    record = JobEndpoint(
+        "job-1",
+        "train",
+        0.0,
+        tuple(JobHost(name, "", ranks=(("a", n),)) for n, name in enumerate(names)),
+        "",
+    )
+    session = Session(agents, assignments, record, asyncio.Queue().put)
     played = Played(agents, session)
     async with asyncio.TaskGroup() as group:
         running = group.create_task(session.run())
@@ -178,7 +194,7 @@ async def test_all_hosts_get_their_job_and_hear_where_the_control_plane_is() -> 
     assert job.code == 0
     assert job.agents[2].ops() == ["control", "leave"]
     registered = await asyncio.to_thread(jobs.read, "job-1")
-    assert registered.address == "tcp://10.0.0.1:7"
+    assert registered.peer == "@agent-0.x"
     assert registered.names == ["h1", "h2", "h3"]
     assert registered.hosts[0][1:3] == ("/logs/job-1", (7, 99))
     ended = await asyncio.to_thread(jobs.outcome, registered)
@@ -190,6 +206,7 @@ async def test_a_detached_job_is_left_when_all_its_workers_run_and_all_hosts_kno
     async with play("h1", "h2", detached=("a-0", "a-1")) as job:
         where = {"address": "tcp://10.0.0.1:7", "log_dir": "/logs/job-1"}
         job.agents[0].says("listening", peer="@agent-0.x", process=(7, 99), **where)
+        job.agents[0].says("begun")
         for pid in (1, 2):  # it was restarted: that counts once
             job.agents[0].says("started", name="a-0", pid=pid)
         await asyncio.sleep(0.1)
@@ -201,7 +218,7 @@ async def test_a_detached_job_is_left_when_all_its_workers_run_and_all_hosts_kno
         await asyncio.sleep(1.0)
         assert not job.agents[0].exit.done(), "the other has not heard of it yet"
         job.agents[1].says("detached")
-    assert job.code == 0
+    assert job.outcome is None
     assert [agent.ops()[-1] for agent in job.agents] == ["detach", "detach"], "nobody was stopped"
 
 
@@ -220,13 +237,13 @@ async def test_a_link_that_ends_is_told_to_the_first_agent_with_its_reason() -> 
         _obliging(job.agents[2])
         job.agents[1].dies(Exit(255), "Connection to h2 closed by remote host.")
         await asyncio.sleep(0.1)
-        (lost,) = [m for m in job.agents[0].told if m["op"] == "lost"]
-        assert lost["node_rank"] == 1
+        (lost,) = [m for m in job.agents[0].told if m["op"] == "gone"]
+        assert lost["node"] == 1
         assert (
-            lost["why"]
+            lost["cause"]
             == "its connection ended with exit 255: Connection to h2 closed by remote host."
         )
-        job.ends_with(69, failure(pid=0, code=69, cause=lost["why"], at=0.0, host="h2"))
+        job.ends_with(69, failure(pid=0, code=69, cause=lost["cause"], at=0.0, host="h2"))
     assert job.code == 69
     assert "trainer rank 1 on h2" in job.box
 
@@ -236,8 +253,8 @@ async def test_an_agent_that_is_cut_off_is_told_to_the_first_one() -> None:
         _obliging(job.agents[0])
         job.agents[1].says("end", lost="h2 lost the control plane on h1: silence")
         await asyncio.sleep(0.1)
-        (lost,) = [m for m in job.agents[0].told if m["op"] == "lost"]
-        assert lost["why"] == "h2 lost the control plane on h1: silence"
+        (lost,) = [m for m in job.agents[0].told if m["op"] == "gone"]
+        assert lost["cause"] == "h2 lost the control plane on h1: silence"
         job.ends_with(69, reason="gone")
 
 
@@ -259,7 +276,7 @@ async def test_an_agent_of_this_machine_that_is_killed_is_named_with_the_signal(
     async with play("here", "there", local=True) as job:
         _obliging(job.agents[1])
         job.agents[0].dies(Exit(signal=9))
-    assert "its agent killed by SIGKILL" in job.box
+    assert "its agent was killed by SIGKILL" in job.box
 
 
 @pytest.mark.parametrize("local", [False, True])
@@ -270,34 +287,9 @@ async def test_a_host_without_a_sign_of_life_is_given_up_after_the_timeout(local
         await asyncio.wait({job.agents[1].exit})
         assert 4 < asyncio.get_running_loop().time() - began < 7
         await asyncio.sleep(0.1)
-        (lost,) = [m for m in job.agents[0].told if m["op"] == "lost"]
-        assert (lost["node_rank"], lost["why"]) == (1, "no sign of life for 5 s")
+        (lost,) = [m for m in job.agents[0].told if m["op"] == "gone"]
+        assert (lost["node"], lost["cause"]) == (1, "no sign of life for 5 s")
         job.ends_with(69, reason="h2")
-
-
-async def test_a_host_whose_words_wait_behind_those_of_another_is_not_silent() -> None:
-    async with play("h1", "h2", silence_s=5) as job:
-        _obliging(job.agents[0])
-        job.agents[1].held = True
-        await asyncio.sleep(20)
-        job.agents[1].held = False
-        await asyncio.sleep(4)
-        assert "lost" not in job.agents[0].ops()
-        _obliging(job.agents[1])
-        job.ends_with(0)
-
-
-async def test_who_carries_links_is_missed_before_those_whose_links_it_carries() -> None:
-    async with play("h1", "h2", "h3", silence_s=5) as job:
-        _obliging(job.agents[0])
-        job.agents[1].late_s, job.agents[1].via = 2.0, " (by way of h3)"
-        await asyncio.wait({job.agents[1].exit})
-        assert job.agents[2].exit.done()
-        await asyncio.sleep(0.1)
-        lost = [(m["node_rank"], m["why"]) for m in job.agents[0].told if m["op"] == "lost"]
-        silent = "no sign of life for 5 s"
-        assert lost == [(2, silent), (1, f"{silent} (by way of h3)")]
-        job.ends_with(69, reason="h3")
 
 
 async def test_a_host_of_which_nonsense_comes_is_given_up() -> None:
@@ -306,8 +298,8 @@ async def test_a_host_of_which_nonsense_comes_is_given_up() -> None:
             _obliging(agent)
         job.agents[1]._frames.put_nowait(Frame(Kind.EVENT, b"nonsense"))
         await asyncio.sleep(0.1)
-        (lost,) = [m for m in job.agents[0].told if m["op"] == "lost"]
-        assert (lost["node_rank"], "is not msgpack" in lost["why"]) == (1, True)
+        (lost,) = [m for m in job.agents[0].told if m["op"] == "gone"]
+        assert (lost["node"], "is not msgpack" in lost["cause"]) == (1, True)
         job.ends_with(69, reason="host h2 was lost", lost=[1])
 
 
@@ -350,7 +342,7 @@ async def test_what_one_host_refuses_ends_the_job_with_its_name() -> None:
         job.agents[1].says("refused", text="cannot make the log directory /x: no space")
         job.agents[1].dies()
         await asyncio.sleep(0.1)
-        assert [m["op"] for m in job.agents[0].told if m["op"] != "ping"] == ["lost"]
+        assert [m["op"] for m in job.agents[0].told if m["op"] != "ping"] == ["gone"]
         job.ends_with(69, reason="h2")
     assert job.code == 2
     assert "h2: cannot make the log directory /x: no space" in job.box

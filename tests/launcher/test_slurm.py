@@ -11,8 +11,8 @@ from runtime.errors import ConfigError
 from runtime.job import Entry
 from runtime.launcher import slurm
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.plan import Facts, Host, Start, worker_env
 from runtime.launcher.prepare import dial_settings, hosts_from_options, prepare
+from runtime.plan.plan import Facts, Host, Start, worker_env
 
 BATCH = {
     "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "gpu[01-03],login", "SLURM_TASKS_PER_NODE": "1(x4)",
@@ -130,7 +130,7 @@ def test_a_worker_does_not_hear_which_task_its_agent_is() -> None:
     facts = Facts("job", own_names=("gpu01",), env=TASK)
     plan = prepare(RUN, facts)
     env = worker_env(
-        plan.launches[0], {**TASK, "PMI_RANK": "2", "SLURM_CPUS_PER_TASK": "4"}, Start()
+        plan.launches[0].env, {**TASK, "PMI_RANK": "2", "SLURM_CPUS_PER_TASK": "4"}, Start()
     )
     assert env.keys() & {*TASK, "PMI_RANK", "SLURM_CPUS_PER_TASK"} == {
         "SLURM_JOB_ID", "SLURM_JOB_NODELIST", "SLURM_TASKS_PER_NODE", "SLURM_CPUS_PER_TASK",
@@ -176,3 +176,18 @@ def test_an_agent_is_a_step_of_one_task_with_all_of_its_node() -> None:
     assert {"--nodes=1", "--ntasks=1", "--overlap", "--mpi=none", "--export=ALL"} <= set(command)
     # A wish for the job's own tasks would leave the agent one GPU of eight.
     assert argv[:3] == ["env", "-u", "SLURM_GPUS_PER_TASK"]
+
+
+def test_a_step_has_its_own_nodes_but_the_shell_of_salloc_is_none():
+    step = {**BATCH, "SLURM_STEP_ID": "3", "SLURM_STEP_NODELIST": "gpu02"}
+    assert hosts(step) == [("gpu02", None, False)]
+    assert (
+        len(hosts(step | {"SLURM_STEP_ID": "4294967290"})) == len(hosts(step, hosts="slurm")) == 4
+    )
+    with pytest.raises(ConfigError, match="which are meant"):
+        hosts(step, nnodes=(2, 2))
+
+
+def test_a_dry_run_gives_a_host_without_slots_one_worker():
+    plan = prepare(options(hosts="a,b:2"), Facts("job"))
+    assert [launch.info.host for launch in plan.launches] == ["a", "b", "b"]

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from runtime.launcher.plan import Host
 from runtime.launcher.ssh import (
     DialSettings,
     Failure,
@@ -20,6 +19,7 @@ from runtime.launcher.ssh import (
     ssh_argv,
     why,
 )
+from runtime.plan.plan import Host
 
 
 def argv(host: Host, **settings: Any) -> list[str]:

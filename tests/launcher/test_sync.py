@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from runtime.launcher.plan import Host
 from runtime.launcher.ssh import DialSettings
 from runtime.launcher.sync import changed_files, rsync_argv, stamps
+from runtime.plan.plan import Host
 
 
 def test_files_of_another_size_or_time_and_those_that_lack_are_changed() -> None:

@@ -52,6 +52,18 @@ def test_the_shell_of_a_slurm_allocation_is_no_rank() -> None:
     assert find({"SLURM_JOB_ID": "77", "SLURM_PROCID": "0", "SLURM_NTASKS": "4"}) is None
 
 
+def test_a_batch_script_with_a_step_id_is_no_rank() -> None:
+    batch = {"SLURM_PROCID": "0", "SLURM_NTASKS": "4", "SLURM_STEP_ID": "-5"}
+    assert find(batch) is None
+    assert find({**SRUN, **batch}) is None  # submitted from inside a step
+
+
+@pytest.mark.parametrize("port", ["0", "65536"])
+def test_a_master_port_that_is_no_port_is_named(port: str) -> None:
+    with pytest.raises(ConfigError, match=f"MASTER_PORT={port} "):
+        find({**SRUN, "MASTER_PORT": port})
+
+
 def test_a_rank_of_torchrun_has_its_role_its_round_and_the_agents_store() -> None:
     place = Place(("node0",), (29500,), served=True)
     assert found(TORCHRUN) == Outer("torchrun", "run", 3, 4, 1, 2, place, "trainer", "1", 2)
@@ -69,10 +81,10 @@ def test_mpirun_whose_daemons_srun_started_is_mpirun() -> None:
     assert found({**SRUN, **MPIRUN}).launcher == "mpirun"
 
 
-def test_ranks_of_srun_meet_on_the_first_node_of_the_step() -> None:
+def test_ranks_of_srun_look_for_rank_0_on_all_nodes_of_the_step() -> None:
     outer = found(SRUN)
     assert (outer.run_id, outer.rank, outer.world_size, outer.node) == ("77.0", 2, 4, "1")
-    assert outer.place.hosts == ("gpu01",)
+    assert outer.place.hosts == ("gpu01", "gpu02", "gpu03", "gpu07", "login")
 
 
 @pytest.mark.parametrize(
@@ -80,7 +92,7 @@ def test_ranks_of_srun_meet_on_the_first_node_of_the_step() -> None:
     [("one", "one"), ("a,b", "a"), ("x[7,9]y", "x7y"), ("n[1-2]-ib[3-4],z", "n1-ib3")],
 )
 def test_the_first_node_of_a_list(nodes: str, first: str) -> None:
-    assert found({**SRUN, "SLURM_STEP_NODELIST": nodes}).place.hosts == (first,)
+    assert found({**SRUN, "SLURM_STEP_NODELIST": nodes}).place.hosts[0] == first
 
 
 def test_the_ports_follow_from_the_job_and_leave_room_for_others() -> None:
@@ -94,7 +106,7 @@ def test_the_ports_follow_from_the_job_and_leave_room_for_others() -> None:
 def test_the_same_facts_under_other_names_are_found_too() -> None:
     old = {"SLURM_JOB_ID": "", "SLURM_JOBID": "78", "SLURM_STEP_NODELIST": ""}
     outer = found({**SRUN, **old, "SLURM_JOB_NODELIST": "n[1-2]"})
-    assert (outer.run_id, outer.place.hosts) == ("78.0", ("n1",))
+    assert (outer.run_id, outer.place.hosts) == ("78.0", ("n1", "n2"))
     older = {**MPIRUN, "PMIX_NAMESPACE": "", "OMPI_MCA_ess_base_jobid": "5"}
     assert found(older).run_id == "5"
 

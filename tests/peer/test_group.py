@@ -33,6 +33,12 @@ async def test_a_group_is_a_sequence_of_its_members(job: World) -> None:
     assert repr(group[0]) == "RoleActor('w-0')"
 
 
+async def test_a_remote_method_used_as_an_attribute_says_how_to_call_it(job: World) -> None:
+    for target in (RoleGroup("w"), RoleGroup("w")[0]):
+        with pytest.raises(AttributeError, match=r'write call\("hello", \.\.\.\)'):
+            target.hello("x")  # type: ignore[union-attr]
+
+
 async def test_roles_are_put_together_as_given(job: World) -> None:
     group = RoleGroup("all", roles=["other", "w"])
     assert [member.name for member in group] == ["other-0", "other-1", "w-0", "w-1", "w-2"]

@@ -264,7 +264,8 @@ def test_an_unknown_method_lists_what_there_is_and_suggests_the_nearest() -> Non
         exports.find("evaluat")
     assert caught.value.exposed == ["evaluate", "load"]
     assert str(caught.value) == (
-        "eval-0 exposes no method 'evaluat' (did you mean 'evaluate'?); it exposes evaluate, load"
+        "eval-0 exposes no method 'evaluat' (did you mean 'evaluate'?); it exposes evaluate, load. "
+        "Mark a function with @rpc to expose it"
     )
     with pytest.raises(NotExposedError, match="nothing yet"):
         Exports("b-0").find("x")
@@ -274,7 +275,7 @@ def test_a_long_list_of_methods_is_cut() -> None:
     exports = Exports("a-0")
     for number in range(50):
         exports.add(f"m{number:02}", not_marked)
-    with pytest.raises(NotExposedError, match=r"m39 and 10 more$") as caught:
+    with pytest.raises(NotExposedError, match=r"m39 and 10 more\. ") as caught:
         exports.find("zzz")
     assert len(caught.value.exposed) == 50
 

@@ -141,7 +141,7 @@ async def test_a_process_may_give_a_runner_of_its_own() -> None:
         assert await a.call("b-0", "name") == "mine-0"
         assert prepared == ["mine-0"]
     runner.stop()
-    await asyncio.to_thread(_until, lambda: not runner.alive())
+    await asyncio.to_thread(_until, lambda: not any(t.is_alive() for t in runner._threads))
 
 
 def _until(condition: Callable[[], bool]) -> None:
@@ -164,7 +164,7 @@ async def test_a_thread_whose_preparation_fails_says_so_and_works(
     runner.submit(done.set)
     assert await asyncio.to_thread(done.wait, FEW_S)
     runner.stop()
-    await asyncio.to_thread(_until, lambda: not runner.alive())
+    await asyncio.to_thread(_until, lambda: not any(t.is_alive() for t in runner._threads))
     assert "no device 3" in caplog.text
 
 
@@ -181,7 +181,7 @@ async def test_what_is_queued_when_a_runner_stops_is_not_run() -> None:
     runner.submit(lambda: ran.append(1))
     runner.stop()
     gate.set()
-    await asyncio.to_thread(_until, lambda: not runner.alive())
+    await asyncio.to_thread(_until, lambda: not any(t.is_alive() for t in runner._threads))
     assert ran == []
 
 

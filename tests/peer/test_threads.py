@@ -28,6 +28,6 @@ def test_a_thread_keeps_nothing_of_the_work_that_it_has_done() -> None:
         time.sleep(0.001)
     assert gone() is None
     runner.stop()
-    while runner.alive():
+    while any(thread.is_alive() for thread in runner._threads):
         assert time.monotonic() < until
         time.sleep(0.001)

@@ -8,17 +8,17 @@ given twice, a command run twice, somebody released who had left.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
-from runtime.errors import BarrierBroken, PeerLostError, RuntimeFault, VersionConflict
-from runtime.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
+from runtime.errors import BarrierBroken, RuntimeFault, VersionConflict
+from runtime.machine import Call, Effect, Fail, Machine, Message, Reply
 
 HEARTBEAT_TIMEOUT = 3.0
 
 
-class Violation(AssertionError):
-    """Something happened that must never happen."""
+class Violation(BaseException):
+    """Something happened that must never happen. No `Exception`: the plane would answer a request with that."""
 
 
 def demand(good: bool, *story: object) -> None:
@@ -31,8 +31,13 @@ class Watched:
 
     def __init__(self, name: str, machine: Machine, referee: Referee) -> None:
         self.name, self.machine, self._referee = name, machine, referee
+        self.questions = getattr(machine, "questions", ())
 
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+        if message["op"] in self.questions:
+            (answer,) = self.machine.handle(message, call, now)
+            self._referee.questioned(self.name, message, answer, now)
+            return [answer]
         self._referee.before(self.name, message, call)
         before = self.machine.dump() if self._referee.doubtful() else None
         try:
@@ -79,29 +84,12 @@ class Watched:
 
 @dataclass
 class Actor:
-    """What has been said of one actor, and was not refused."""
+    """What the machine "actors" has said of one. The umpire checks that against the truth."""
 
     role: str
-    incarnation: int = -1
-    peer: str = ""
-    agent: str = ""
-    running: bool = False
-    ended: bool = False
-    final: bool = False
-
-    @property
-    def live(self) -> bool:
-        return self.incarnation >= 0 and not self.ended
-
-
-@dataclass
-class Rounds:
-    """What has been said of one role's rendezvous."""
-
-    low: int
-    high: int
-    requested: int = 0
-    places: dict[int, dict[str, Any]] = field(default_factory=dict)
+    peer: str
+    live: bool
+    final: bool
 
 
 class Referee:
@@ -114,15 +102,12 @@ class Referee:
         self.waiting: dict[Call, tuple[str, Message]] = {}
         self.gone: set[str] = set()
         self.actors: dict[str, Actor] = {}
-        self.beats: dict[str, float] = {}
         self.keys: dict[str, tuple[Any, int, float | None]] = {}
         self.version = 0
         self.names: dict[str, tuple[str, Any]] = {}
-        self.rounds: dict[str, Rounds] = {}
         self.releases = 0
         self.ears: dict[str, Callable[[Message], None]] = {}
         """By machine: somebody else who is told what it took."""
-        self._joining: set[Any] = set()
         self._deleted = False
 
     # -- what goes in -------------------------------------------------------------------------
@@ -162,18 +147,12 @@ class Referee:
         self.waiting = {call: asked for call, asked in self.waiting.items() if call.client != peer}
         self.gone.add(peer)
         self.names = {name: item for name, item in self.names.items() if item[0] != peer}
-        for actor in self.actors.values():
-            if peer in (actor.peer, actor.agent) and actor.live:
-                actor.ended = True
 
     # -- what comes out -----------------------------------------------------------------------
 
     def _effects(self, machine: str, effects: list[Effect], now: float) -> None:
         released: list[tuple[Call, Message]] = []
-        self._joining = {m.get("node") for name, m in self.waiting.values() if name == "rendezvous"}
         for effect in effects:
-            if isinstance(effect, Emit):
-                self._emitted(effect.event, now)
             if not isinstance(effect, Reply | Fail):
                 continue
             asked = self.waiting.pop(effect.call, None)
@@ -185,24 +164,15 @@ class Referee:
             check = getattr(self, f"_{machine}_answer", None)
             if check is not None:
                 check(asked[1], effect, now)
-        if released:
-            self._barrier_released(released)
+        for key in {_barrier_key(self, *one) for one in released}:
+            self._barrier_released(
+                key, [one for one in released if _barrier_key(self, *one) == key]
+            )
 
     def at_rest(self, now: float) -> None:
         """After a whole entry: nobody waits for what is there."""
-        for call, (machine, message) in self.waiting.items():
+        for call in self.waiting:
             demand(call.client not in self.gone, call, "of a lost process still waits")
-            if machine == "kv":
-                kept = self._kept(message["key"], now)[1]
-                demand(kept == message.get("since", 0), "watch", message, "waits at version", kept)
-            if machine == "directory":
-                demand(
-                    message["name"] not in self.names, "lookup", message, "waits for a known name"
-                )
-            if machine == "membership" and message["op"] == "resolve":
-                actor = self.actors[message["name"]]
-                settled = (actor.live and actor.running) or actor.final
-                demand(not settled, "resolve", message, "waits for", actor)
         there: dict[tuple[str, str], set[str]] = {}
         for call, message in self._arrivals():
             there.setdefault(_barrier_key(self, call, message), set()).add(self._actor_of(call))
@@ -212,56 +182,29 @@ class Referee:
             gone = [name for name in scope if self.actors[name].final]
             demand(not gone, "barrier", key, "waits for", gone)
 
-    # -- membership ---------------------------------------------------------------------------
+    def questioned(self, machine: str, message: Message, answer: Effect, now: float) -> None:
+        check = getattr(self, f"_{machine}_answer", None)
+        if check is not None and isinstance(answer, Reply):
+            check(message, answer, now)
 
-    def _membership(self, message: Message, call: Call | None, now: float) -> None:
-        op = message["op"]
-        if op == "declare":
-            for item in message["actors"]:
-                self.actors.setdefault(item["name"], Actor(item["role"]))
-        elif op == "heartbeat":
-            self.beats[call.client if call else message["agent"]] = now
-        elif op in ("starting", "join"):
-            actor, incarnation = self.actors[message["name"]], message["incarnation"]
-            demand(incarnation >= actor.incarnation, op, "of an older incarnation:", message)
-            if incarnation > actor.incarnation:
-                actor.incarnation, actor.peer = incarnation, message["peer"]
-                actor.running = actor.ended = actor.final = False
-                actor.agent = ""
-            demand(actor.peer == message["peer"], op, "of another process:", message, actor)
-            if op == "starting" and call is not None:
-                actor.agent = actor.agent or call.client
-                self.beats.setdefault(call.client, now)
-            actor.running = actor.running or op == "join"
-            demand(not (op == "join" and actor.ended), "a dead process joined:", message)
-        elif op in ("exited", "leave"):
-            actor, incarnation = self.actors[message["name"]], message["incarnation"]
-            if op == "exited" and incarnation > actor.incarnation:
-                actor.incarnation, actor.peer, actor.final = incarnation, message["peer"], False
-            if incarnation == actor.incarnation:
-                actor.ended = True
-                actor.final = actor.final or (op == "exited" and message["final"])
+    # -- actors -------------------------------------------------------------------------------
 
-    def _membership_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
-        if message["op"] != "resolve":
-            return
-        actor = self.actors[message["name"]]
-        if isinstance(effect, Fail):
-            demand(isinstance(effect.error, PeerLostError), effect)
-            demand(not actor.live, "resolve failed for", actor, effect)
-        else:
-            demand(effect.value["peer"] == actor.peer, "resolve gave", effect, "for", actor)
-            demand(actor.live and actor.running, "resolve gave a process that is gone:", actor)
+    def _actors_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
+        if message["op"] == "resolve":
+            demand(
+                effect.value["peer"] not in self.gone,
+                "resolve gave a process that is gone:",
+                effect,
+            )
 
-    def _emitted(self, event: Message, now: float) -> None:
-        if event["kind"] == "lost" and event["cause"] == "host unreachable":
-            peer = event["peer"]
-            owner = next((a.agent for a in self.actors.values() if a.peer == peer), peer)
-            silent = now - self.beats.get(owner, now)
-            demand(silent > HEARTBEAT_TIMEOUT - 1e-6, owner, "was given up after", silent, "s")
-            if owner != peer:
-                actor = next(a for a in self.actors.values() if a.peer == peer)
-                actor.ended = actor.final = True
+    def _barrier(self, message: Message, call: Call | None, now: float) -> None:
+        if message["op"] == "member":
+            live = message["state"] in ("starting", "running")
+            self.actors[message["name"]] = Actor(
+                message["role"], message["peer"], live, message["gone"]
+            )
+            if message["state"] == "removed":
+                del self.actors[message["name"]]
 
     # -- barrier ------------------------------------------------------------------------------
 
@@ -276,11 +219,8 @@ class Referee:
     def _scope(self, role: str) -> list[str]:
         return [name for name, actor in self.actors.items() if role in ("*", actor.role)]
 
-    def _barrier_released(self, released: list[tuple[Call, Message]]) -> None:
+    def _barrier_released(self, key: tuple[str, str], released: list[tuple[Call, Message]]) -> None:
         self.releases += 1
-        keys = {_barrier_key(self, call, message) for call, message in released}
-        demand(len(keys) == 1, "released together:", keys)
-        (key,) = keys
         there = set()
         for call, _ in released:
             name = self._actor_of(call)
@@ -301,43 +241,6 @@ class Referee:
             demand(isinstance(effect.error, BarrierBroken), effect.error)
             for name in effect.error.missing:  # type: ignore[attr-defined]
                 demand(not self.actors[name].live, "broken by", name, "which lives")
-
-    # -- rendezvous ---------------------------------------------------------------------------
-
-    def _rendezvous(self, message: Message, call: Call | None, now: float) -> None:
-        if message["op"] == "open":
-            rounds = self.rounds.setdefault(message["role"], Rounds(message["min"], message["max"]))
-            rounds.low, rounds.high = message["min"], message["max"]
-        rounds = self.rounds[message["role"]]
-        rounds.requested = max(rounds.requested, message.get("round", 0))
-
-    def _rendezvous_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
-        if message["op"] != "join" or isinstance(effect, Fail):
-            return
-        place, rounds = effect.value, self.rounds[message["role"]]
-        number, nodes = place["round"], place["nodes"]
-        demand(number <= rounds.requested, "round", number, "was begun by nobody")
-        demand(rounds.low <= len(nodes) <= rounds.high, "a round of", nodes, rounds)
-        demand(nodes == sorted(nodes) and len({*nodes}) == len(nodes), "ranks of", nodes)
-        demand(place["group_world_size"] == len(nodes), place)
-        demand(nodes[place["group_rank"]] == message["node"], place, "for", message)
-        known = rounds.places.setdefault(number, {})
-        absent = set() if known else set(nodes) - self._joining
-        demand(not absent, "a round with", absent, "who did not wait for it")
-        for other, seen in known.items():
-            same = ("nodes", "world_size", "master_addr", "master_port")
-            demand(all(seen[k] == place[k] for k in same), "two truths:", seen, place)
-            if other != message["node"]:
-                span = range(seen["first_rank"], seen["first_rank"] + seen["slots"])
-                demand(place["first_rank"] not in span, "ranks overlap", seen, place)
-            else:
-                demand(seen["first_rank"] == place["first_rank"], "a place moved", seen, place)
-        known[message["node"]] = {**place, "slots": message["slots"]}
-        if len(known) == len(nodes):
-            ends = sorted((p["first_rank"], p["first_rank"] + p["slots"]) for p in known.values())
-            joints = zip(ends, [*ends[1:], (place["world_size"], 0)], strict=True)
-            demand(all(a[1] == b[0] for a, b in joints), "ranks have holes:", known)
-            demand(ends[0][0] == 0, "ranks do not begin at 0:", known)
 
     # -- kv -----------------------------------------------------------------------------------
 

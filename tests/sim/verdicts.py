@@ -1,278 +1,215 @@
-"""The rules that supervision must keep, whatever happens to a job: a model of what it was told and said.
-
-The `Umpire` knows more than the machine: how each worker really came to its end. It keeps all of it.
+"""The rules that the machine "actors" must keep. The `Umpire` reads its decisions after each entry, keeps accounts of
+its own, and knows what the processes really do.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from math import inf
-from typing import Any
+from collections import Counter, defaultdict
+from typing import Any, NamedTuple
 
-from runtime.machine import Message
 from tests.sim.referee import demand
-
-Directives = Sequence[tuple[str, Message]]
-
-
-@dataclass(eq=False)
-class End:
-    """How one worker ended. Times are wall clock."""
-
-    code: int = 0
-    signal: int = 0
-    at: float = 0.0
-    error: dict[str, Any] = field(default_factory=dict)
-    own: bool = False
-    """It failed by itself: neither asked to nor because of another."""
-    root: End | None = None
-    """The end of another that it only followed from."""
-    step: int | None = None
-    died: float = 0.0
-    seen: float = 0.0
-    heard: bool = False
-    in_time: bool = False
-    """It failed before its role was asked to stop, as far as any clock can tell."""
-
-    @property
-    def well(self) -> bool:
-        return self.code == self.signal == 0
+from tests.sim.world import World
 
 
-@dataclass
-class Seat:
-    """One planned actor, as the machine must see it."""
+class Seat(NamedTuple):
+    """An actor after the entry before."""
 
-    name: str
-    role: dict[str, Any]
-    agent: str
-    incarnation: int = -1
-    over: bool = True
-    well: bool = False
-    asked: bool = False
-    failed: bool = False
-    """It has failed, unasked, and was not started again."""
-    lost: bool = False
-    """It failed with its host, and that counts."""
-    for_good: bool = False
-    """Its failure was called final."""
+    peer: str
+    node: int
+    want: str
+    unit: tuple[Any, ...]
+    """What restarts together."""
 
 
 class Umpire:
-    """Told of all that happens to one job; raises `Violation`."""
+    def __init__(self, world: World, processes: dict[str, Any]) -> None:
+        self._world, self._processes = world, processes
+        world.check, world.referee.ears["actors"] = self._check, self._heard
+        self.seen: Counter[Any] = Counter()
+        """What has happened at all."""
+        self._seats: dict[str, Seat] = {}
+        self._causes: dict[Any, set[str]] = defaultdict(set)
+        """By unit, since its last start: "failed", "lost", "asked", "joined"."""
+        self._used: Counter[Any] = Counter()
+        self._masters: dict[str, Any] = {}
+        self._stage, self._outside, self._news = "new", False, None
+        self._fresh = False
 
-    def __init__(self, roles: list[dict[str, Any]], gone: set[str], stubborn: bool) -> None:
-        self.begun = False
-        self.ended: dict[str, Message] = {}
-        self.restarts = 0
-        self._roles, self._gone, self._stubborn = roles, gone, stubborn
-        self._seats = {
-            actor["name"]: Seat(actor["name"], role, actor["agent"])
-            for role in roles
-            for actor in role["actors"]
-        }
-        self._attempts = {role["name"]: 0 for role in roles}
-        self._marks: dict[str, float] = {}
-        """By role: when the first failure of this attempt was seen."""
-        self._ends: dict[tuple[str, int], End] = {}
-        self._outside: int | None = None
-        self._failed_before = False
-        self._limit = inf
-        self._won = False
-
-    # -- what happens -------------------------------------------------------------------------
-
-    def died(self, name: str, incarnation: int, end: End) -> None:
-        """A process has really ended."""
-        self._ends[name, incarnation] = end
-
-    def heard(self, message: Message, now: float) -> None:
-        """The machine has taken a message."""
-        match message["op"]:
-            case "begin":
-                self.begun = True
-                self._limit = now + message.get("timeout_s", inf)
-            case "exited":
-                seat = self._seats[message["name"]]
-                if message["incarnation"] == seat.incarnation and not seat.over:
-                    self._report(seat, self._ends[seat.name, seat.incarnation])
-            case "stop" | "kill" if self._outside is None and not self.ended:
-                self._outside, self._failed_before = message["code"], self._failing()
-
-    def _report(self, seat: Seat, end: End) -> None:
-        role = seat.role["name"]
-        mark = self._marks.get(role)
-        slack = 0.1 if end.signal not in (0, 15) and not end.error else 0.0
-        when = end.at if end.error else end.seen
-        end.in_time = mark is None or when < mark + slack
-        seat.over, seat.well, end.heard = True, end.well, True
-        if not end.well and not seat.asked:
-            seat.failed = True
-            self._marks.setdefault(role, end.seen)
-        drivers = [seat for seat in self._seats.values() if seat.role["driver"]]
-        if all(driver.well and driver.over for driver in drivers) and not self._failing():
-            self._won = True
-
-    def answered(self, name: str, incarnation: int, final: bool) -> None:
-        """The machine has said whether this process is started again."""
-        seat = self._seats[name]
-        if final and seat.incarnation == incarnation and seat.over and not seat.well:
-            seat.for_good = True
-
-    def _hear_losses(self) -> None:
+    def _heard(self, message: Any) -> None:
+        self._fresh = True
+        self._outside |= message["op"] in ("stop", "kill")
         for seat in self._seats.values():
-            if seat.agent in self._gone and not seat.over:
-                stopped = self._won or (self._outside is not None and not self._failed_before)
-                counts = not (seat.asked and stopped)
-                seat.over, seat.well, seat.lost = True, False, counts
-                seat.failed = seat.failed or counts
+            if (
+                message.get("peer") == seat.peer
+                and seat.want == "run"
+                and (message.get("code") or message.get("signal"))
+            ):
+                self._causes[seat.unit].add("failed")
+            elif message["op"] in ("restart", "remove") and message["role"] == seat.unit[0]:
+                self._causes[seat.unit].add("asked")
+            elif "joins" in message and seat.unit[0] == "t":
+                self._causes[seat.unit].add("joined")
 
-    def _failing(self) -> bool:
-        """Whether there is a failure that nothing can follow but the job's end."""
-        return any(seat.failed and not self._restartable(seat) for seat in self._seats.values())
-
-    def _restartable(self, seat: Seat) -> bool:
-        role = seat.role
-        mates = [s for s in self._seats.values() if s.role is role] if self._gang(role) else [seat]
-        if self._stubborn or any(mate.agent in self._gone for mate in mates):
-            return False  # may or may not be
-        used = self._attempts[role["name"]] if self._gang(role) else seat.incarnation
-        return bool(role["policy"] != "never" and used < role["max"])
-
-    @staticmethod
-    def _gang(role: dict[str, Any]) -> bool:
-        return bool(role["policy"] == "gang")
-
-    # -- what the machine says ----------------------------------------------------------------
-
-    def judge(self, directives: Directives, now: float) -> None:
-        """Check what came out of one entry."""
-        if now >= self._limit and self._outside is None and not self.ended:
-            self._outside, self._failed_before = 124, self._failing()
-        self._hear_losses()
-        self._judge_starts(directives)
-        self._hear_losses()  # also of those that were started on a host that is gone
-        for agent, message in directives:
-            demand(agent not in self.ended, "said after the end:", message)
-            match message["op"]:
-                case "stop":
-                    self._stopped(message["names"])
-                case "kill":
-                    living = [not self._seats[name].over for name in message["names"]]
-                    demand(all(living), "kills the dead:", message)
-                    for name in message["names"]:
-                        self._seats[name].asked = True
-                case "end":
-                    self._ended(agent, message)
-        alive = [seat.name for seat in self._seats.values() if not seat.over]
-        stuck = self.begun and not alive and not self.ended
-        demand(not stuck, "all have ended, and the job has not")
-
-    def _judge_starts(self, directives: Directives) -> None:
-        for role in self._roles:
-            actors: dict[str, int] = {}
-            attempts = set()
-            for agent, message in directives:
-                if message["op"] == "start" and message["role"] == role["name"]:
-                    actors |= message["actors"]
-                    attempts.add(message["attempt"])
-                    strange = [n for n in message["actors"] if self._seats[n].agent != agent]
-                    demand(not strange, strange, "are to be started by", agent)
-            if actors:
-                self._started(role, actors, attempts)
-
-    def _started(self, role: dict[str, Any], actors: dict[str, int], attempts: set[int]) -> None:
-        demand(not self.ended, "started after the end:", actors)
-        demand(not self._won, "started when all was done:", actors)
-        demand(self._outside is None, "started although the job was stopped:", actors)
-        seats = [seat for seat in self._seats.values() if seat.role is role]
-        first = all(seat.incarnation == -1 for seat in seats)
-        for name, incarnation in actors.items():
-            seat = self._seats[name]
-            demand(seat.over, name, "was started twice at once")
-            demand(incarnation == seat.incarnation + 1, name, "skips to", incarnation)
-            demand(first or seat.agent not in self._gone, name, "was started on a lost host")
-            demand(not seat.for_good, name, "was started although its end was final")
-        if first or self._gang(role):
-            demand(actors.keys() == {s.name for s in seats}, "a part of a gang starts:", actors)
-        if not first:
-            self._restarted(role, [self._seats[name] for name in actors])
-        demand(attempts == {self._attempts[role["name"]]}, "attempts", attempts, "of", role)
-        for name, incarnation in actors.items():
-            seat = self._seats[name]
-            seat.incarnation, seat.over, seat.well = incarnation, False, False
-            seat.asked = seat.failed = False
-        self._marks.pop(role["name"], None)
-
-    def _restarted(self, role: dict[str, Any], seats: list[Seat]) -> None:
-        self.restarts += 1
-        demand(any(seat.failed for seat in seats), "nobody failed, and these start:", seats)
-        demand(role["policy"] != "never", role["name"], "is never to be restarted")
-        others = [s for s in self._seats.values() if s.failed and s.role is not role]
-        doomed = [s for s in others if not self._stubborn and not self._restartable(s)]
-        demand(not doomed, role["name"], "restarts although the job has failed by", doomed)
-        if self._gang(role):
-            self._attempts[role["name"]] += 1
-            used = self._attempts[role["name"]]
-        else:
-            used = max(seat.incarnation for seat in seats) + 1
-        demand(used <= role["max"], role["name"], "is restarted too often:", used)
-
-    def _stopped(self, names: list[str]) -> None:
-        general = self._won or self._outside is not None or self._failing()
-        for name in names:
-            seat = self._seats[name]
-            demand(not seat.over, name, "is asked to stop after its end")
-            demand(not seat.asked, name, "is asked to stop twice")
-            mates = [s for s in self._seats.values() if s.role is seat.role]
-            gang = self._gang(seat.role) and any(mate.failed for mate in mates)
-            demand(general or gang, name, "is asked to stop for nothing")
-            seat.asked = True
-
-    # -- the verdict --------------------------------------------------------------------------
-
-    def _ended(self, agent: str, message: Message) -> None:
-        alive = [seat.name for seat in self._seats.values() if not seat.over]
-        demand(not alive, "ended before", alive)
-        self.ended[agent] = message
-        drivers = [seat for seat in self._seats.values() if seat.role["driver"]]
-        code, first = message["code"], message["first"]
-        if self._won:
-            demand(code == 0 or code == self._outside, "all drivers are done:", message)
-        elif code == 0:
-            demand(all(driver.well for driver in drivers), "a driver is not done:", message)
-            demand(not any(driver.asked for driver in drivers), "drivers were stopped:", message)
-        if code not in (0, self._outside):
-            demand(first is not None, "failed by nothing:", message)
-        if first is not None:
-            self._first(first, message)
-
-    def _first(self, first: Message, message: Message) -> None:
-        lost = [seat.name for seat in self._seats.values() if seat.lost]
-        demand(not lost or first["code"] == 69, first, "though the hosts are lost of", lost)
-        number = first["signal"]
-        demand(message["code"] == (128 + number if number else first["code"] or 1), message)
-        end = self._ends.get((first["name"], first["incarnation"]))
-        if first["code"] == 69:
-            seat = self._seats[first["name"]]
-            demand(seat.agent in self._gone, first, "on a host that is here")
-            demand(seat.failed, first, "was asked to stop before its host was lost")
+    def _check(self) -> None:
+        job = self._world.roster
+        news = job.version, job.stage, [(node.version, node.state) for node in job.nodes]
+        if not self._fresh and news == self._news:
             return
-        demand(end is not None, first, "has not ended")
-        assert end is not None
-        demand((end.code, end.signal) == (first["code"], number), first, "did not end so:", end)
-        demand(end.own or end.root is not None, first, "was asked to stop, and is called the first")
-        root, known = end, True
-        while root.root is not None and known:
-            root = root.root
-            # Of what one does who was asked to stop nothing is kept, so nobody can look behind it.
-            known = root.heard and root.in_time
-        demand(end.own or not known, first, "followed from another:", root)
+        self._fresh, self._news = False, news
+        for seat in self._seats.values():
+            if job.nodes[seat.node].state == "lost":
+                self._causes[seat.unit].add("lost" if seat.want else "was lost")
+        seats = {}
+        for role in job.roles.values():
+            own = {a.name: Seat(a.peer, a.node, a.want, _unit(role, a)) for a in role.actors}
+            self._check_changes(job, role, own)
+            _check_shape(job, role)
+            seats |= own
+        for name in self._seats.keys() - seats.keys():
+            self._demand_dead(self._seats[name], "is forgotten")
+            self.seen["shrunk" if name[0] == "t" else "removed"] += 1
+        self._seats = seats
+        _check_devices(job)
+        if job.stage != self._stage:
+            self._check_stage(job)
+            self._stage = job.stage
 
-    def finish(self) -> None:
-        """At the end of the schedule."""
-        demand(self.begun, "the job never began")
-        demand(bool(self.ended), "the job never ended", self._seats)
-        codes = {message["code"] for message in self.ended.values()}
-        demand(len(codes) == 1, "ended with", codes)
+    def _check_changes(self, job: Any, role: Any, seats: dict[str, Seat]) -> None:
+        started = set()
+        for name, seat in seats.items():
+            node, old = job.nodes[seat.node], self._seats.get(name)
+            demand(
+                not seat.want or (node.state == "up" and not node.spare), seat, "is wanted on", node
+            )
+            if old is None or old.peer != seat.peer:
+                demand(
+                    job.stage == "running" or self._stage == "running",
+                    seat,
+                    "starts in stage",
+                    job.stage,
+                )
+                started.add(seat.unit)
+                self.seen["moved" if old and old.node != seat.node else "started"] += 1
+                self.seen["grown"] += old is None and role.actors[0].incarnation > 0
+            elif old.want:
+                demand(seat.node == old.node or not seat.want, seat, "moves while it runs")
+                stopped = old.want == "run" and seat.want in ("stop", "kill")
+                demand(
+                    not stopped or job.stage != "running" or self._causes[seat.unit],
+                    seat,
+                    "is stopped for nothing",
+                )
+        for unit in started:
+            self._check_start(role, unit, seats)
+
+    def _check_start(self, role: Any, unit: Any, seats: dict[str, Seat]) -> None:
+        before = [seat for seat in self._seats.values() if seat.unit == unit]
+        causes = self._causes.pop(unit, set())
+        self.seen["added"] += not before and role.added > 0
+        for seat in before:
+            self._demand_dead(seat, "starts again")
+            demand(
+                all(seat.peer != new.peer for new in seats.values()), "a gang starts without", seat
+            )
+            demand(causes - {"was lost"}, seat, "starts again for nothing")
+            demand(role.policy != "never" or "asked" in causes, seat, "is never to be restarted")
+        if role.policy == "gang":
+            demand(
+                len({actor.incarnation for actor in role.actors}) == 1, "attempts differ in", role
+            )
+        if "failed" in causes and "lost" not in causes:
+            self._used[unit, "at most"] += 1
+            self._used[unit] += not causes & {"was lost", "asked"}
+            demand(self._used[unit] <= role.max, unit, "is restarted too often")
+            self.seen["restarted"] += 1
+
+    def _demand_dead(self, seat: Seat, what: str) -> None:
+        process = self._processes.get(seat.peer)
+        if process and process.client.alive:
+            demand(
+                process.agent.client.peer in self._world.referee.gone, seat, what, "while it runs"
+            )
+
+    def _check_stage(self, job: Any) -> None:
+        for seat in self._seats.values() if job.stage == "ended" else ():
+            self._demand_dead(seat, "outlives its job")
+        if self._stage != "running" or self._outside or job.code == 124:
+            return
+        if job.code == 0:
+            drivers = [a for role in job.roles.values() if role.driver for a in role.actors]
+            demand(all(a.code == 0 and not a.want for a in drivers), "finished before", drivers)
+        else:
+            fatal = (self._is_fatal(job, r) for r in job.roles.values() if r.driver or not r.added)
+            demand(any(fatal), "the job fails for nothing:", job.reason, dict(self._causes))
+
+    def _is_fatal(self, job: Any, role: Any) -> bool:
+        for unit in {_unit(role, actor) for actor in role.actors}:
+            causes = self._causes[unit]
+            if role.policy == "never" and causes & {"failed", "lost"}:
+                return True
+            if (
+                "failed" in causes
+                and "lost" not in causes
+                and self._used[unit, "at most"] >= role.max
+                # A gang of several hosts is judged when all its ranks have ended: one may be on a lost host.
+                and (
+                    role.policy != "gang"
+                    or not role.busy
+                    or len({a.node for a in role.actors}) == 1
+                )
+            ):
+                return True
+        homes = {actor.node for actor in role.actors if not job.homeless(actor)}
+        used = {actor.node for actor in job.actors()}
+        empty = any(node.state == "up" and n not in used for n, node in enumerate(job.nodes))
+        may_shrink = role.nnodes and role.policy == "gang" and len(homes) >= role.nnodes[0]
+        return any(map(job.homeless, role.actors)) and not empty and not may_shrink
+
+    def told_master(self, peer: str, agent: str, master: Any) -> None:
+        """An agent starts a process with this address and port of rank 0."""
+        if master is not None:
+            attempt = peer.partition(".")[2]
+            demand(self._masters.setdefault(attempt, master) == master, peer, "has another master")
+            demand(not peer.startswith("t-0.") or master[0] == agent, "rank 0 is not at", master)
+
+    def told_end(self, end: Any) -> None:
+        self.seen[end["code"]] += 1
+        if (first := end["first"]) and first["code"] != 69:
+            name, attempt = first["name"], f"{first['incarnation']:04x}"
+            meant = [
+                p
+                for peer, p in self._processes.items()
+                if p.name == name and peer.endswith(attempt)
+            ]
+            demand(any(p.failed for p in meant), first, "only did what it was asked to")
+            demand(end["code"] == (first["code"] or 128 + first["signal"]), end)
+
+
+def _unit(role: Any, actor: Any) -> tuple[Any, ...]:
+    return role.name, role.added, actor.rank if role.policy == "one" else None
+
+
+def _check_shape(job: Any, role: Any) -> None:
+    places = {(actor.node, actor.local_rank) for actor in role.actors}
+    demand(len(places) == len(role.actors), "a local rank is there twice in", role)
+    groups = {(actor.rank // role.per_group, actor.node) for actor in role.actors}
+    demand(len(groups) * role.per_group == len(role.actors), "a group is split in", role)
+    if role.nnodes and role.actors:
+        nodes = len({actor.node for actor in role.actors})
+        demand(role.nnodes[0] <= nodes <= role.nnodes[1] and nodes == len(role.actors), role)
+
+
+def _check_devices(job: Any) -> None:
+    taken: Counter[Any] = Counter()
+    for actor in job.actors():
+        left = job.roles[actor.role].accelerator
+        for device in actor.devices:
+            taken[actor.node, device] += min(1, left)
+            left -= 1
+        demand(left <= 0, actor, "has too few devices")
+    demand(max(taken.values(), default=0) <= 1, "a device is given out twice:", taken)
+    usable = [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
+    if any(not taken[n, "0"] and not taken[n, "1"] for n in usable):
+        for _, request, _ in job.requests:
+            (role,) = request["roles"]
+            demand(role["total"] * role["accelerator"] > 2, request, "waits beside an empty host")

@@ -179,6 +179,73 @@ async def test_large_buffers_are_copied_once_and_their_memory_is_used_again(
     await peers.close()
 
 
+async def lent(peers: Peers, count: int) -> tuple[LocalLink, Inbox, Inbox]:
+    """The other end has got so many memories, and has just released the last."""
+    link, at_a, at_b = await connected(peers)
+    for _ in range(count):
+        link.send(Record(b"h", peers.made[0].stage([bytes(MIB)])))
+    await at_b.until_count(1 + count)
+    at_b.records.pop()
+    async with asyncio.timeout(5):
+        while len(link._lent) == count:  # noqa: ASYNC110 - nothing tells of it
+            await asyncio.sleep(0)
+    return link, at_a, at_b
+
+
+@pytest.mark.parametrize("way", ["thread", "small", "shared", "large"])
+async def test_a_release_soon_after_another_rides_with_the_next_message(
+    shared: LocalNetwork, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
+    monkeypatch.setattr("runtime.transport.local_link._RELEASE_S", 60.0)
+    peers = Peers(shared)
+    link, at_a, at_b = await lent(peers, 3)
+    back = at_b.records.pop()[0]
+    await asyncio.sleep(0.01)
+    assert list(link._lent) == [0, 1], "it wakes nobody"
+    data = [b"x" * MIB] if way in ("shared", "large") else []
+    send = back.send_now if way == "thread" else back.send
+    send(Record(b"answer", peers.made[1].stage(data) if way == "shared" else data))
+    await at_a.until_count(1)
+    assert [bytes(buffer) for buffer in at_a.records[0][1].buffers] == data
+    assert list(link._lent) == [0]
+    back._tell_released()  # its time has come
+    back.send(Record(b"after it"))
+    await at_a.until_count(2)
+    assert list(link._lent) == [0], "to hear it again frees nothing else"
+    await peers.close()
+
+
+async def test_releases_that_no_message_takes_along_are_told_too(shared: LocalNetwork) -> None:
+    peers = Peers(shared)
+    link, _, at_b = await lent(peers, 4)
+    at_b.records.clear()
+    await given_back(link)
+    assert shared.in_use() == 0
+    await peers.close()
+
+
+@pytest.mark.parametrize("taken", [0, 5])
+async def test_a_descriptor_passes_once_however_little_the_socket_takes(
+    shared: LocalNetwork, taken: int
+) -> None:
+    peers = Peers(shared)
+    link, _, inbox = await connected(peers)
+    pipe = link.pipe
+
+    def send_little(chunks: list[bytes], descriptors: list[int]) -> int:
+        del pipe._send_with
+        if not taken:
+            raise BlockingIOError
+        return int(pipe._send_with([chunks[0][:taken]], descriptors))
+
+    pipe._send_with = send_little
+    for byte in (b"x", b"y"):
+        link.send(Record(b"h", peers.made[0].stage([byte * MIB])))
+    await inbox.until_count(3)
+    assert bytes(record.buffers[0][0] for _, record in inbox.records[1:]) == b"xy"
+    await peers.close()
+
+
 async def test_what_was_received_is_sent_on_without_a_copy(shared: LocalNetwork) -> None:
     peers = Peers(shared)
     link, _, at_b = await connected(peers)

@@ -30,7 +30,7 @@ def decoded(data: bytes, cuts: list[int], space: memoryview) -> list[tuple[list[
             found.append(([bytes(part) for part in parts], decoder.descriptors))
             parts = decoder.next()
         space[: len(piece)] = b"\xee" * len(piece)  # others use it, too
-    assert not decoder.pending
+    assert (decoder._at, decoder._rest, decoder._lengths) == (decoder._end, b"", [])
     return found
 
 

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from runtime.launcher.around import interfaces, own_names
-from runtime.launcher.hosts import is_local
+from runtime.plan.hosts import is_local
 
 
 @pytest.mark.parametrize(

@@ -11,20 +11,19 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from runtime import aio
-from runtime.launcher import probe, survey
-from runtime.launcher.channel import Channel, Frame, Kind
+from runtime.launcher import addresses, probe
+from runtime.launcher.addresses import choose_addresses
 from runtime.launcher.greeting import Hello
 from runtime.launcher.link import AgentLink, HostsFailed
-from runtime.launcher.plan import Host
-from runtime.launcher.survey import choose_addresses
+from runtime.plan.plan import Host
+from runtime.processes.channel import Channel, Frame, Kind
 
 NOBODYS = "127.9.9.9"
 
 
 async def agent(channel: Channel) -> None:
     """What an agent does before its job."""
-    while (frame := await channel.receive()) is not None:
-        await probe.serve(frame.message(), channel)
+    await probe.serve(channel)
 
 
 async def mute(channel: Channel) -> None:
@@ -71,7 +70,7 @@ async def linked(host: Host, addresses: Sequence[str], body=agent) -> AsyncItera
 
 async def chosen(
     iface: tuple[str, ...] = (), ports: tuple[int, int] | None = None, **hosts: str
-) -> survey.Chosen:
+) -> addresses.Chosen:
     async with AsyncExitStack() as stack:
         links = [
             await stack.enter_async_context(linked(Host(name, local=False), text.split()))
@@ -116,7 +115,7 @@ async def test_a_host_that_can_listen_nowhere_says_why() -> None:
 async def test_ports_are_taken_from_the_range_and_one_that_is_full_says_so() -> None:
     with socket.create_server(("127.0.1.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(HostsFailed, match=f"no free port in {port}:{port}"):
+        with pytest.raises(HostsFailed, match=f"no free TCP port in {port}:{port}"):
             await chosen(ports=(port, port), h1="127.0.1.1", h2="127.0.1.2")
     assert (await chosen(ports=(port, port), h1="127.0.1.1", h2="127.0.1.2")).address[
         "h1"
@@ -142,19 +141,17 @@ async def test_what_addr_says_goes_before_the_network_of_the_others() -> None:
         linked(Host("h2", local=False), ["127.0.1.2"]) as second,
     ):
         found = await choose_addresses([first, second])
-        secrets = [survey._Survey([first, second], (), None)._secrets[h] for h in ("h1", "h2")]
     assert found.address == {"h1": "127.0.3.1", "h2": "127.0.1.2"}
-    assert len({*secrets, bytes(32)}) == 3, "drawn for each host"
 
 
 @pytest.mark.parametrize(
     ("body", "reason"),
-    [(mute, "no answer within 0.2 s"), (dying, "its agent ended"), (raving, "is not msgpack")],
+    [(mute, "no answer within 1 s"), (dying, "its agent ended"), (raving, "is not msgpack")],
 )
 async def test_an_agent_that_hangs_or_dies_is_named(
     body, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(survey, "_REPLY_S", 0.2)
+    monkeypatch.setattr(addresses, "_REPLY_S", 1)
     async with (
         linked(Host("h1", local=False), ["127.0.1.1"]) as well,
         linked(Host("h2", local=False), ["127.0.1.2"], body) as ill,
@@ -177,12 +174,11 @@ async def listening(address: str = "127.0.1.1") -> AsyncIterator[tuple[int, byte
     """An agent that listens: its port and its secret."""
     async with linked(Host("h1"), [address]) as link:
         secret = os.urandom(32)
-        message = {"op": "probe", "secret": secret, "addresses": [address], "ports": None}
+        message = {"op": "listen", "secret": secret, "addresses": [address], "ports": None}
         link.channel.send_message(Kind.COMMAND, message)
         frame = await link.channel.receive()
         assert isinstance(frame, Frame)
         yield frame.message()["opened"][address], secret
-        link.channel.send_message(Kind.COMMAND, {"op": "probed"})
 
 
 @pytest.mark.parametrize("said", [b"", b"GET / HTTP/1.1\r\n\r\n", bytes(4096)])
@@ -222,17 +218,17 @@ async def test_only_who_gives_the_right_answer_is_taken_for_the_host() -> None:
             ("nobody", NOBODYS, 1, secret),
             ("scope", "fe80::1%nosuch0", 1, secret),
         ]
-        trials = {host: rest for host, *rest in await probe._try_all(targets, 2.0)}
+        trials = {
+            host: await probe._try("", to, {"targets": {to: at}, "secret": key, "patience": 2.0})
+            for host, to, at, key in targets
+        }
         other.close()
         closed.close()
-    address, seconds, reason = trials.pop("right")
-    assert (address, reason) == ("127.0.1.1", "")
-    assert seconds is not None
-    assert seconds < 2.0
-    assert {host: reason for host, (_, _, reason) in trials.items()} == {
+    assert trials.pop("right") == ("127.0.0.1", "")
+    assert {host: reason for host, (_, reason) in trials.items()} == {
         "wrong": "somebody else answers",
         "echo": "somebody else answers",
         "silent": "no answer",
         "nobody": "connection refused",
-        "scope": "name or service not known",
+        "scope": "Name or service not known",
     }

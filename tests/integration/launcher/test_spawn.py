@@ -10,9 +10,9 @@ import time
 
 import pytest
 
-from runtime.launcher import spawn
-from runtime.launcher.spawn import Exit, Streams
-from runtime.launcher.watch import Watch
+from runtime.processes import spawn
+from runtime.processes.spawn import Exit, Streams
+from runtime.processes.watch import Watch
 from tests.integration.launcher.waiting import until
 
 GRANDCHILD = """
@@ -68,7 +68,7 @@ async def test_the_end_of_a_process_is_told_once_with_its_status(code: str, exit
 
 async def test_what_is_tied_to_us_does_not_outlive_us() -> None:
     code = (
-        "from runtime.launcher import spawn; import time\n"
+        "from runtime.processes import spawn; import time\n"
         "print(spawn.start(['sleep', '60'], tied=True), flush=True); time.sleep(60)"
     )
     read, write = os.pipe()
@@ -116,18 +116,6 @@ async def test_a_process_has_its_own_session_no_input_and_no_descriptor_of_ours(
 def test_a_program_that_is_not_there_is_an_oserror_naming_it() -> None:
     with pytest.raises(FileNotFoundError, match="no-such-program"):
         spawn.start(["/no-such-program"])
-
-
-async def test_grandchildren_that_were_double_forked_are_found_and_killed() -> None:
-    watch = Watch(start(GRANDCHILD), lambda *_: None)
-    await until(lambda: len(spawn.descendants()) >= 2)
-    assert spawn.descendants(without=[watch.pid]) != spawn.descendants()
-    assert spawn.kill_descendants(without=[watch.pid]) == []
-    assert watch.poll() is None, "the one to be spared was killed"
-    watch.kill()
-    await ended(watch)
-    spawn.kill_descendants()
-    assert spawn.descendants() == []
 
 
 async def test_killing_a_watched_process_takes_its_session_with_it() -> None:

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from runtime.launcher import child, spawn, zygote
-from runtime.launcher.spawn import Exit
-from runtime.launcher.starter import NewWorker, Starter
-from runtime.launcher.tunables import tunables
-from runtime.launcher.watch import Watch
+from runtime.processes import child, spawn, zygote
+from runtime.processes.spawn import Exit
+from runtime.processes.starter import NewWorker, Starter
+from runtime.processes.tunables import tunables
+from runtime.processes.watch import Watch
 from tests.integration.launcher.waiting import until
 
 ROOT = str(Path(__file__).resolve().parents[3])
@@ -197,9 +197,9 @@ async def test_a_worker_dies_with_its_parent_also_when_exec_was_used(tmp_path: P
     code = f"""
 import asyncio, os, pickle, sys
 sys.path.insert(0, {ROOT!r})
-from runtime.launcher import child, spawn
-from runtime.launcher.starter import NewWorker, Starter
-from runtime.launcher.tunables import tunables
+from runtime.processes import child, spawn
+from runtime.processes.starter import NewWorker, Starter
+from runtime.processes.tunables import tunables
 
 async def main():
     spawn.become_subreaper()

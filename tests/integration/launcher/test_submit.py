@@ -10,8 +10,8 @@ import pytest
 
 from runtime.errors import ConfigError
 from runtime.launcher.options import parse_options
-from runtime.launcher.plan import Facts
 from runtime.launcher.submit import submit
+from runtime.plan.plan import Facts
 
 JOB = "name = 'tune'\nnode_num = 2\ndevice_per_node = 4\n[roles.r]\nentry = 'm:f'\n"
 

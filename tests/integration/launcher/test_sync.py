@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
 from runtime.launcher.link import HostsFailed
-from runtime.launcher.plan import Host
 from runtime.launcher.ssh import DialSettings
 from runtime.launcher.sync import copy_to
+from runtime.plan.plan import Host
 
 
 @pytest.mark.parametrize("printed", ["", "echo '{} bye'"])
@@ -21,4 +22,4 @@ def test_an_answer_that_is_no_list_of_files_is_a_failure_of_the_host(
     ssh.chmod(0o700)
     monkeypatch.setenv("PATH", str(tmp_path))  # no rsync either
     with pytest.raises(HostsFailed, match=r"host h1: cannot copy .* its login shell"):
-        copy_to([Host("h1", local=False)], str(tmp_path), DialSettings("python", "/"))
+        asyncio.run(copy_to([Host("h1", local=False)], str(tmp_path), DialSettings("python", "/")))

@@ -7,11 +7,11 @@ import json
 import sys
 import time
 
+from runtime.launcher.addresses import choose_addresses
 from runtime.launcher.dial import dial_all
 from runtime.launcher.link import HostsFailed
-from runtime.launcher.plan import Host
 from runtime.launcher.ssh import DialSettings
-from runtime.launcher.survey import choose_addresses
+from runtime.plan.plan import Host
 
 
 async def main(names: list[str], iface: tuple[str, ...]) -> None:

@@ -13,13 +13,13 @@ import sys
 import time
 from typing import Any
 
-from runtime.launcher import spawn
 from runtime.launcher.around import own_names
 from runtime.launcher.dial import dial_all
-from runtime.launcher.hosts import mark_local
 from runtime.launcher.link import AgentLink, HostsFailed
-from runtime.launcher.plan import Host
 from runtime.launcher.ssh import DialSettings
+from runtime.plan.hosts import mark_local
+from runtime.plan.plan import Host
+from runtime.processes import spawn
 
 
 def say(**message: Any) -> None:

@@ -21,6 +21,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from glob import glob
 from pathlib import Path
 
 from tests.integration.support import processes
@@ -242,12 +243,14 @@ class Job:
         return alive
 
     def agent(self) -> Process:
-        """The agent: the launcher's child."""
-        return self._oldest_child(self.pid, "agent")
+        """The agent: the child of the launcher's guard."""
+        return self._oldest_child(self._oldest_child(self.pid, "guard").pid, "agent")
 
     def agents(self) -> list[Process]:
         """All agents, in the order of their hosts."""
-        return [p for p in self.processes() if p.parent == self.pid]
+        return [
+            self._oldest_child(p.pid, "agent") for p in self.processes() if p.parent == self.pid
+        ]
 
     def zygote(self) -> Process:
         """The fork server: the agent's first child, older than all that it forks."""
@@ -269,6 +272,9 @@ class Job:
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the launcher, as `kill` does."""
         self.popen.send_signal(number)
+
+    def type(self, text: str) -> None:
+        os.write(self._master, text.encode())
 
     def press_ctrl_c(self) -> None:
         os.write(self._master, b"\x03")
@@ -293,9 +299,13 @@ class Job:
     def _left(self) -> dict[str, list[str]]:
         found = {
             "processes": [str(p) for p in self.processes()],
-            "runtime directory": sorted(str(p) for p in self.runtime_dir.rglob("*")),
+            "runtime directory": glob(
+                "**", root_dir=self.runtime_dir, recursive=True, include_hidden=True
+            ),
             "sockets": processes.unix_sockets(str(self._base)),
-            "temporary files": sorted(str(p) for p in self.temp_dir.rglob("*")),
+            "temporary files": glob(
+                "**", root_dir=self.temp_dir, recursive=True, include_hidden=True
+            ),
             "shared memory": sorted(processes.orphaned_shared_memory(since=self._memory)),
         }
         return {what: names for what, names in found.items() if names}

@@ -6,47 +6,23 @@ is as between hosts: TCP, keys, one agent each.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
-from collections.abc import Sequence
-from dataclasses import replace
 
 from runtime import launch
-from runtime.config import read_config
-from runtime.launcher import spawn
-from runtime.launcher.addresses import Chosen
-from runtime.launcher.around import look_around
-from runtime.launcher.link import AgentLink
-from runtime.launcher.options import LaunchOptions, parse_options
-from runtime.launcher.plan import Host, Plan, make_plan
-from runtime.launcher.prepare import job_from_options
+from runtime.launcher import addresses, dial, prepare
+from runtime.plan.plan import Host
 
 
-def _plan(options: LaunchOptions) -> Plan:
-    words = [word.partition(":") for word in os.environ["PRETENDED_HOSTS"].split(",")]
-    hosts = tuple(Host(name, int(slots)) for name, _, slots in words)
-    facts = look_around(options)
-    return make_plan(options, hosts, job_from_options(options, hosts, facts), facts=facts)
-
-
-async def _run(options: LaunchOptions, plan: Plan) -> int:
-    links = [await AgentLink.of_agent(host, spawn.start_agent()) for host in plan.hosts]
-    addresses = {host.name: f"127.0.0.{n}" for n, host in enumerate(plan.hosts, 2)}
+async def _choose(links, *_) -> addresses.Chosen:
+    own = {link.host.name: f"127.0.0.{n}" for n, link in enumerate(links, 2)}
     # Whoever connects from this machine comes from 127.0.0.1, wherever it goes.
-    chosen = Chosen(addresses, dict.fromkeys(addresses, "lo"), ("127.0.0.1", *addresses.values()))
-    common = launch._assignment(options, plan, read_config(options.config_file))
-    common = replace(common, arena=common.arena or 0)
-    return await launch._run(links, launch._assignments(common, links, chosen), False)
-
-
-def main(argv: Sequence[str]) -> int:
-    options = parse_options(argv, os.environ)
-    spawn.become_subreaper()
-    return asyncio.run(_run(options, _plan(options)))
+    return addresses.Chosen(own, dict.fromkeys(own, "lo"), ("127.0.0.1", *own.values()))
 
 
 if __name__ == "__main__":
-    code = main(sys.argv[1:])
-    sys.stdout.flush()
-    os._exit(code)
+    words = [word.partition(":") for word in os.environ["PRETENDED_HOSTS"].split(",")]
+    prepare._named_hosts = lambda *_: tuple(Host(name, int(slots)) for name, _, slots in words)
+    dial.greeting.check = lambda *_: []  # they are all one machine
+    addresses.choose_addresses = _choose
+    launch.command(["--hosts=pretended", "--arena=0", *sys.argv[1:]])

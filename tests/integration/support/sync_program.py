@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 
 from runtime.launcher.link import HostsFailed
-from runtime.launcher.plan import Host
 from runtime.launcher.ssh import DialSettings
 from runtime.launcher.sync import copy_to
+from runtime.plan.plan import Host
 
 if __name__ == "__main__":
     hosts = [Host(name, local=False) for name in sys.argv[2:]]
     try:
-        copy_to(hosts, sys.argv[1], DialSettings(sys.executable, "/", timeout_s=5))
+        asyncio.run(copy_to(hosts, sys.argv[1], DialSettings(sys.executable, "/", timeout_s=5)))
     except HostsFailed as error:
         print(error)
         sys.exit(error.code)

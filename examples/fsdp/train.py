@@ -1,0 +1,83 @@
+"""A model that FSDP2 shards over the ranks. It resumes on any number of them, and saves when it is asked to stop."""
+
+import argparse
+import hashlib
+import os
+from contextlib import suppress
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import runtime
+
+BATCH = 840
+"""Of all ranks together; 1 to 8 ranks divide it."""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--out", default="out/fsdp", help="a folder, or s3://bucket/prefix")
+    options = parser.parse_args()
+    dist.init_process_group("gloo")
+    runtime.init()  # needed under torchrun only
+    rank, world, worker = dist.get_rank(), dist.get_world_size(), runtime.current_worker()
+
+    torch.manual_seed(0)
+    model = nn.Sequential(
+        nn.Linear(8, 250), nn.GELU(), nn.Linear(250, 250), nn.GELU(), nn.Linear(250, 1)
+    )
+    mesh = init_device_mesh("cpu", (world,))
+    for part in (model[0], model[2], model):
+        fully_shard(part, mesh=mesh)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+
+    checkpoints = runtime.CheckpointManager(options.out, keep_last_n=2)
+    state = {"model": model, "optimizer": optimizer, "step": 0}
+    with suppress(FileNotFoundError):
+        checkpoints.restore(state)
+        say(f"resumed step {state['step']} on {world} ranks: {fingerprint(optimizer)}")
+
+    for step in range(state["step"] + 1, options.steps + 1):
+        x = torch.randn(BATCH, 8, generator=torch.Generator().manual_seed(step))[rank::world]
+        loss = (model(x) - x.sin().sum(1, keepdim=True)).square().mean()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        state["step"] = step
+        dist.all_reduce(
+            stop := torch.tensor(int(worker.should_stop))
+        )  # all ranks must save the same step
+        if step % 25 == 0 or step == options.steps or stop:
+            checkpoints.save(state, step, metadata={"loss": loss})
+            say(f"step {step}: loss {loss:.3f}")
+        if stop:
+            break
+    checkpoints.wait_sync()
+    say(f"saved step {state['step']} on {world} ranks: {fingerprint(optimizer)}")
+    dist.destroy_process_group()
+
+
+def fingerprint(optimizer: torch.optim.Optimizer) -> str:
+    """Of all weights and moments, however they are sharded."""
+    digest = hashlib.sha256()
+    for parameter in optimizer.param_groups[0]["params"]:
+        for tensor in (
+            parameter,
+            optimizer.state[parameter]["exp_avg"],
+            optimizer.state[parameter]["exp_avg_sq"],
+        ):
+            digest.update(tensor.detach().full_tensor().numpy().tobytes())
+    return digest.hexdigest()[:16]
+
+
+def say(text: str) -> None:
+    if os.environ["RANK"] == "0":
+        print(text, flush=True)
+
+
+if __name__ == "__main__":
+    main()

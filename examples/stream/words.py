@@ -1,0 +1,73 @@
+"""The most frequent words in the docstrings of Python's standard library: `python examples/stream/words.py [--local]`."""
+
+import ast
+import re
+import sys
+import sysconfig
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+from runtime import Environment, LocalEnvironment, Packet
+
+
+def docstrings(path: Path) -> Iterator[str]:
+    for node in ast.walk(ast.parse(path.read_bytes())):
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef):
+            yield ast.get_docstring(node) or ""
+
+
+class Vocabulary:
+    """A service: all replicas get the same number for a word."""
+
+    def __init__(self) -> None:
+        self.numbers: dict[str, int] = {}
+
+    def process(self, words: list[str]) -> list[int]:
+        return [self.numbers.setdefault(word, len(self.numbers)) for word in words]
+
+    def words(self) -> list[str]:
+        return list(self.numbers)
+
+
+class Tokenize:
+    def execute(self, text: str) -> list[int]:
+        return self.ctx.call_service("vocabulary", re.findall(r"[a-z]{6,}", text.lower()))
+
+
+class Count:
+    """Each replica counts the tokens of its own keys, and tells at the end."""
+
+    def open(self) -> None:
+        self.counts = Counter[int]()
+
+    def execute(self, token: int) -> None:
+        self.counts[token] += 1
+
+    def close(self) -> None:
+        words = self.ctx.call_service("vocabulary", method="words")
+        for token, count in self.counts.items():
+            self.ctx.send_packet(Packet((count, words[token])))
+
+
+if __name__ == "__main__":
+    env = (LocalEnvironment if "--local" in sys.argv else Environment)("words")
+    env.register_service("vocabulary", Vocabulary).options(
+        restarts=0
+    )  # a new one would number anew
+    counts = (
+        env.from_collection(sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
+        .flat_map(docstrings, parallelism=2, on_error="dead_letter")
+        .filter(bool)
+        .flat_map(Tokenize, parallelism=2)
+        .key_by(int)
+        .flat_map(Count, parallelism=2)
+        .options(replay=True)  # a replica that is killed counts again
+        .collect()
+    )
+    result = env.submit()
+    for count, word in sorted(counts, reverse=True)[:10]:
+        print(f"{count:6} {word}")
+    print(
+        f"{result.counts['Count']['in']:,} words of {result.counts['docstrings']['in']} files; {len(result.dead_letters)} were unreadable"
+    )

@@ -1,0 +1,246 @@
+"""A writer and a reader for `torch.distributed.checkpoint`, in the format of `save` and `restore`.
+
+torch's own collectives bring the ranks together here, so no job is needed. Its coordinator writes one index for all.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import secrets
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint import metadata as about
+from torch.distributed.checkpoint.planner import (
+    LoadItemType,
+    LoadPlan,
+    LoadPlanner,
+    SavePlan,
+    SavePlanner,
+)
+from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
+from torch.futures import Future
+
+from runtime.checkpoint import manifests
+from runtime.checkpoint.blobs import seal, stored_size
+from runtime.checkpoint.handing import by_torch, under_way
+from runtime.checkpoint.layout import part_name, parts_folder
+from runtime.checkpoint.paths import role_folder, store_at
+from runtime.checkpoint.restoring import DICTS, Restoring, opened
+from runtime.checkpoint.shelf import Shelf
+from runtime.checkpoint.snapshot import INDEX, Path, Shard, Snapshot, shard_of
+from runtime.checkpoint.store import Address, Store, put
+from runtime.errors import CheckpointError, MisuseError
+
+
+class _Placed:
+    """The manager has said where."""
+
+    def reset(self, checkpoint_id: Any = None) -> None:
+        if checkpoint_id is not None:
+            raise MisuseError(
+                "leave checkpoint_id out: the manager has the path, and the writer or reader the step"
+            )
+
+    @classmethod
+    def validate_checkpoint_id(cls, checkpoint_id: Any) -> bool:
+        return False
+
+
+class Writer(_Placed, StorageWriter):
+    """See `CheckpointManager.dcp_writer`. It can be pickled, for `async_save` in a process."""
+
+    def __init__(
+        self,
+        address: Address,
+        step: int,
+        keep_last_n: int | None,
+        roles: tuple[str, Sequence[str]] | None,
+    ) -> None:
+        self._address, self._step, self._keep_last_n, self._roles = (
+            address,
+            step,
+            keep_last_n,
+            roles,
+        )
+        self._folder, by_torch[self] = "", (address.path, step)
+
+    def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
+        if not kwargs.get("use_collectives", True):
+            raise MisuseError(
+                "use_collectives=False: manager.save() is the way to save without collectives"
+            )
+
+    def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
+        return plan
+
+    def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
+        self._folder, store = parts_folder(self._step, secrets.token_hex(6)), self._store()
+        manifests.clear_away(store, lambda step: step not in under_way(self._address.path))
+        return [replace(plan, storage_data=(self._folder, rank)) for rank, plan in enumerate(plans)]
+
+    def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
+        (self._folder, rank), values = plan.storage_data, []
+        for item in plan.items:
+            data, box = planner.resolve_data(item), item.tensor_data
+            if isinstance(data, io.BytesIO):  # which this process has just pickled
+                value = torch.load(io.BytesIO(data.getvalue()), weights_only=False)
+            else:
+                assert box is not None
+                value = Shard(
+                    shard_of(data, (item.index.fqn,)).local, list(box.chunk.offsets), list(box.size)
+                )
+            values.append({item.index.fqn: value})
+        snapshot = Snapshot(values, f"{rank}:")
+        snapshot.copy_into(memory := memoryview(bytearray(snapshot.size)))
+        views = {
+            name: memory[at : at + size]
+            for name, (at, size) in snapshot.blobs.items()
+            if not name.endswith(INDEX)
+        }
+        return _done(
+            [
+                WriteResult(
+                    about.MetadataIndex(""),
+                    snapshot.size,
+                    (snapshot.tree, self._write(rank, views)),
+                )
+            ]
+        )
+
+    def finish(self, metadata: about.Metadata, results: list[list[WriteResult]]) -> None:
+        nodes, written = dict[str, Any](), dict[str, Any]()
+        for (result,) in results:
+            written |= result.storage_data[1]
+            for name, node in (item["dict"][0] for item in result.storage_data[0]):
+                if nodes.setdefault(name, node) is not node:
+                    nodes[name]["tensor"]["chunks"] += node["tensor"]["chunks"]
+        paths = metadata.planner_data or {name: (name,) for name in nodes}
+        index = json.dumps(_nested({paths[name]: nodes[name] for name in paths})).encode()
+        written |= self._write(
+            len(results), {INDEX: memoryview(bytearray(index.ljust(stored_size(len(index)))))}
+        )
+        ranks, blobs = [{name: blob for name, (blob, _) in written.items()}], dict(written.values())
+        manifest = {
+            "step": self._step,
+            "folder": self._folder,
+            "metadata": {},
+            "ranks": ranks,
+            "blobs": blobs,
+        }
+        manifests.commit(self._store(), manifest, self._keep_last_n)
+
+    def _write(self, rank: int, views: dict[str, memoryview]) -> dict[str, Any]:
+        """Gives id and extents by name."""
+        written, at, parts = {}, 0, self._store().below(self._folder)
+        for name, view in views.items():
+            written[name], at = (seal(view), [[rank, at, len(view)]]), at + len(view)
+        if views:
+            parts.create()
+            put(parts, part_name(rank), views.values())
+        return written
+
+    def _store(self) -> Store:
+        store = store_at(self._address)
+        store.create()
+        return role_folder(store, self._roles, claim=True)
+
+
+class Reader(_Placed, StorageReader):
+    """See `CheckpointManager.dcp_reader`. To torch each tensor is one chunk, of which any box can be read."""
+
+    def __init__(self, shelf: Shelf, step: int, rank: int, world: int) -> None:
+        self._shelf, self._manifest, self._who = shelf, shelf.manifest(step), (rank, world)
+        self._nodes: dict[str, tuple[Path, Path, Any]] = {}
+        with shelf.store(f"read step {step}") as store:
+            for found in _flat(Restoring(store, self._manifest, *self._who).tree, (), ()):
+                self._nodes[".".join(map(str, found[0]))] = found
+
+    def read_metadata(self, *args: Any, **kwargs: Any) -> about.Metadata:
+        items: dict[str, Any] = {}
+        for name, (_, _, node) in self._nodes.items():
+            kind, leaf = opened(node)
+            items[name] = about.BytesStorageMetadata()
+            if kind == "tensor":
+                size = torch.Size(leaf["shape"])
+                whole = about.ChunkStorageMetadata(torch.Size([0] * len(size)), size)
+                items[name] = about.TensorStorageMetadata(
+                    about.TensorProperties(getattr(torch, leaf["dtype"])), size, [whole]
+                )
+        return about.Metadata(items, {name: found[0] for name, found in self._nodes.items()})
+
+    def set_up_storage_reader(
+        self, metadata: about.Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
+    ) -> None:
+        pass
+
+    def prepare_local_plan(self, plan: LoadPlan) -> LoadPlan:
+        return replace(plan, storage_data=self._manifest["folder"])
+
+    def prepare_global_plan(self, plans: list[LoadPlan]) -> list[LoadPlan]:
+        if len(seen := {plan.storage_data for plan in plans}) > 1:
+            raise CheckpointError(
+                f"the ranks see different checkpoints ({', '.join(sorted(seen))}): name the step"
+            )
+        return plans
+
+    def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
+        tensors, values = [], []
+        with self._shelf.store(f"read step {self._manifest['step']}") as store:
+            restoring = Restoring(store, self._manifest, *self._who)
+            for item in plan.items:
+                _, path, node = self._nodes[item.storage_index.fqn]
+                if item.type == LoadItemType.BYTE_IO:
+                    values.append((item, restoring.plan(node, None, path)))
+                else:
+                    tensors.append((item, into := planner.resolve_tensor(item).detach()))
+                    restoring.fill(
+                        Shard(into, list(item.storage_offsets), []), node["tensor"], path
+                    )
+            restoring.fetch()
+        for item, tensor in tensors:
+            planner.commit_tensor(item, tensor)
+        for item, finish in values:
+            torch.save(finish(), buffer := io.BytesIO())
+            buffer.seek(0)
+            planner.load_bytes(item, buffer)
+        return _done(None)
+
+
+def _flat(node: Any, theirs: Path, ours: Path) -> Iterator[tuple[Path, Path, Any]]:
+    """The nodes that are single items to torch, with their path there and here."""
+    kind, content = opened(node)
+    if kind in DICTS or (kind == "list" and _is_split(node)):
+        for key, item in content.items():
+            yield from _flat(item, (*theirs, key if kind == "list" else str(key)), (*ours, key))
+    else:
+        yield theirs, ours, node
+
+
+def _is_split(node: Any) -> bool:
+    return (
+        any(map(_is_split, node))
+        if isinstance(node, list)
+        else opened(node)[0] in (*DICTS, "tensor")
+    )
+
+
+def _nested(nodes: dict[Path, Any]) -> Any:
+    """The index of these nodes. A number in a path is a position in a list."""
+    if () in nodes:
+        return nodes[()]
+    children: dict[Any, dict[Path, Any]] = {}
+    for path, node in nodes.items():
+        children.setdefault(path[0], {})[path[1:]] = node
+    if children and all(isinstance(key, int) for key in children):
+        return [_nested(children.get(n, {})) for n in range(max(children) + 1)]
+    return {"dict": [[key, _nested(inner)] for key, inner in children.items()]}
+
+
+def _done(value: Any) -> Future[Any]:
+    future: Future[Any] = Future()
+    future.set_result(value)
+    return future

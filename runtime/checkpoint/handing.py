@@ -1,0 +1,300 @@
+"""The trainer's side of saving a state: one copy into shared memory, which is handed to a writer (`writer.py`).
+
+In a job the agent starts the writer (`host/saves.py`); elsewhere the trainer does. The memory is used again for the next
+save, since new pages cost several times as much as the copy.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import mmap
+import os
+import secrets
+import select
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable, Generator, Mapping
+from concurrent import futures
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from runtime import config
+from runtime.aio import first_done
+from runtime.checkpoint import unseen
+from runtime.control.commits import EVERY_RANK
+from runtime.errors import CheckpointError, MisuseError, Timeout
+from runtime.peer import context
+from runtime.processes.jobdir import saves_socket
+from runtime.processes.writers import has_orphan, start_writer
+
+if TYPE_CHECKING:
+    from runtime.checkpoint.snapshot import Snapshot
+
+log = logging.getLogger(__name__)
+
+_SLACK = 1 << 20
+_SAY_EVERY_S, _SETTLE_S = 30.0, 1800.0
+
+
+class Stage:
+    """A point that a save reaches. `await` it, or call `result`; an error that is raised here is not raised by `wait`."""
+
+    def __init__(self, reached: futures.Future[None], save: futures.Future[None]) -> None:
+        self._reached, self._save = reached, save
+
+    def done(self) -> bool:
+        return self._reached.done() or self._save.done()
+
+    def result(self, timeout: float | None = None) -> None:
+        futures.wait([self._reached, self._save], timeout, futures.FIRST_COMPLETED)
+        if not self.done():
+            raise Timeout(
+                f"after {timeout:g} s the checkpoint is still being written",
+                waited_s=timeout or 0.0,
+            )
+        if not self._reached.done():
+            unseen.forget(self._save)
+            self._save.result()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from first_done(self._reached, self._save).wait().__await__()
+        self.result()
+
+
+class SaveHandle(NamedTuple):
+    """One `save`. Each stage is awaited, or asked with `.result(timeout)` and `.done()`.
+
+    `staged`: the state is copied, which it is when `save` returns. `durable`: this rank's part is written. `committed`:
+    all ranks' parts are, and the step counts."""
+
+    step: int
+    staged: Stage
+    durable: Stage
+    committed: Stage
+
+
+class Place(NamedTuple):
+    """Who this process is among those that save together. `agent`: its socket; "" outside of a job."""
+
+    name: str
+    role: str
+    rank: int
+    world: int
+    agent: str
+
+
+def own_place() -> Place:
+    spec = context.identity()
+    if spec is None:
+        return Place("", "", config.own_rank(), config.own_world_size(), "")
+    if (
+        me := spec.info
+    ).role not in spec.job.roles:  # a program that drives the job, and may outlive it
+        return Place("", "", 0, 1, "")
+    return Place(
+        me.name,
+        me.role,
+        me.rank,
+        me.world_size,
+        saves_socket(os.path.dirname(spec.address.removeprefix("ipc://"))),
+    )
+
+
+def settle(path: str) -> None:
+    """Wait for saves that trainers began before they died: else ranks could go on from different steps."""
+    me = own_place()
+    with (
+        socket.socket(socket.AF_UNIX) as link,
+        suppress(ConnectionError, FileNotFoundError),
+    ):  # the agent has ended
+        if me.agent:
+            link.connect(me.agent)
+            link.sendall(json.dumps({"settled": {"path": path, "role": me.role}}).encode() + b"\n")
+            (closed := select.poll()).register(link, select.POLLIN)
+            _wait_while(lambda: not closed.poll(1000), path)
+    _wait_while(lambda: has_orphan(path), path)  # of no job, or of torchrun's attempt before
+
+
+def _wait_while(busy: Callable[[], bool], path: str) -> None:
+    begun = said = time.monotonic()
+    while busy():
+        if (now := time.monotonic()) > begun + _SETTLE_S:
+            raise CheckpointError(
+                f"{path}: an earlier save is still being written after {_SETTLE_S:g} s"
+            )
+        if now > said + _SAY_EVERY_S:
+            said = now
+            log.warning("%s: waiting for a save of an earlier process", path)
+        time.sleep(0.05)
+
+
+class _Memory:
+    def __init__(self, size: int) -> None:
+        import psutil
+
+        if size > (free := psutil.virtual_memory().available):
+            raise OSError(
+                f"a copy of the state needs {size / 2**30:.1f} GiB of memory, and {free / 2**30:.1f} are free"
+            )
+        self.fd = os.memfd_create("checkpoint")
+        weakref.finalize(self, os.close, self.fd).atexit = False
+        os.ftruncate(self.fd, size)
+        self.view, self.is_new = memoryview(mmap.mmap(self.fd, size)), True
+
+    def map_pages(self) -> None:
+        """After the first save, so that the next copy meets no page fault."""
+        if self.is_new:
+            with suppress(OSError):
+                self.view = memoryview(mmap.mmap(self.fd, 0, mmap.MAP_SHARED | mmap.MAP_POPULATE))
+        self.is_new = False
+
+
+class Handing:
+    """The saves of this process to one path, one at a time. `of` gives it."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._memory: _Memory | None = None
+        """None while a writer may read it."""
+        self._last: tuple[int, futures.Future[None]] | None = None
+        self._lock = threading.RLock()
+
+    @staticmethod
+    def of(path: str) -> Handing:
+        return _by_path.setdefault((os.getpid(), path), Handing(path))
+
+    def wait(self) -> None:
+        """Until the last save is over, well or not."""
+        while self._last and not futures.wait([self._last[1]], _SAY_EVERY_S).done:
+            advice = f": the storage is slow, or a rank is missing ({EVERY_RANK})" * (
+                own_place().world > 1
+            )
+            log.warning(
+                "%s: still waiting for step %d to be saved%s", self._path, self._last[0], advice
+            )
+
+    def save(
+        self,
+        snapshot: Snapshot,
+        step: int,
+        settings: Mapping[str, Any],
+        alone: bool,
+        in_background: Callable[[Callable[[], tuple[int, int]]], futures.Future[None]],
+    ) -> SaveHandle:
+        """`settings` go to the writer. `in_background` gets what waits for it, and gives bytes written and steps expired."""
+        me = own_place()._replace(rank=0, world=1) if alone else own_place()
+        if me.world > 1 and not me.agent:
+            raise MisuseError(
+                f"{me.world} ranks can save together only in a job: call runtime.init() first, or start them with "
+                "peer-runtime launch. One rank that has the whole state can save(..., alone=True)"
+            )
+        begin = {
+            "token": secrets.token_hex(6),
+            "path": self._path,
+            "step": step,
+            "role": me.role,
+            "world": me.world,
+        }
+        request = {
+            **settings,
+            "begin": begin | {"rank": me.rank if me.agent else 0},
+            "blobs": snapshot.blobs,
+            "under_way": under_way(self._path),
+            "env": dict(os.environ),
+        }
+        staged, durable = futures.Future[None](), futures.Future[None]()
+        with self._lock, ExitStack() as held:
+            self.wait()
+            try:
+                if self._memory is not None and len(self._memory.view) < snapshot.size:
+                    self._memory = None
+                memory, self._memory = self._memory or _Memory(snapshot.size + _SLACK), None
+                snapshot.copy_into(memory.view, memory.fd if memory.is_new else None)
+                heard = self._hand_over(request, me, memory, held)
+            except OSError as error:
+                raise self._failure(step, str(error)) from error
+            link = held.pop_all()
+            save = in_background(lambda: self._follow(step, heard, link, memory, durable))
+            self._last = step, save
+        staged.set_result(None)
+        return SaveHandle(
+            step, Stage(staged, save), Stage(durable, save), Stage(futures.Future(), save)
+        )
+
+    def _hand_over(
+        self, request: dict[str, Any], me: Place, memory: _Memory, held: ExitStack
+    ) -> Callable[[], dict[str, Any]]:
+        """Gives what reads the writer's next message."""
+        if me.agent:
+            link = held.enter_context(socket.socket(socket.AF_UNIX))
+            link.connect(me.agent)
+        else:
+            pid, link = start_writer(memory.fd, self._path, os.getpid())
+            held.callback(_reap, pid)
+            held.enter_context(link)
+        request |= {
+            "by_agent": bool(me.agent),
+            "name": me.name,
+            "pid": os.getpid(),
+            "memory": f"/proc/{os.getpid()}/fd/{memory.fd}",
+        }
+        link.settimeout(None)  # whatever default the program has set
+        link.sendall(json.dumps(request).encode() + b"\n")
+        lines = held.enter_context(link.makefile("rb"))
+
+        def heard() -> dict[str, Any]:
+            with suppress(OSError, ValueError):
+                return dict(json.loads(lines.readline()))
+            return {"error": f"its {'agent' if me.agent else 'writer'} has died"}
+
+        if me.agent and (refusal := heard()):
+            raise OSError(refusal["error"])
+        return heard
+
+    def _follow(
+        self,
+        step: int,
+        heard: Callable[[], dict[str, Any]],
+        link: ExitStack,
+        memory: _Memory,
+        durable: futures.Future[None],
+    ) -> tuple[int, int]:
+        written = 0
+        with link:
+            while "error" not in (said := heard()):
+                if "log" in said:
+                    log.warning("%s", said["log"])
+                else:
+                    written = said["durable"]
+                    durable.set_result(None)
+        memory.map_pages()
+        self._memory = memory
+        if said["error"]:
+            raise self._failure(step, said["error"])
+        return written, said.get("expired", 0)
+
+    def _failure(self, step: int, why: str) -> CheckpointError:
+        return CheckpointError(f"cannot save step {step} in {self._path}: {why}", step)
+
+
+_by_path = weakref.WeakValueDictionary[tuple[int, str], Handing]()
+
+
+by_torch = weakref.WeakKeyDictionary[object, tuple[str, int]]()
+"""Path and step of the writers that `torch.distributed.checkpoint` may be using."""
+
+
+def under_way(path: str) -> list[int]:
+    """The steps that this process may be saving there."""
+    last = Handing.of(path)._last
+    return [step for at, step in by_torch.copy().values() if at == path] + (
+        [last[0]] if last and not last[1].done() else []
+    )
+
+
+def _reap(pid: int) -> None:
+    with suppress(ChildProcessError):
+        os.waitpid(pid, 0)

@@ -1,0 +1,74 @@
+"""The checkpoint that the job's master has last heard of."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, NamedTuple
+
+from runtime.control.client import ControlClient
+from runtime.control.public import awaited, blocking
+from runtime.given import as_json, whole
+
+
+class RecoveryInfo(NamedTuple):
+    """A checkpoint. `path`: for `CheckpointManager`, or as it was told; `size` in bytes; `worker_id`: who told it."""
+
+    step: int
+    path: str
+    size: int | None
+    metadata: dict[str, Any]
+    worker_id: str
+    assignments: Mapping[str, Any] = {}
+
+
+def latest_checkpoint() -> RecoveryInfo | None:
+    """What any role of this job has last committed with `save`, or told with `notify_checkpoint`. None at a job's start."""
+    return recovery_info(blocking(_asking({"op": "latest"}), "latest_checkpoint_async"))
+
+
+async def latest_checkpoint_async() -> RecoveryInfo | None:
+    """As `latest_checkpoint`."""
+    return recovery_info(await awaited(_asking({"op": "latest"})))
+
+
+def notify_checkpoint(
+    step: int,
+    path: str | os.PathLike[str],
+    size: int | None = None,
+    metadata: Mapping[str, Any] | None = None,
+) -> None:
+    """Tell the job of a checkpoint that was written in another way than by `save`."""
+    blocking(_asking(notice(step, path, size, metadata)), "notify_checkpoint_async")
+
+
+async def notify_checkpoint_async(
+    step: int,
+    path: str | os.PathLike[str],
+    size: int | None = None,
+    metadata: Mapping[str, Any] | None = None,
+) -> None:
+    """As `notify_checkpoint`."""
+    await awaited(_asking(notice(step, path, size, metadata)))
+
+
+def recovery_info(found: dict[str, Any] | None) -> RecoveryInfo | None:
+    return RecoveryInfo(**found | {"metadata": json.loads(found["metadata"])}) if found else None
+
+
+def notice(
+    step: int, path: str | os.PathLike[str], size: int | None, metadata: Mapping[str, Any] | None
+) -> dict[str, Any]:
+    size = None if size is None else whole("size", size, 0)
+    return {
+        "op": "notify",
+        "step": whole("step", step, 0),
+        "path": os.fspath(path),
+        "size": size,
+        "metadata": as_json(metadata),
+    }
+
+
+def _asking(message: dict[str, Any]) -> Callable[[ControlClient], Coroutine[Any, Any, Any]]:
+    return lambda client: client.ask("commits", message)

@@ -1,0 +1,150 @@
+"""The saved states in one store: which steps there are, how one is committed, what is deleted.
+
+The parts of a save lie in a folder with a name of its own. The manifest is written after them and removed before them,
+and without it the step does not exist. So no lock is needed, as long as one job at a time saves here, which knows its saves. All calls block,
+and raise `OSError` for what the store says.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+from typing import Any
+
+from runtime.checkpoint.lane import side_by_side
+from runtime.checkpoint.layout import MANIFEST, PARTS, manifest_name, part_name
+from runtime.checkpoint.store import Store, put
+from runtime.errors import CheckpointCorrupt, CheckpointError
+
+log = logging.getLogger(__name__)
+
+FORMAT = 2
+_WRAPPING = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
+
+
+def steps(store: Store) -> list[int]:
+    return sorted(int(found[1]) for name in store.names() if (found := MANIFEST.fullmatch(name)))
+
+
+def read(store: Store, step: int) -> dict[str, Any]:
+    """Raises `FileNotFoundError`, `CheckpointCorrupt`, and `CheckpointError` for a later format."""
+    name = manifest_name(step)
+    stored = store.read(name)
+    body = stored.partition(b"\n")[2].partition(b"\n")[0]
+    if stored != _wrapped(body):
+        raise CheckpointCorrupt(f"step {step}: {store.path}/{name} is damaged", step, name)
+    manifest: dict[str, Any] = json.loads(body)
+    if manifest["format"] != FORMAT:
+        raise CheckpointError(
+            f"{store.path}/{name} has format {manifest['format']}: upgrade peer-runtime", step, name
+        )
+    if manifest["step"] != step or not PARTS.fullmatch(manifest["folder"]):
+        raise CheckpointCorrupt(
+            f"{store.path}/{name} is that of step {manifest['step']}: give it its name back",
+            step,
+            name,
+        )
+    return manifest
+
+
+def part_sizes(manifest: Mapping[str, Any]) -> Counter[str]:
+    sizes = Counter[str]()
+    for extents in manifest["blobs"].values():
+        for rank, at, length in extents:
+            sizes[part_name(rank)] = max(sizes[part_name(rank)], at + length)
+    return sizes
+
+
+def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -> int:
+    """Make a step exist whose parts are durable, in place of an earlier one of its number. Gives how many have expired.
+
+    After a `CheckpointError` there is no manifest; after an `OSError` that is not known."""
+    step, parts, sizes = manifest["step"], store.below(manifest["folder"]), part_sizes(manifest)
+
+    def check(name: str) -> None:
+        with suppress(FileNotFoundError):
+            if parts.stat(name).size >= sizes[name]:
+                return
+        raise CheckpointError(
+            f"{parts.path}/{name} was written, but cannot be seen from here. All hosts need the same file system or "
+            "S3, and no other job may save on this path"
+        )
+
+    with store.locked():
+        list(side_by_side(check, sizes, 16))
+        put(
+            store,
+            manifest_name(step),
+            [_wrapped(json.dumps({"format": FORMAT, **manifest}).encode())],
+        )
+    try:  # where there are no locks, another job may have cleared the parts away just now
+        list(side_by_side(check, sizes, 16))
+    except CheckpointError:
+        store.remove(manifest_name(step))
+        raise
+    expired: list[int] = []
+    with only_tidying(store):
+        if (highest := max(steps(store), default=step)) > step:
+            log.warning(
+                f"step {step} is saved, but restore() takes the highest: `peer-runtime ckpt rm {store.path} {highest}` removes that"
+            )
+        if keep_last_n is not None:
+            by_time = sorted(
+                steps(store),
+                key=lambda known: (known == step, store.stat(manifest_name(known)).modified_s),
+            )
+            expired = [known for known in by_time[:-keep_last_n] if known != max(by_time)]
+        for known in expired:
+            store.remove(manifest_name(known))
+    clear_away(store, lambda other: other in (step, *expired))
+    return len(expired)
+
+
+def delete(store: Store, step: int) -> None:
+    store.remove(manifest_name(step))
+    clear_away(store, step.__eq__)
+
+
+def clear_away(store: Store, is_over: Callable[[int], bool]) -> None:
+    """Remove the parts that no manifest names, of the steps whose saving `is_over`."""
+    with only_tidying(store):
+        with store.locked():
+            folders = {
+                name: int(found[1]) for name in store.folders() if (found := PARTS.fullmatch(name))
+            }
+            counts, committed = Counter(folders.values()), set(steps(store))
+            doubtful = (
+                name for name, step in folders.items() if counts[step] > 1 or step not in committed
+            )
+            for name in doubtful:
+                if is_over(folders[name]) and _is_unnamed(store, folders[name], name):
+                    store.sync()  # or a power loss could bring the manifest back
+                    store.below(name).remove_all()
+        store.sweep(lambda name: bool(MANIFEST.fullmatch(name)))
+
+
+def _is_unnamed(store: Store, step: int, folder: str) -> bool:
+    """The manifest itself is asked: a network file system's listing may be out of date."""
+    try:
+        return bool(read(store, step)["folder"] != folder)
+    except FileNotFoundError:
+        return True
+    except CheckpointError:
+        return False
+
+
+@contextmanager
+def only_tidying(store: Store) -> Iterator[None]:
+    """What fails in here fails no save."""
+    try:
+        yield
+    except (OSError, CheckpointError) as error:
+        log.warning("%s: cannot clear away what is not needed: %s", store.path, error)
+
+
+def _wrapped(body: bytes) -> bytes:
+    return _WRAPPING % (sha256(body).hexdigest().encode(), body)

@@ -1,0 +1,107 @@
+"""How objects with `state_dict()` are restored: what is read in place, and what their `load_state_dict` gets.
+
+Each function here gives that template, and a callback that takes the state as it was read. A `LookupError` says what does
+not fit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from runtime.checkpoint.snapshot import is_a, is_tensor, stateful, uncompiled
+from runtime.control.messages import listed
+
+Way = tuple[Any, Callable[[Any], object]]
+
+
+class Like(NamedTuple):
+    """Stands for an optimizer's state of a parameter, which a new optimizer does not have yet. `same_shape`: the entries
+    that must have the parameter's shape."""
+
+    parameter: Any
+    same_shape: tuple[str, ...]
+
+
+def is_sharded(value: Any) -> bool:
+    return is_tensor(value) and hasattr(value, "device_mesh")
+
+
+def of_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]) -> Way:
+    """Buffers and extra state may change their size, so only parameters are read in place."""
+    own, buffers = module.state_dict(), dict(module.named_buffers(remove_duplicate=False))
+    names, keys = {uncompiled(name): name for name in own}, {uncompiled(key): key for key in saved}
+    now = getattr(own, "_metadata", {})
+    own._metadata = {
+        name: versions.get(uncompiled(f"{name}."), about) for name, about in now.items()
+    }
+    if own._metadata == now and (
+        odd := sorted(names.keys() ^ keys.keys())
+    ):  # else it converts what an older version saved
+        raise LookupError(f"and what was saved have different entries: {listed(odd, 5)}")
+
+    def is_fixed(name: str) -> bool:
+        varies = (
+            name in buffers
+            or name.endswith("_extra_state")
+            or is_a(own[name], "UninitializedTensorMixin")
+        )
+        return is_sharded(own[name]) or not varies
+
+    def load(state: Mapping[str, Any]) -> None:
+        own.clear()
+        own.update({names.get(uncompiled(key), key): value for key, value in state.items()})
+        module.load_state_dict(own)
+
+    return {
+        keys[plain]: own[name] for plain, name in names.items() if plain in keys and is_fixed(name)
+    }, load
+
+
+def of_optimizer(optimizer: Any, groups: list[Mapping[str, Any]], keys: list[Any]) -> Way:
+    """Parameters match by position, as in torch. `torch.distributed.checkpoint` has made text of the state's `keys`."""
+    sizes = [[len(group["params"]) for group in some] for some in (optimizer.param_groups, groups)]
+    if sizes[0] != sizes[1]:
+        raise LookupError(f"has groups of {sizes[0]} parameters, but was saved with {sizes[1]}")
+    found: dict[str, tuple[Any, Any]] = {}
+    for own, saved in zip(optimizer.param_groups, groups, strict=True):
+        names = own.get("param_names", []), saved.get("param_names", [])
+        if names[0] != names[1] and sorted(names[0]) == sorted(names[1]):
+            raise LookupError("has its parameters in another order than when it was saved")
+        found |= {
+            str(key): (key, parameter)
+            for key, parameter in zip(saved["params"], own["params"], strict=True)
+        }
+    moments = ("exp_avg", "exp_avg_sq", "momentum_buffer") * type(optimizer).__module__.startswith(
+        "torch.optim"
+    )
+
+    def load(state: dict[str, Any]) -> None:
+        optimizer.load_state_dict(
+            state
+            | {
+                "state": {
+                    found.get(str(key), (key,))[0]: value
+                    for key, value in state.get("state", {}).items()
+                }
+            }
+        )
+
+    return {
+        "state": {key: Like(found[str(key)][1], moments) for key in keys if str(key) in found}
+    }, load
+
+
+def of_other(thing: Any) -> Way:
+    return _sharded_only(thing.state_dict()), thing.load_state_dict
+
+
+def _sharded_only(value: Any) -> Any:
+    """All else is made anew: the size of a replay buffer is a part of its state."""
+    if stateful(value) is not None or is_sharded(value):
+        return value
+    if isinstance(value, Mapping):
+        return {
+            key: kept for key, item in value.items() if (kept := _sharded_only(item)) is not None
+        } or None
+    return list(map(_sharded_only, value)) if isinstance(value, list | tuple) else None

@@ -1,0 +1,349 @@
+"""Reads a saved state back, for any number of ranks.
+
+A rank goes by its own index, or by rank 0's if it did not exist then. Where that lacks a part of a tensor, the indexes of
+other ranks are read, the likely ones first. All names and shapes are compared before the first byte is changed.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+import pathlib
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from functools import partial
+from importlib import import_module
+from math import prod
+from typing import Any
+
+import numpy as np
+
+from runtime.checkpoint import objects
+from runtime.checkpoint.blobs import SPAN, Blobs, Wanted
+from runtime.checkpoint.objects import Like, is_sharded
+from runtime.checkpoint.snapshot import (
+    INDEX,
+    Path,
+    Shard,
+    is_a,
+    is_tensor,
+    shard_of,
+    stateful,
+    where,
+)
+from runtime.checkpoint.store import Store
+from runtime.control.messages import listed
+from runtime.errors import CheckpointError
+
+log = logging.getLogger(__name__)
+
+DICTS: dict[str, Any] = {"dict": dict, "ordered": OrderedDict, "counter": Counter}
+_LEAVES = ("tensor", "array", "scalar", "bytes")
+_FROM_TEXT: dict[str, Callable[[str], Any]] = {
+    "base64": base64.b64decode,
+    "float": float,
+    "complex": complex,
+    "path": pathlib.Path,
+    "dtype": lambda name: getattr(import_module("torch"), name),
+    "device": lambda name: import_module("torch").device(name),
+}
+
+Finish = Callable[[], Any]
+"""Gives a value, once the bytes that it wants have been fetched."""
+
+
+def opened(node: Any) -> tuple[str, Any]:
+    """Kind and content of a node of an index. The content of a container is its children by key or position."""
+    if not isinstance(node, dict):
+        return ("list", dict(enumerate(node))) if isinstance(node, list) else ("", node)
+    kind, content = next(iter(node.items()))
+    if kind in DICTS:
+        return kind, {_plain(key): item for key, item in content}
+    return kind, dict(enumerate(content)) if kind in ("tuple", "set", "deque") else content
+
+
+def _plain(node: Any) -> Any:
+    kind, content = opened(node)
+    if kind in ("tuple", "set"):
+        return (tuple if kind == "tuple" else frozenset)(map(_plain, content.values()))
+    return _FROM_TEXT[kind](content) if kind else content
+
+
+def _tensors(node: Any, path: Path) -> Iterator[tuple[Path, Any]]:
+    kind, content = opened(node)
+    if kind == "tensor":
+        yield path, content
+    elif kind in (*DICTS, "list", "tuple", "deque"):
+        for key, item in content.items():
+            yield from _tensors(item, (*path, key))
+
+
+class Restoring:
+    """One step, as rank `rank` of `world` reads it. Raises `CheckpointError`, and `OSError` for what the store says."""
+
+    def __init__(self, store: Store, manifest: Mapping[str, Any], rank: int, world: int) -> None:
+        self._blobs, self._ranks, self._world = Blobs(store, manifest), manifest["ranks"], world
+        self._step, self._path = manifest["step"], store.path
+        count = len(self._ranks)
+        self._own = rank if rank < count else 0
+        self._others = sorted(
+            set(range(count)) - {self._own},
+            key=lambda n: abs((n + 0.5) / count - (rank + 0.5) / world),
+        )
+        self._indexes: dict[str, dict[Path, Any]] = {}
+        self._wanted: list[Wanted] = []
+        self._used: dict[str, Path] = {}
+        self._filled: dict[Any, tuple[Path, Any]] = {}
+        self._has_shards = False
+        self._made_whole: Path = ()
+        self.tree = json.loads(self._blobs.whole(self._ranks[self._own][INDEX]))
+
+    def into(self, target: Any) -> Any:
+        """See `CheckpointManager.restore`."""
+        kind, saved = opened(self.tree)
+        if kind in DICTS and isinstance(target, Mapping) and target and stateful(target) is None:
+            self._refuse_missing([key for key in target if key not in saved], saved, ())
+            finish = self._dict(kind, {key: saved[key] for key in target}, target, ())
+        else:
+            finish = self.plan(self.tree, target, ())
+        self.fetch()
+        return finish()
+
+    def fetch(self) -> None:
+        """Read all that was planned."""
+        self._blobs.fetch(self._wanted)
+        if self._has_shards and self._made_whole:
+            log.warning(
+                f"{where(self._made_whole)} was sharded, and is a whole plain tensor now; for an optimizer, pass the object"
+            )
+        if self._world != len(self._ranks) and (
+            more := self._index(-1).keys() - self._index(self._own).keys()
+        ):
+            log.warning(
+                f"step {self._step}: only rank {self._own}'s entries are read; others have also {min(map(where, more))}"
+            )
+        for name, path in self._used.items() if self._world != len(self._ranks) else ():
+            if name.endswith("large") and len({blobs.get(name) for blobs in self._ranks}) > 1:
+                log.warning(
+                    f"step {self._step}: plain tensors in {where(path[:1])} differ between the {len(self._ranks)} ranks "
+                    f"that saved them. These are rank {self._own}'s: only DTensors are put together"
+                )
+
+    def plan(self, node: Any, target: Any, path: Path) -> Finish:
+        """Note what is to be read for a node. It goes into `target` where that has a place for it."""
+        kind, content = opened(node)
+        if (owner := stateful(target)) is not None:
+            return self._object(node, owner, target, path)
+        if kind == "deque":
+            items = self._list("list", content, (), path)
+            return lambda: _refilled(
+                target if isinstance(target, deque) else deque(maxlen=node["maxlen"]), items()
+            )
+        if kind in _LEAVES:
+            return self._leaf(kind, content, target, path)
+        is_list = kind in ("list", "tuple")
+        fits = (
+            isinstance(target, list | tuple)
+            if is_list
+            else kind in DICTS and isinstance(target, Mapping)
+        )
+        if not fits and _holds_weights(target):
+            raise self._mismatch(
+                f"{where(path)} was saved as {kind or type(content).__name__}, but is a {type(target).__name__} here"
+            )
+        if kind in DICTS:
+            if "versions" in node and not isinstance(target, Mapping):
+                target = OrderedDict()
+                target._metadata = {
+                    name.removesuffix("."): about for name, about in node["versions"].items()
+                }
+            return self._dict(kind, content, target, path)
+        if is_list:
+            return self._list(kind, content, target if fits else (), path)
+        value = set(_plain(node)) if kind == "set" else _plain(node)
+        return lambda: value
+
+    def _object(self, node: Any, owner: Any, target: Any, path: Path) -> Finish:
+        kind, saved = opened(node)
+        try:
+            if is_a(owner, "Module") and kind in DICTS:
+                template, load = objects.of_module(owner, saved, node.get("versions", {}))
+            elif is_a(owner, "Optimizer") and kind in DICTS and "param_groups" in saved:
+                groups = [opened(group)[1] for group in saved["param_groups"]]
+                template, load = objects.of_optimizer(
+                    owner, groups, list(opened(saved.get("state", []))[1])
+                )
+            else:
+                template, load = objects.of_other(owner)
+        except LookupError as error:
+            raise self._mismatch(f"{where(path)} {error}") from error
+        state = self.plan(node, template, path)
+
+        def finish() -> Any:
+            load(state())
+            return target
+
+        return finish
+
+    def _dict(self, kind: str, saved: dict[Any, Any], target: Any, path: Path) -> Finish:
+        own = (
+            target
+            if isinstance(target, Mapping)
+            else dict.fromkeys(saved, target if isinstance(target, Like) else None)
+        )
+        self._refuse_missing(
+            [key for key in own if key not in saved and _holds_weights(own[key])], saved, path
+        )
+        parts = {key: self.plan(item, own.get(key), (*path, key)) for key, item in saved.items()}
+
+        def finish() -> Any:
+            values = {key: part() for key, part in parts.items()}
+            into = target if isinstance(target, MutableMapping) else DICTS[kind]()
+
+            for key, value in values.items():
+                into[key] = value
+            return into
+
+        return finish
+
+    def _list(self, kind: str, saved: dict[int, Any], target: Any, path: Path) -> Finish:
+        own = {} if isinstance(target, Like) else dict(enumerate(target))
+        parts = self._dict("dict", saved, own, path)
+
+        def finish() -> Any:
+            into = target if isinstance(target, list) else []
+            into[:] = list(parts().values())[: len(saved)]
+            return tuple(into) if kind == "tuple" else into
+
+        return finish
+
+    def _leaf(self, kind: str, leaf: Mapping[str, Any], target: Any, path: Path) -> Finish:
+        shape = leaf["shape"]
+        if kind == "tensor":
+            import torch
+
+            dtype = getattr(torch, leaf["dtype"])
+            if (
+                isinstance(target, Like)
+                and (fits := list(target.parameter.shape) == shape)
+                and is_sharded(target.parameter)
+            ):
+                target = torch.empty_like(target.parameter, dtype=dtype, requires_grad=False)
+            elif isinstance(target, Like) and not fits and path[-1] in target.same_shape:
+                target = target.parameter  # which is refused below
+            into: Any = (
+                target if is_tensor(target) else torch.empty(shape, dtype=dtype, device="cpu")
+            )
+            shard = shard_of(into, path)
+        else:
+            usable = kind == "array" and isinstance(target, np.ndarray) and target.flags.writeable
+            into = (
+                target
+                if usable and list(target.shape) == shape and target.dtype.kind in "biufc"
+                else np.empty(shape, leaf["dtype"])
+            )
+            shard = Shard(into, [0] * into.ndim, shape)
+        if is_tensor(target) and (kind, shape) != ("tensor", list(target.shape)):
+            raise self._mismatch(
+                f"{where(path)} was saved as {kind} of shape {shape}, but is a tensor of shape {list(target.shape)} here"
+            )
+        self._has_shards |= is_sharded(target)
+        if target is None and any(chunk["shape"] != shape for chunk in leaf["chunks"]):
+            self._made_whole = path
+        if not (is_tensor(target) and self._is_filled(shard.local, leaf, path)):
+            self.fill(shard, leaf, path)
+        return lambda: into[()] if kind == "scalar" else into.tobytes() if kind == "bytes" else into
+
+    def _is_filled(self, local: Any, leaf: Mapping[str, Any], path: Path) -> bool:
+        """Whether it is tied to a tensor that is read already."""
+        first, source = self._filled.setdefault(
+            (local.device, local.data_ptr(), local.shape, local.stride()), (path, leaf)
+        )
+        if local.numel() and source != leaf and first[:1] != path[:1] and len(path) > 1:
+            raise self._mismatch(
+                f"{where(first)} and {where(path)} were saved apart, but share their memory here: clone() one"
+            )
+        return first != path
+
+    def fill(self, shard: Shard, leaf: Mapping[str, Any], path: Path) -> None:
+        """Note the ranges that make up a box of a tensor."""
+        missing, seen, chunks = prod(shard.local.shape), set(), self._chunks(leaf, path)
+        while missing > 0:
+            rank, chunk = next(chunks, (0, None))
+            if chunk is None:
+                raise self._mismatch(f"{where(path)} was sharded over ranks that did not save it")
+            if (offset := tuple(chunk["offset"])) not in seen:  # replicas have the same box
+                seen.add(offset)
+                self._used[chunk["blob"]] = path
+                missing -= self._want(self._ranks[rank][chunk["blob"]], chunk, leaf["dtype"], shard)
+
+    def _chunks(self, leaf: Mapping[str, Any], path: Path) -> Iterator[tuple[int, Any]]:
+        yield from ((self._own, chunk) for chunk in leaf["chunks"])
+        for rank in self._others:
+            other = self._index(rank).get(path)
+            if other and (other["dtype"], other["shape"]) == (leaf["dtype"], leaf["shape"]):
+                yield from ((rank, chunk) for chunk in other["chunks"])
+
+    def _index(self, rank: int) -> dict[Path, Any]:
+        if (index := self._ranks[rank][INDEX]) not in self._indexes:
+            self._indexes[index] = dict(_tensors(json.loads(self._blobs.whole(index)), ()))
+        return self._indexes[index]
+
+    def _want(self, blob: str, chunk: Mapping[str, Any], dtype: Any, shard: Shard) -> int:
+        """Note the rows of a chunk that reach into a shard. Gives how many elements they have in common."""
+        into = shard.local if chunk["shape"] else shard.local[None]
+        shape, theirs, ours = chunk["shape"] or [1], [], []
+        for at, size, own_at, own_size in zip(
+            chunk["offset"] or [0], shape, shard.offset or [0], into.shape, strict=True
+        ):
+            low, high = max(at, own_at), min(at + size, own_at + own_size)
+            if low >= high:
+                return 0
+            theirs.append(slice(low - at, high - at))
+            ours.append(slice(low - own_at, high - own_at))
+        into = into[tuple(ours)]
+        dtype = np.dtype(dtype) if isinstance(into, np.ndarray) else _FROM_TEXT["dtype"](dtype)
+        row = prod(shape[1:]) * dtype.itemsize
+        for first in range(0, len(into), count := max(1, SPAN // row)):
+            rows, start = into[first : first + count], chunk["at"] + (theirs[0].start + first) * row
+            self._wanted.append(
+                Wanted(
+                    blob,
+                    start,
+                    start + len(rows) * row,
+                    partial(_copy, rows, dtype, shape[1:], theirs[1:]),
+                )
+            )
+        return int(prod(into.shape))
+
+    def _refuse_missing(self, keys: list[Any], saved: Mapping[Any, Any], path: Path) -> None:
+        if keys:
+            raise self._mismatch(
+                f"{where(path)} was saved without {listed(list(map(repr, keys)), 5)}; it has {listed(list(map(repr, saved)), 8)}"
+            )
+
+    def _mismatch(self, what: str) -> CheckpointError:
+        return CheckpointError(
+            f"step {self._step} in {self._path} does not fit: {what}", self._step
+        )
+
+
+def _copy(into: Any, dtype: Any, row: list[int], columns: list[slice], data: memoryview) -> None:
+    if isinstance(into, np.ndarray):
+        into[...] = np.frombuffer(data, dtype).reshape(into.shape)
+    else:
+        into.copy_(import_module("torch").frombuffer(data, dtype=dtype).view(-1, *row)[:, *columns])
+
+
+def _holds_weights(value: Any) -> bool:
+    """Whether the caller would be misled if this stayed as it is."""
+    if isinstance(value, Mapping | list | tuple) and not isinstance(value, Like):
+        return any(map(_holds_weights, value.values() if isinstance(value, Mapping) else value))
+    return is_tensor(value) or isinstance(value, np.ndarray) or stateful(value) is not None
+
+
+def _refilled(into: deque[Any], items: list[Any]) -> deque[Any]:
+    into.clear()
+    into.extend(items)
+    return into

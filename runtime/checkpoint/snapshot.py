@@ -1,0 +1,270 @@
+"""Turns a state into blobs: an index of JSON with its plain data, and the bytes of its tensors and arrays.
+
+Ranks write a blob once if they all have it. So what tends to be equal on all ranks is kept apart from what tends to
+differ: each top-level key has its own blobs, for large tensors, small ones (running means, random states) and shards.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import sys
+from collections import Counter, OrderedDict, deque
+from collections.abc import Mapping, Sequence
+from math import isfinite
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from runtime.checkpoint.blobs import stored_size
+from runtime.errors import MisuseError
+
+INDEX = "index"
+LARGE = 64 << 10
+_ALIGN = 64
+_GROUPS = 16
+"""A state with more top-level keys is one group, or the manifest would grow with ranks × tensors."""
+
+Path = tuple[Any, ...]
+
+
+class Shard(NamedTuple):
+    """A plain tensor that is a box of a larger one."""
+
+    local: Any
+    offset: list[int]
+    shape: list[int]
+
+
+def where(path: Path) -> str:
+    return "state" + "".join(f"[{key!r}]" for key in path)
+
+
+def is_tensor(value: Any) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+
+
+def is_a(value: Any, name: str) -> bool:
+    """`isinstance` for a class of torch, which need not be imported."""
+    return any(
+        base.__name__ == name and base.__module__.startswith("torch.")
+        for base in type(value).__mro__
+    )
+
+
+def uncompiled(name: str) -> str:
+    return name.replace("_orig_mod.", "")
+
+
+def stateful(value: Any) -> Any:
+    """The object whose `state_dict` stands for `value`, or None. DDP and `torch.compile` are left out of the names."""
+    if isinstance(value, type) or not (
+        hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
+    ):
+        return None
+    inner = {
+        "DistributedDataParallel": "module",
+        "DataParallel": "module",
+        "OptimizedModule": "_orig_mod",
+    }
+    while type(value).__name__ in inner and type(value).__module__.startswith("torch."):
+        value = getattr(value, inner[type(value).__name__])
+    return value
+
+
+def shard_of(tensor: Any, path: Path) -> Shard:
+    """What this rank holds of a tensor or DTensor. Raises `MisuseError` for one that is not just dense bytes."""
+    local, offset = tensor, [0] * len(tensor.shape)
+    if hasattr(tensor, "device_mesh") and hasattr(tensor, "_local_tensor"):
+        if any(placement.is_partial() for placement in tensor.placements):
+            raise MisuseError(
+                f"{where(path)} is a DTensor with a pending sum: redistribute() it first"
+            )
+        local, offset = tensor._local_tensor, list(tensor.__create_chunk_list__()[0].offsets)
+        local = local.wait() if type(local).__name__ == "AsyncCollectiveTensor" else local
+    if hasattr(local, "__tensor_flatten__") or hasattr(local, "local_shards"):
+        raise MisuseError(
+            f"{where(path)} is a {type(local).__name__}: only plain tensors and DTensors can be used"
+        )
+    if local.is_meta:
+        raise MisuseError(
+            f"{where(path)} is on the meta device: give it memory first, as with to_empty()"
+        )
+    if str(local.layout) != "torch.strided" or local.is_quantized or local.is_nested:
+        raise MisuseError(
+            f"{where(path)} is sparse, nested or quantized: save its dense form or its parts"
+        )
+    return Shard(local.detach(), offset, list(tensor.shape))
+
+
+class Snapshot:
+    """Where the bytes of `state` are to go: `blobs` has place and stored size by name, `size` is that of all.
+    Nothing is copied before `copy_into`. Raises `MisuseError` for what cannot be saved."""
+
+    def __init__(self, state: Any, prefix: str = "") -> None:
+        self._sizes = Counter[str]()
+        self._sources: list[tuple[str, int, Any]] = []
+        self._known: dict[tuple[Any, ...], dict[str, Any]] = {}
+        self._prefix, self._by_key = prefix, isinstance(state, Mapping) and len(state) <= _GROUPS
+        try:
+            self.tree = self._encode(state, ())
+        except RecursionError:
+            raise MisuseError("the state contains itself, or is nested too deeply") from None
+        self._place(
+            prefix + INDEX,
+            np.frombuffer(json.dumps(self.tree, separators=(",", ":")).encode(), np.uint8),
+        )
+        self.blobs, self.size = dict[str, tuple[int, int]](), 0
+        for name, size in self._sizes.items():
+            self.blobs[name] = self.size, stored_size(size)
+            self.size = _aligned(self.size + stored_size(size))
+
+    def copy_into(self, memory: memoryview, new_file: int | None = None) -> None:
+        """`new_file`: what `memory` maps, if that has no pages yet. Writing to it spares their faults and their zeroing."""
+        for name, at, source in self._sources:
+            start = self.blobs[name][0] + at
+            end = start + source.nbytes
+            if isinstance(source, np.ndarray):
+                np.copyto(
+                    np.frombuffer(memory[start:end], source.dtype).reshape(source.shape), source
+                )
+            elif new_file is not None and source.nbytes >= LARGE:
+                dense = source.cpu().resolve_conj().resolve_neg().contiguous().view(-1)
+                data = memoryview(dense.view(sys.modules["torch"].uint8).numpy())
+                while data:
+                    data = data[os.pwrite(new_file, data, end - len(data)) :]
+            else:
+                sys.modules["torch"].frombuffer(memory[start:end], dtype=source.dtype).view(
+                    source.shape
+                ).copy_(source)
+            memory[end : _aligned(end)] = bytes(
+                -end % _ALIGN
+            )  # what an earlier save left would make equal blobs differ
+
+    def _encode(self, value: Any, path: Path) -> Any:
+        if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
+            return self._array(value, path, "array" if isinstance(value, np.ndarray) else "scalar")
+        if (
+            value is None
+            or isinstance(value, int | str)
+            or (isinstance(value, float) and isfinite(value))
+        ):
+            return value
+        if is_tensor(value) or isinstance(value, Shard):
+            shard = value if isinstance(value, Shard) else shard_of(value, path)
+            return self._leaf("tensor", str(shard.local.dtype).removeprefix("torch."), shard, path)
+        if isinstance(value, bytes | bytearray):
+            if len(value) < LARGE:
+                return {"base64": base64.b64encode(value).decode()}
+            return self._array(np.frombuffer(value, np.uint8), path, "bytes")
+        if (owner := stateful(value)) is not None:
+            if not is_a(owner, "Module"):
+                return self._encode(owner.state_dict(), path)
+            own = owner.state_dict()
+            node = self._encode(
+                OrderedDict((uncompiled(name), item) for name, item in own.items()), path
+            )
+            return node | _versions(own)
+        if isinstance(value, Mapping):
+            kind = (
+                "counter"
+                if isinstance(value, Counter)
+                else "ordered"
+                if isinstance(value, OrderedDict)
+                else "dict"
+            )
+            return {
+                kind: [
+                    [self._key(key, path), self._encode(item, (*path, key))]
+                    for key, item in value.items()
+                ]
+            } | _versions(value)
+        if isinstance(value, set | frozenset):
+            return {"set": sorted((self._key(item, path) for item in value), key=repr)}
+        if isinstance(value, Sequence):
+            items = [self._encode(item, (*path, n)) for n, item in enumerate(value)]
+            if isinstance(value, deque):
+                return {"deque": items, "maxlen": value.maxlen}
+            return {"tuple": items} if isinstance(value, tuple) else items
+        return _as_text(value, path)
+
+    def _key(self, key: Any, path: Path) -> Any:
+        if isinstance(key, tuple):
+            return {"tuple": [self._key(part, path) for part in key]}
+        if is_tensor(key) or stateful(key) is not None:
+            raise MisuseError(f"{where(path)} has a {type(key).__name__} as a key: use its name")
+        return self._encode(key.item() if isinstance(key, np.generic) else key, path)
+
+    def _array(self, value: Any, path: Path, kind: str) -> dict[str, Any]:
+        if value.dtype.kind in "OVT" or hasattr(value, "mask"):
+            raise MisuseError(
+                f"{where(path)} is an array of objects, records or masked values: save tolist(), or its fields"
+            )
+        value = np.asarray(value)
+        return self._leaf(
+            kind, value.dtype.str, Shard(value, [0] * value.ndim, list(value.shape)), path
+        )
+
+    def _leaf(self, kind: str, dtype: str, shard: Shard, path: Path) -> dict[str, Any]:
+        local, chunks = shard.local, []
+        if local.nbytes:
+            sort = (
+                "shards"
+                if list(local.shape) != shard.shape
+                else "large"
+                if local.nbytes >= LARGE
+                else "small"
+            )
+            same: tuple[Any, ...] = (id(local),)
+            if kind == "tensor":  # tied weights are stored once
+                same = (
+                    local.device,
+                    local.data_ptr(),
+                    dtype,
+                    local.shape,
+                    local.stride(),
+                    local.is_conj(),
+                    local.is_neg(),
+                )
+            if same not in self._known:
+                self._known[same] = self._place(
+                    f"{self._prefix}{ascii(path[0]) if self._by_key else ''} {sort}".strip(), local
+                )
+            chunks.append({**self._known[same], "offset": shard.offset, "shape": list(local.shape)})
+        return {kind: {"dtype": dtype, "shape": shard.shape, "chunks": chunks}}
+
+    def _place(self, name: str, source: Any) -> dict[str, Any]:
+        at = _aligned(self._sizes[name])
+        self._sizes[name] = at + source.nbytes
+        self._sources.append((name, at, source))
+        return {"blob": name, "at": at}
+
+
+def _versions(state: Any) -> dict[str, Any]:
+    """Of a module's state dict: by prefix, what its submodules need to convert an older state."""
+    found = getattr(state, "_metadata", {}) if isinstance(state, OrderedDict) else {}
+    return (
+        {"versions": {uncompiled(f"{name}."): about for name, about in found.items()}}
+        if found
+        else {}
+    )
+
+
+def _as_text(value: Any, path: Path) -> dict[str, str]:
+    kind = type(value)
+    if isinstance(value, PurePath):
+        return {"path": str(value)}
+    if kind in (float, complex) or (
+        kind.__module__ == "torch" and kind.__name__ in ("dtype", "device")
+    ):
+        return {kind.__name__: str(value).removeprefix("torch.")}
+    raise MisuseError(
+        f"{where(path)} is a {kind.__name__}, and checkpoints hold no pickle. Make it plain data (vars(), "
+        "dataclasses.asdict(), str()), or give its class state_dict() and load_state_dict()"
+    )
+
+
+def _aligned(size: int) -> int:
+    return size + -size % _ALIGN

@@ -1,0 +1,142 @@
+"""The process that writes one rank's part of one save, from the shared memory that it inherits. It imports no torch.
+
+It talks in lines of JSON on its standard input, a socket. It gets the request (`handing.py`), and says:
+
+    {"ask": message}    for the machine "commits"; the agent answers. Outside of a job it has a machine of its own
+    {"log": text}       a warning
+    {"durable": bytes}  its part is written
+    {"error": text}     the end; "" when the step counts
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import mmap
+import os
+import socket
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from runtime.checkpoint import manifests
+from runtime.checkpoint.blobs import seal
+from runtime.checkpoint.layout import part_name, parts_folder
+from runtime.checkpoint.paths import role_folder, store_at
+from runtime.checkpoint.store import Address, Store, put
+from runtime.control.commits import Commits
+from runtime.errors import CheckpointError
+from runtime.machine import Call, Reply
+
+Ask = Callable[..., dict[str, Any]]
+
+
+def main() -> None:
+    link = socket.socket(fileno=0)
+    lines = link.makefile("rb")
+
+    def say(**message: Any) -> None:
+        with suppress(OSError):  # the trainer may have died
+            link.sendall(json.dumps(message).encode() + b"\n")
+
+    def ask_agent(op: str, **values: Any) -> dict[str, Any]:
+        say(ask={"op": op, **values})
+        with suppress(OSError, ValueError):
+            return dict(json.loads(lines.readline()))
+        return {"error": "its agent has ended", "discard": op in ("offer", "share")}
+
+    class Warnings(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            say(log=record.getMessage())
+
+    logging.getLogger("runtime").addHandler(Warnings())
+    if (line := lines.readline()).endswith(b"\n"):
+        request = json.loads(line)
+        os.environ.clear()
+        os.environ.update(request["env"])  # for boto3
+        memory = memoryview(mmap.mmap(int(sys.argv[1]), 0))
+        ask = ask_agent if request["by_agent"] else by_itself(request["begin"])
+        say(**Writing(request, memory, ask, store_at(Address(*request["address"]))).run(say))
+    os._exit(0)
+
+
+def by_itself(begin: Mapping[str, Any]) -> Ask:
+    """For a save of one rank, which never has to wait."""
+    machine = Commits()
+
+    def ask(op: str, **values: Any) -> Any:
+        answer = machine.handle({**begin, "op": op, **values}, Call("", 0), 0.0)[0]
+        assert isinstance(answer, Reply)
+        return answer.value
+
+    ask("begin")
+    return ask
+
+
+class Writing:
+    """One rank's way through a save (`control/commits.py`)."""
+
+    def __init__(
+        self, request: Mapping[str, Any], memory: memoryview, ask: Ask, store: Store
+    ) -> None:
+        self._request, self._memory, self._ask, self._store = request, memory, ask, store
+        begin = request["begin"]
+        self._rank, self._folder = begin["rank"], parts_folder(begin["step"], begin["token"])
+        self._has_written = False
+
+    def run(self, say: Callable[..., None]) -> dict[str, Any]:
+        """Gives the outcome."""
+        try:
+            outcome = self._write(say)
+        except (OSError, CheckpointError) as error:
+            why = str((isinstance(error, OSError) and error.strerror) or error)
+            who = f"rank {self._rank} on {socket.gethostname()}: " * (
+                self._request["begin"]["world"] > 1
+            )
+            # After an OSError of the commit, the manifest may be there all the same.
+            outcome = self._ask("failed", error=who + why, discard=not isinstance(error, OSError))
+        if outcome.get("discard") and self._has_written:
+            with suppress(OSError):  # the next save clears it away
+                self._store.below(self._folder).remove_all()
+        return outcome
+
+    def _write(self, say: Callable[..., None]) -> dict[str, Any]:
+        request = self._request
+        self._store.create()
+        self._store = store = role_folder(self._store, request["roles"], claim=True)
+        if self._rank == 0:  # before anybody writes: what a crash has left may fill the disk
+            manifests.steps(store)  # a store that does not answer is not asked again and again
+            manifests.clear_away(
+                store,
+                lambda step: (
+                    step not in [*request["under_way"], *self._ask("others").get("steps", [step])]
+                ),
+            )
+        views = {
+            name: self._memory[at : at + size] for name, (at, size) in request["blobs"].items()
+        }
+        ids = {name: seal(view) for name, view in views.items()}
+        self._ask(
+            "offer",
+            blobs={name: [ids[name], len(views[name])] for name in ids},
+            metadata=request["metadata"],
+        )
+        if "error" in (answer := self._ask("share")):
+            return answer
+        by_id = {ids[name]: view for name, view in views.items()}
+        if share := [
+            by_id[blob][start : start + length] for blob, start, length in answer["share"]
+        ]:
+            self._has_written, parts = True, store.below(self._folder)
+            parts.create()
+            put(parts, part_name(self._rank), share)
+        say(durable=sum(map(len, share)))
+        if (manifest := self._ask("written").get("manifest")) is None:
+            return self._ask("outcome")
+        manifest |= {"folder": self._folder, "metadata": json.loads(manifest["metadata"])}
+        expired = manifests.commit(store, manifest, request["keep_last_n"])
+        size = manifests.part_sizes(manifest).total()
+        return self._ask("committed", path=store.path, size=size, name=request["name"]) | {
+            "expired": expired
+        }

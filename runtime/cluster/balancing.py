@@ -1,0 +1,52 @@
+"""Chooses which worker of a group, or which tied workers, get an item."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import Counter
+from concurrent import futures
+from typing import Any
+
+from runtime.cluster.calls import Caller, Part
+from runtime.peer.future import Future
+
+STRATEGIES = ("round_robin", "least_loaded", "random")
+
+
+class Balancer:
+    """A *target* is the ranks that get an item together. Those that are known to be dead are left out."""
+
+    def __init__(self, caller: Caller, strategy: str) -> None:
+        self._caller, self._strategy, self._turn = caller, strategy, itertools.count()
+
+    def spread(self, items: list[Part], targets: list[list[int]]) -> list[Part]:
+        """The items with their ranks."""
+        targets, parts = self._living(targets), []
+        load = Counter({ranks[0]: len(self._caller.open[ranks[0]]) for ranks in targets})
+        for item in items:
+            first = (
+                random.SystemRandom().getrandbits(32)
+                if self._strategy == "random"
+                else next(self._turn)
+            ) % len(targets)
+            ranks = targets[first]
+            if self._strategy == "least_loaded":
+                ranks = min(targets[first:] + targets[:first], key=lambda ranks: load[ranks[0]])
+            load[ranks[0]] += 1
+            parts.append(item._replace(ranks=ranks))
+        return parts
+
+    def send(
+        self, method: str, items: list[Part], targets: list[list[int]], *, waits: bool
+    ) -> list[tuple[int, Future[Any]]]:
+        """If it `waits`, "least_loaded" gives each item to the next that is free, until one dies."""
+        sent, left, lost = [], items[::-1], set(self._caller.lost)
+        while left and waits and self._strategy == "least_loaded" and self._caller.lost == lost:
+            if all(loads := [list(self._caller.open[ranks[0]]) for ranks in self._living(targets)]):
+                futures.wait([*itertools.chain(*loads)], return_when=futures.FIRST_COMPLETED)
+            sent += self._caller.send(method, self.spread([left.pop()], targets))
+        return sent + self._caller.send(method, self.spread(left[::-1], targets))
+
+    def _living(self, targets: list[list[int]]) -> list[list[int]]:
+        return [ranks for ranks in targets if self._caller.lost.isdisjoint(ranks)] or targets

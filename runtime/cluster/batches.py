@@ -1,0 +1,386 @@
+"""`BatchedDataDict`: columns of one length, and the ways to cut and join their rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy, deepcopy
+from difflib import get_close_matches
+from functools import reduce
+from itertools import accumulate, chain, pairwise
+from typing import Any, Self
+
+import numpy as np
+import torch
+
+from runtime.cluster import packing
+from runtime.errors import MisuseError
+from runtime.given import whole
+
+_BUDGET, _LENGTHS = "max_tokens_per_microbatch", "input_lengths_key"
+_ALGORITHMS = (
+    "concatenative",
+    "first_fit_decreasing",
+    "modified_first_fit_decreasing",
+    "first_fit_shuffle",
+    "best_fit_decreasing",
+)
+
+
+class BatchedDataDict(dict[str, Any]):
+    """A dict of tensors, arrays and lists, whose first dimension is the row. Methods give a new one unless they say otherwise.
+
+    A shard for dynamic batching or packing has `micro_batch_indices` and `micro_batch_lengths`, each a list for each global batch."""
+
+    micro_batch_indices: list[list[list[int]]] | None = None
+    micro_batch_lengths: list[list[int]] | None = None
+    _input_key = ""
+
+    def __init__(self, data: Mapping[str, Any] | None = None, **columns: Any) -> None:
+        super().__init__(data or {}, **columns)
+
+    @property
+    def size(self) -> int:
+        """The number of rows. Raises `MisuseError` if the columns differ in that."""
+        sizes = {
+            key: len(value)
+            if isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0
+            else -1
+            for key, value in self.items()
+        }
+        if len(set(sizes.values())) > 1 or -1 in sizes.values():
+            found = ", ".join(
+                f"{key} has {size if size >= 0 else 'no'}" for key, size in sizes.items()
+            )
+            raise MisuseError(
+                f"all columns must be tensors, arrays or lists with one number of rows: {found} rows"
+            )
+        return max(sizes.values(), default=0)
+
+    @classmethod
+    def from_batches(
+        cls, batches: Iterable[Mapping[str, Any]], pad_value_dict: Mapping[str, Any] | None = None
+    ) -> Self:
+        """The rows of all, in their order. Tensors and arrays are padded at the end, with 0 or the key's pad value."""
+        some = [batch for batch in batches if len(batch)]
+        if odd := next(
+            (set(batch) ^ set(some[0]) for batch in some if set(batch) != set(some[0])), None
+        ):
+            raise MisuseError(f"only some of the batches have {sorted(odd)}")
+        return cls(
+            {
+                key: _joined(
+                    key, [batch[key] for batch in some], (pad_value_dict or {}).get(key, 0)
+                )
+                for key in chain(*some[:1])
+            }
+        )
+
+    def get_dict(self) -> dict[str, Any]:
+        """As a plain dict."""
+        return dict(self)
+
+    def copy(self) -> Self:
+        """With the same columns."""
+        return copy(self)
+
+    def slice(self, start: int, end: int) -> Self:
+        """These rows; tensors are views."""
+        rows = range(self.size)[start:end]
+        return type(self)({key: value[rows.start : rows.stop] for key, value in self.items()})
+
+    def select_indices(self, indices: Any) -> Self:
+        """The rows of a list or tensor of numbers, or of a mask."""
+        try:
+            rows = np.arange(self.size)[
+                indices.tolist() if hasattr(indices, "tolist") else list(indices)
+            ].tolist()
+        except IndexError as error:
+            raise MisuseError(f"select_indices: {error}") from None
+        return type(self)(
+            {
+                key: value[rows] if hasattr(value, "ndim") else [value[row] for row in rows]
+                for key, value in self.items()
+            }
+        )
+
+    def chunk(self, rank: int, chunks: int) -> Self:
+        """One of so many equal parts."""
+        if self.size % whole("chunks", chunks, 1) or whole("rank", rank, 0) >= chunks:
+            raise MisuseError(
+                f"chunk({rank}, {chunks}): the chunks must divide the {self.size} rows, and rank be one of them"
+            )
+        return self.slice(rank * self.size // chunks, (rank + 1) * self.size // chunks)
+
+    def repeat_interleave(self, repeats: int) -> Self:
+        """Each row so many times. Items of lists are copied, so that each can be changed by itself."""
+        made = self.select_indices(np.arange(self.size).repeat(whole("repeats", repeats, 0)))
+        made.update(
+            {
+                key: list(map(deepcopy, value))
+                for key, value in made.items()
+                if isinstance(value, list)
+            }
+        )
+        return made
+
+    def reorder_data(self, indices: Any) -> Self:
+        """In place: row `i` goes to `indices[i]`. That undoes the order which `shard_by_batch_size` gives."""
+        places = list(map(int, indices))
+        if sorted(places) != list(range(self.size)):
+            raise MisuseError(
+                f"reorder_data takes each of the {self.size} rows once, not {places!s:.100}"
+            )
+        self.update(self.select_indices(np.argsort(places)))
+        self.micro_batch_indices = self.micro_batch_lengths = None
+        return self
+
+    def shard_by_batch_size(
+        self,
+        shards: int,
+        batch_size: int | None = None,
+        allow_uneven_shards: bool = False,
+        dynamic_batching_args: Mapping[str, Any] | None = None,
+        sequence_packing_args: Mapping[str, Any] | None = None,
+    ) -> Any:
+        """Each shard gets its part of each global batch of `batch_size` (None: all rows).
+
+        With dynamic batching or packing it gives `(shards, order)`, and all shards have equally many micro-batches. Both take
+        `max_tokens_per_microbatch`, `input_lengths_key` and `input_key`; the first `sequence_length_round`, the second
+        `sequence_length_pad_multiple` and `algorithm`."""
+        shards, total = whole("shards", shards, 1), self.size
+        size = total or shards if batch_size is None else whole("batch_size", batch_size, 1)
+        if (total % size or size % shards) and not allow_uneven_shards:
+            raise MisuseError(
+                f"{total} rows in batches of {size} cannot be {shards} equal shards; allow_uneven_shards=True accepts that"
+            )
+        batches = [range(start, min(total, start + size)) for start in range(0, total, size)]
+        if dynamic_batching_args is not None and sequence_packing_args is not None:
+            raise MisuseError("give dynamic_batching_args or sequence_packing_args, not both")
+        if (
+            settings := sequence_packing_args
+            if dynamic_batching_args is None
+            else dynamic_batching_args
+        ) is not None:
+            return self._by_tokens(batches, shards, settings, packs=dynamic_batching_args is None)
+        parts = [np.array_split(rows, shards) for rows in batches]
+        return [
+            self.select_indices(chain(*(some[shard] for some in parts))) for shard in range(shards)
+        ]
+
+    def _by_tokens(
+        self, batches: list[range], shards: int, settings: Mapping[str, Any], *, packs: bool
+    ) -> tuple[list[Self], list[int]]:
+        lengths, budget, algorithm = _limits(self, settings, packs)
+        plans = [
+            packing.packed(rows, lengths, shards, budget, in_order=algorithm == _ALGORITHMS[0])
+            if packs
+            else packing.padded(rows, lengths, shards, budget)
+            for rows in batches
+        ]
+        found, order = [], list[int]()
+        for own in ([plan[shard] for plan in plans] for shard in range(shards)):
+            order += (rows := list(chain(*chain(*own))))
+            found.append(made := self.select_indices(rows))
+            made.micro_batch_indices = [
+                list(map(list, pairwise(accumulate(map(len, micro), initial=0)))) for micro in own
+            ]
+            tokens = [[[lengths[row] for row in some] for some in micro] for micro in own]
+            made.micro_batch_lengths = [
+                [sum(some) if packs else max(some) for some in micro] for micro in tokens
+            ]
+            made._input_key = settings.get("input_key", "")
+        return found, order
+
+    def get_batch(self, batch_idx: int, batch_size: int | None = None) -> Self:
+        """A shard's part of one global batch. `batch_size` is the shard's own; one with micro-batches knows it."""
+        if self.micro_batch_indices is None or self.micro_batch_lengths is None:
+            size = whole("batch_size", batch_size, 1)
+            starts: Sequence[int] = range(0, self.size + size, size)
+        else:
+            starts = list(
+                accumulate((ranges[-1][1] for ranges in self.micro_batch_indices), initial=0)
+            )
+        if whole("batch_idx", batch_idx, 0) >= len(starts) - 1:
+            raise MisuseError(f"batch_idx={batch_idx}: there are {len(starts) - 1} batches")
+        made = self.slice(starts[batch_idx], starts[batch_idx + 1])
+        if self.micro_batch_indices and self.micro_batch_lengths:
+            made.micro_batch_indices, made._input_key = (
+                [self.micro_batch_indices[batch_idx]],
+                self._input_key,
+            )
+            made.micro_batch_lengths = [self.micro_batch_lengths[batch_idx]]
+        return made
+
+    def make_microbatch_iterator(self, microbatch_size: int) -> Iterator[Self]:
+        """Slices of that size, which must divide the rows."""
+        if self.size % whole("microbatch_size", microbatch_size, 1):
+            raise MisuseError(
+                f"microbatch_size={microbatch_size} does not divide the {self.size} rows"
+            )
+        return (
+            self.slice(start, start + microbatch_size)
+            for start in range(0, self.size, microbatch_size)
+        )
+
+    def make_microbatch_iterator_with_dynamic_shapes(self, sequence_dim: int = 1) -> Iterator[Self]:
+        """The micro-batches of dynamic batching. Tensors that are as wide as `input_key`'s are cut to the longest row."""
+        widths = {
+            key: value.shape[sequence_dim]
+            for key, value in self.items()
+            if getattr(value, "ndim", 0) > sequence_dim
+        }
+        keys = [key for key, width in widths.items() if width == widths.get(self._input_key)]
+        for micro, length in zip(
+            self.make_microbatch_iterator_for_packable_sequences(), self._lengths(), strict=True
+        ):
+            micro.update(
+                BatchedDataDict({key: micro[key] for key in keys}).truncate_tensors(
+                    sequence_dim, length
+                )
+            )
+            yield micro
+
+    def make_microbatch_iterator_for_packable_sequences(self) -> Iterator[Self]:
+        """The micro-batches of sequence packing: rows, still padded, whose tokens fit into one sequence."""
+        self._lengths()
+        ends = accumulate(
+            (end - start for start, end in chain(*self.micro_batch_indices or ())), initial=0
+        )
+        return (self.slice(*rows) for rows in pairwise(ends))
+
+    def get_microbatch_iterator_dynamic_shapes_len(self) -> int:
+        """The number of micro-batches."""
+        return len(self._lengths())
+
+    def get_microbatch_iterator_for_packable_sequences_len(self) -> tuple[int, int]:
+        """The number of micro-batches, and the tokens of the fullest."""
+        return len(self._lengths()), max(self._lengths(), default=0)
+
+    def _lengths(self) -> list[int]:
+        if self.micro_batch_lengths is None:
+            raise MisuseError(
+                "micro-batches by tokens come from shard_by_batch_size, with dynamic_batching_args or sequence_packing_args"
+            )
+        return list(chain(*self.micro_batch_lengths))
+
+    def truncate_tensors(self, dim: int, truncated_len: int) -> Self:
+        """In place: cut all that have this dimension."""
+        cut = (
+            *[np.s_[:]] * whole("dim", dim, 0),
+            np.s_[: whole("truncated_len", truncated_len, 0)],
+        )
+        self.update(
+            {key: value[cut] for key, value in self.items() if getattr(value, "ndim", 0) > dim}
+        )
+        return self
+
+    def to(self, device: Any) -> Self:
+        """In place: move the tensors."""
+        self.update(
+            {
+                key: value.to(device)
+                for key, value in self.items()
+                if isinstance(value, torch.Tensor)
+            }
+        )
+        return self
+
+    def to_device(self, device: Any) -> Self:
+        """With the tensors moved."""
+        return copy(self).to(device)
+
+    def all_gather(self, group: Any = None) -> Self:
+        """In all ranks of a process group: the rows of all, as `from_batches` joins them."""
+        found: list[Any] = [None] * torch.distributed.get_world_size(group)
+        # Pickle would take the whole storage of a view.
+        own = {
+            key: value.detach().to("cpu", copy=True) if isinstance(value, torch.Tensor) else value
+            for key, value in self.items()
+        }
+        torch.distributed.all_gather_object(found, own, group)
+        made = self.from_batches(found)
+        made.update(
+            {
+                key: made[key].to(value.device)
+                for key, value in self.items()
+                if isinstance(value, torch.Tensor)
+            }
+        )
+        return made
+
+
+def _refuse_slips(given: Iterable[str], known: list[str]) -> None:
+    """Other keys are allowed: settings often come from a larger config."""
+    for key in given:
+        if key not in known and (near := get_close_matches(str(key), known, 1, 0.88)):
+            raise MisuseError(f"{key!r}: did you mean {near[0]!r}?")
+
+
+def _limits(
+    batch: BatchedDataDict, settings: Mapping[str, Any], packs: bool
+) -> tuple[list[int], int, str]:
+    """The rounded length of each row, the tokens of a micro-batch, and the algorithm."""
+    needed = [_BUDGET, _LENGTHS] if packs else [_BUDGET, _LENGTHS, "input_key"]
+    _refuse_slips(
+        settings,
+        [
+            *needed,
+            "input_key",
+            "algorithm",
+            "sequence_length_round",
+            "sequence_length_pad_multiple",
+        ],
+    )
+    if any(key not in settings for key in needed) or {
+        settings[key] for key in settings if key.endswith("_key")
+    } - set(batch):
+        raise MisuseError(
+            f"{settings}: needs {' and '.join(needed)}, and its keys must be among {list(batch)}"
+        )
+    if (algorithm := settings.get("algorithm", _ALGORITHMS[-1])) not in _ALGORITHMS:
+        raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_ALGORITHMS)}")
+    key = "sequence_length_pad_multiple" if packs else "sequence_length_round"
+    unit, budget = (
+        whole(key, settings.get(key, 1), 1),
+        whole(_BUDGET, settings[_BUDGET], 1),
+    )
+    lengths = [
+        int(length + -length % unit)
+        for length in torch.as_tensor(batch[settings[_LENGTHS]]).flatten().tolist()
+    ]
+    if len(lengths) != batch.size:
+        raise MisuseError(f"{settings[_LENGTHS]!r} must have one length for each row")
+    if max(lengths, default=0) > budget:
+        raise MisuseError(
+            f"row {lengths.index(max(lengths))} has {max(lengths)} tokens; max_tokens_per_microbatch is {budget}"
+        )
+    return lengths, budget, algorithm
+
+
+def _joined(key: str, parts: list[Any], pad: Any) -> Any:
+    """A single number or text is one row."""
+    if not any(isinstance(part, torch.Tensor | np.ndarray) for part in parts):
+        return [
+            row for part in parts for row in (part if isinstance(part, list | tuple) else [part])
+        ]
+    parts = [part[None] if getattr(part, "ndim", 1) == 0 else part for part in parts]
+    parts = [part for part in parts if not hasattr(part, "__len__") or len(part)] or parts[:1]
+    if (
+        len(kinds := {(isinstance(part, np.ndarray), getattr(part, "ndim", 0)) for part in parts})
+        > 1
+    ):
+        raise MisuseError(
+            f"{key!r} differs between the batches in its type or its number of dimensions"
+        )
+    if not hasattr(parts[0], "shape"):
+        return _joined(key, parts, pad)
+    shape = [sum(map(len, parts)), *map(max, zip(*(part.shape[1:] for part in parts), strict=True))]
+    if kinds.pop()[0]:
+        made: Any = np.full(shape, pad, np.result_type(*parts))
+    else:
+        made = parts[0].new_full(
+            shape, pad, dtype=reduce(torch.promote_types, (part.dtype for part in parts))
+        )
+    for part, start in zip(parts, accumulate(map(len, parts), initial=0), strict=False):
+        made[start : start + len(part), *map(slice, part.shape[1:])] = part
+    return made

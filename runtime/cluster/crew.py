@@ -1,0 +1,337 @@
+"""The processes of one worker group: started on their bundles, watched, restarted and ended."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from runtime.cluster import session
+from runtime.cluster.calls import Caller, MultiWorkerFuture, Part
+from runtime.cluster.virtual import Tied, VirtualCluster
+from runtime.control.public import blocking
+from runtime.errors import (
+    Closed,
+    MisuseError,
+    ResourceInsufficientError,
+    RuntimeFault,
+    WorkerFailureError,
+)
+from runtime.job import IDENTITY_ENV, Entry, JobSpec, Resource, Restart, RoleSpec
+from runtime.peer import context
+from runtime.peer.group import RoleGroup
+from runtime.plan import shipping
+from runtime.plan.devices import MASK
+from runtime.plan.entries import looked_up
+from runtime.roles import addition
+
+log = logging.getLogger(__name__)
+
+_HOST = "runtime.cluster.hosting"
+_ANSWER_S, _RESTART_GRACE_S = 2.0, 0.5
+_GONE = ("failed", "exited")
+
+
+class WorkerBuilder:
+    """A class, or "pkg.mod:Class" for one that this program need not import, and the arguments of its constructor."""
+
+    def __init__(self, worker_class: Any, /, *args: Any, **kwargs: Any) -> None:
+        self.args, self.kwargs = args, kwargs
+        if isinstance(worker_class, str) and re.fullmatch(r"[\w.]+[.:][\w.]+", worker_class):
+            self.entry = Entry(
+                "object",
+                worker_class if ":" in worker_class else ":".join(worker_class.rsplit(".", 1)),
+            )
+        elif callable(worker_class):
+            try:
+                self.entry = shipping.entry_of(worker_class)
+            except ValueError as error:
+                raise MisuseError(f"{worker_class!r} {error}") from None
+        else:
+            raise MisuseError(
+                f"{worker_class!r:.60}: give a class, 'pkg.mod:Class', or WorkerBuilder(Class, arguments)"
+            )
+
+
+class Crew:
+    """`settings` are for `hosting.Host`. `restarts`: how often dead workers are restarted without being asked."""
+
+    def __init__(
+        self,
+        name: str,
+        cluster: VirtualCluster,
+        tied: list[Tied],
+        builder: WorkerBuilder,
+        settings: dict[str, Any],
+        restarts: int,
+    ) -> None:
+        self.name, self._cluster, self._tied, self._builder = name, cluster, tied, builder
+        self._settings, self._restarts, self._node = settings, restarts, context.current()
+        placed = cluster.get_placement_groups()
+        self.places = [
+            (placed[node].node_rank, placed[node].gpu_ids[b : b + 1])
+            for node, bundles in tied
+            for b in bundles
+        ]
+        self.agents = [session.agent_of(cluster._nodes[node]) for node, _ in self.places]
+        self.caller, self.methods = Caller(name, self.agents), set[str]()
+        self._lock, self._closed, self._master = threading.RLock(), False, ("", 0)
+        self._died = threading.Event()
+        self._broken: set[int] = set()
+        """Ranks that live, but whose constructor has failed."""
+        self._stranded: list[Future[Any]] = []
+        """Calls that were given up, since they may wait in a collective for a rank that has raised."""
+
+    def add(self, env: Mapping[str, str], memory_limit: int) -> None:
+        """Start the processes."""
+        resource = Resource(
+            accelerator=len(self.places[0][1]),
+            extra={"memory_limit": memory_limit} if memory_limit else {},
+        )
+        role = RoleSpec(
+            self.name,
+            "simple",
+            self._builder.entry,
+            len(self.places),
+            driver=False,
+            env={name: value for name, value in env.items() if name not in IDENTITY_ENV},
+            resource=resource,
+            restart=Restart("one", 0),
+        )
+        preload = (
+            looked_up(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name].preload or ()
+        )
+        preload = ("torch",) if role.entry.code and "torch" in sys.modules else preload
+        role = replace(
+            role,
+            entry=Entry("object", f"{_HOST}:Host"),
+            preload=(*preload, _HOST, "runtime.plan.by_value"),
+        )
+        request = addition(JobSpec(self.name, {self.name: role}))
+        request["roles"][0]["pinned"] = [[node, list(devices)] for node, devices in self.places]
+        session.ask(**request)
+
+    def create(self, ranks: Sequence[int]) -> None:
+        """Run the constructor in these ranks."""
+        self._broken.update(ranks)
+        blocking(lambda client: client.refresh(), "asyncio.to_thread")
+        if len(ranks) == len(self.places):
+            self._release_port()
+            self._master = self._cluster.get_master_address_and_port(self._tied[0][0])
+        builder, settings = self._builder, self._settings | {"workers": self._workers()}
+        part = Part(
+            ranks,
+            (builder.entry.code or builder.entry.target, (builder.args, builder.kwargs), settings),
+            {},
+        )
+        made = MultiWorkerFuture(
+            "group.create", self.caller.send("group.create", [part]), lambda _: True, lambda _: True
+        )
+        try:
+            self.methods.update(*made.result())
+        finally:
+            made.cancel()
+        self._broken.clear()
+        self.caller.lost.difference_update(ranks)
+        for member in self.members() if self._restarts else ():
+            if member["rank"] in ranks:
+                fate = self._node.control.ask(
+                    "actors", {"op": "fate", "peer": member["peer"], "quiet": True}
+                )
+                asyncio.run_coroutine_threadsafe(fate, self._node.loop).add_done_callback(
+                    self._on_death
+                )
+
+    def _workers(self) -> list[dict[str, Any]]:
+        """A worker sees its own GPU first, then those that it is tied to."""
+        placed, workers = self._cluster.get_placement_groups(), []
+        sizes, before = (
+            Counter(node for node, bundles in self._tied for _ in bundles),
+            Counter[int](),
+        )
+        for node, bundles in self._tied:
+            gpus = placed[node].gpu_ids
+            for bundle in bundles:
+                env = {
+                    "MASTER_ADDR": self._master[0],
+                    "MASTER_PORT": self._master[1],
+                    "NODE_RANK": list(sizes).index(node),
+                }
+                env |= {"LOCAL_RANK": before[node], "LOCAL_WORLD_SIZE": sizes[node]}
+                env[MASK] = ",".join(gpus[b] for b in dict.fromkeys([bundle, *bundles]) if gpus)
+                before[node] += 1
+                configure = {
+                    "num_gpus": int(bool(gpus)),
+                    "num_gpus_per_node": len(gpus),
+                    "bundle_indices": (node, bundles) if bundle == bundles[0] else None,
+                }
+                own = {
+                    name: str(value) for name, value in (env | self._settings["env_vars"]).items()
+                }
+                workers.append({"env": own, "configure": configure})
+        return workers
+
+    def members(self) -> list[dict[str, Any]]:
+        self._refuse_closed()
+        return [
+            member for member in session.ask("status")["members"] if member["role"] == self.name
+        ]
+
+    def ask_all(self, method: str) -> list[Any]:
+        """What each `Host` answers at once; None of one that does not."""
+        self._refuse_closed()
+        answers = (
+            RoleGroup(self.name)
+            .options(timeout=_ANSWER_S, return_exceptions=True)
+            .call(f"group.{method}")
+            .result()
+        )
+        return [None if isinstance(answer, Exception) else answer for answer in answers]
+
+    def busy(self) -> dict[int, tuple[float, str]]:
+        """By rank: for how long it has been in its call, and where."""
+        busy = {}
+        for rank, found in enumerate(self.ask_all("inspect")):
+            if found and found["busy_s"] is not None:
+                busy[rank] = found["busy_s"], found["stack"]
+            elif not found and (sent := self.caller.open[rank].copy().values()):
+                busy[rank] = (
+                    time.monotonic() - min(sent),
+                    "without an answer: it is stopped, or C code holds its interpreter lock",
+                )
+        return busy
+
+    def give_up(self, ranks: list[int]) -> bool:
+        """Whether these ranks may wait for ever, since another has raised."""
+        if shares := any(found and found["in_group"] for found in self.ask_all("inspect")):
+            self._stranded = [
+                future for rank in ranks for future in list(self.caller.open[rank])[:1]
+            ]
+        return shares
+
+    def ready(self) -> None:
+        """Before a call: wait for a restart."""
+        with self._lock:
+            self._refuse_closed()
+            if self._restarts and (self._died.is_set() or self.caller.lost or self._is_stranded):
+                self._died.clear()
+                self._restarts -= 1
+                if ranks := self.restart():
+                    log.warning(
+                        "%s: rank %s is restarted; %d restarts are left",
+                        self.name,
+                        ranks,
+                        self._restarts,
+                    )
+                else:
+                    self._restarts += 1
+            if self._is_stranded or self._broken:
+                why = (
+                    "a constructor has failed"
+                    if self._broken
+                    else "workers still wait in a call in which another has raised"
+                )
+                raise WorkerFailureError(
+                    f"{self.name} cannot be called, since {why}: restart_failed_workers() first"
+                )
+
+    @property
+    def _is_stranded(self) -> bool:
+        return not all(future.done() for future in self._stranded)
+
+    def _on_death(self, fate: Future[Any]) -> None:
+        def restart() -> None:
+            try:
+                self.ready()
+            except RuntimeFault as error:
+                log.log(
+                    logging.INFO if isinstance(error, Closed) else logging.ERROR,
+                    "%s is not restarted: %s",
+                    self.name,
+                    error,
+                )
+
+        if (
+            not (fate.cancelled() or fate.exception() or self._closed or self._died.is_set())
+            and threading.main_thread().is_alive()
+        ):
+            self._died.set()
+            threading.Thread(target=restart, name=f"restart of {self.name}", daemon=True).start()
+
+    def restart(self) -> list[int]:
+        with self._lock:
+            members = self.members()
+            failed = {member["rank"] for member in members if member["state"] in _GONE}
+            whole, failed = (
+                len(self._broken) == len(members) or self._is_stranded,
+                failed | self._broken,
+            )
+            if not failed and not whole:
+                return []
+            self._refuse_lost_hosts()
+            sharing = [found["in_group"] for found in self.ask_all("inspect") if found]
+            whole = whole or any(sharing) or not sharing
+            ranks = list(range(len(members))) if whole else sorted(failed)
+            self._broken.update(ranks)
+            session.ask("restart", role=self.name, only_gone=not whole, grace_s=_RESTART_GRACE_S)
+            while any(member["due"] for member in self.members()):
+                time.sleep(0.02)
+            ranks = sorted(
+                {
+                    *ranks,
+                    *(
+                        now["rank"]
+                        for now, old in zip(self.members(), members, strict=True)
+                        if now["peer"] != old["peer"]
+                    ),
+                }
+            )
+            self.create(ranks)
+            return ranks
+
+    def remove(self, grace_s: float) -> bool:
+        """False if a worker fails as it exits, as for a checkpoint that was not saved."""
+        self._closed = True
+        if context.installed() is self._node:
+            with suppress(RuntimeFault):  # the job has ended, or the role was never added
+                since = session.ask("news", since=sys.maxsize)["version"]
+                session.ask("remove", role=self.name, grace_s=max(0.01, grace_s))
+                session.ask("removed", role=self.name)
+                self._release_port()
+                ended = session.ask("news", since=since)["ended"]
+                return all(
+                    cause != "exit 1"
+                    for peer, cause in ended.items()
+                    if peer.rpartition("-")[0] == self.name
+                )
+        return True
+
+    def _release_port(self) -> None:
+        if self._master[1] and session.ask("status")["nodes"][self.places[0][0]]["state"] == "up":
+            session.ask_agent(self.agents[0], "release", self._master[1])
+
+    def _refuse_lost_hosts(self) -> None:
+        nodes = session.ask("status")["nodes"]
+        if lost := [
+            nodes[node]["name"] for node, _ in self.places if nodes[node]["state"] == "lost"
+        ]:
+            raise ResourceInsufficientError(
+                f"host {lost[0]} is lost, with bundles of {self.name}: make a new cluster on the others"
+            )
+
+    def _refuse_closed(self) -> None:
+        if self._closed or context.installed() is not self._node:
+            raise Closed(
+                f"the group {self.name} is shut down"
+                + ", since its job has ended" * (not self._closed)
+            )

@@ -1,0 +1,362 @@
+"""`WorkerGroup`: one object of a class on each bundle of a cluster, and the ways to call them."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import re
+import time
+from collections.abc import Mapping, Sequence
+from copy import copy
+from typing import Any, NamedTuple, Self
+
+from runtime.cluster import session, spreading
+from runtime.cluster.balancing import STRATEGIES, Balancer
+from runtime.cluster.calls import MultiWorkerFuture, Part
+from runtime.cluster.crew import Crew, WorkerBuilder
+from runtime.cluster.sharding import NamedSharding
+from runtime.cluster.spreading import Axes
+from runtime.cluster.virtual import Tied, VirtualCluster
+from runtime.control.messages import listed
+from runtime.errors import MisuseError, NotExposedError, RuntimeFault, nearest
+from runtime.given import whole
+from runtime.peer import context
+from runtime.peer.future import Future
+from runtime.peer.group import RoleGroup
+from runtime.status.overview import workers_by_role
+from runtime.status.records import WorkerStatus
+
+log = logging.getLogger(__name__)
+
+
+_COMPRESSIONS: dict[bool | str, str] = {
+    False: "",
+    True: "bf16",
+    "bf16": "bf16",
+    "fp16": "fp16",
+    "powersgd": "powersgd",
+}
+
+
+class ResourceUsage(NamedTuple):
+    """Of one worker; None where it does not answer. `cpu_percent` is since the last question; on the GPU, what torch has reserved."""
+
+    rank: int
+    cpu_percent: float | None = None
+    memory_bytes: int | None = None
+    peak_memory_bytes: int | None = None
+    gpu_memory_bytes: int | None = None
+    peak_gpu_memory_bytes: int | None = None
+
+
+class WorkerGroup:
+    """Starts a worker on each free bundle, or `workers_per_node`, and returns when all are constructed.
+
+    `bundle_indices_list`, [(node, [bundle, ...]), ...], makes tied workers, which get the same data. `sharding_annotations`
+    names axes of the ranks. A worker above `memory_limit`, such as "8GB" of host memory, is killed.
+    `enable_gradient_compression` is True (bf16), "fp16" or "powersgd", for `runtime.cluster.ddp`. With `async_communication`
+    the `run_…` calls give futures, as their `…_async` twins do. A worker that raises or dies is a `WorkerFailureError`.
+
+    `name`, `world_size`, `dp_size` (the number of tied groups). Sent to a worker, it arrives as a `RoleGroup`."""
+
+    def __init__(
+        self,
+        virtual_cluster: VirtualCluster,
+        worker_class: Any,
+        *,
+        workers_per_node: int | Sequence[int] | None = None,
+        bundle_indices_list: Sequence[Tied] | None = None,
+        sharding_annotations: NamedSharding | None = None,
+        env_vars: Mapping[str, Any] | None = None,
+        name_prefix: str = "",
+        memory_limit: str | int | None = None,
+        restart_on_failure: bool = False,
+        max_restarts: int = 3,
+        enable_load_balancing: bool = False,
+        load_balancing_strategy: str = "round_robin",
+        enable_gradient_compression: bool | str = False,
+        async_communication: bool = False,
+    ) -> None:
+        cluster, self.sharding_annotations = virtual_cluster, sharding_annotations
+        if not isinstance(cluster, VirtualCluster):
+            raise MisuseError(f"a WorkerGroup takes a VirtualCluster first, not {cluster!r:.60}")
+        builder = (
+            worker_class if isinstance(worker_class, WorkerBuilder) else WorkerBuilder(worker_class)
+        )
+        strategy = _one_of("load_balancing_strategy", load_balancing_strategy, STRATEGIES)
+        self.cluster = cluster
+        self._balances, self._async = enable_load_balancing, async_communication
+        env, limit = (
+            {name: str(value) for name, value in (env_vars or {}).items()},
+            _bytes(memory_limit),
+        )
+        restarts = whole("max_restarts", max_restarts, 0) * bool(restart_on_failure)
+        settings = {
+            "backend": cluster.communication_backend,
+            "monitor_memory": cluster.monitor_memory,
+            "env_vars": env,
+        }
+        settings["compression"] = _COMPRESSIONS[
+            _one_of("enable_gradient_compression", enable_gradient_compression, list(_COMPRESSIONS))
+        ]
+        with session.lock:
+            cluster.get_placement_groups()
+            self.name = _free_name(name_prefix or re.split(r"[.:]", builder.entry.target)[-1])
+            tied = cluster._take(self, workers_per_node, bundle_indices_list)
+            self._crew = Crew(self.name, cluster, tied, builder, settings, restarts)
+        self._balancer = Balancer(self._crew.caller, strategy)
+        self._start(tied, env, limit)
+
+    def _start(self, tied: list[Tied], env: dict[str, str], memory_limit: int) -> None:
+        ranks, sharding = itertools.count(), self.sharding_annotations
+        self._tied = [[next(ranks) for _ in bundles] for _, bundles in tied]
+        self.world_size, self.dp_size = next(ranks), len(tied)
+        try:
+            if sharding and sharding.get_ranks_by_coord() != list(range(self.world_size)):
+                raise MisuseError(
+                    f"sharding_annotations must have the group's ranks, 0 to {self.world_size - 1}: {sharding}"
+                )
+            self._crew.add(env, memory_limit)
+            self._crew.create(range(self.world_size))
+        except BaseException:
+            self.shutdown(force=True)
+            raise
+
+    @property
+    def workers(self) -> RoleGroup:
+        """For streams, timeouts and `broadcast`."""
+        return RoleGroup(self.name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return copy, (self.workers,)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.shutdown(force=kind is not None)
+
+    def run_all_workers_single_data(self, method_name: str, *args: Any, **kwargs: Any) -> Any:
+        """The same arguments for all; results by rank. `run_rank_0_only_axes=["tp"]` calls only the first on those axes."""
+        return self._outcome(self.run_all_workers_single_data_async(method_name, *args, **kwargs))
+
+    def run_all_workers_single_data_async(
+        self, method_name: str, *args: Any, run_rank_0_only_axes: Axes = None, **kwargs: Any
+    ) -> MultiWorkerFuture:
+        ranks = spreading.leading(self.sharding_annotations, self.world_size, run_rank_0_only_axes)
+        return self._send(method_name, [Part(ranks, args, kwargs)], ranks)
+
+    def run_all_workers_multiple_data(
+        self, method_name: str, data_list: Any = None, **kwargs: Any
+    ) -> Any:
+        """One item and one result for each worker, or each tied group; with `enable_load_balancing` any number of them.
+
+        Beside a `data_list`, keywords go to all. Without one each keyword is a list, and `common_kwargs=` go to all.
+        `run_rank_0_only_axes=` as above."""
+        return self._outcome(self._multiple(method_name, data_list, kwargs, waits=not self._async))
+
+    def run_all_workers_multiple_data_async(
+        self, method_name: str, data_list: Any = None, **kwargs: Any
+    ) -> MultiWorkerFuture:
+        return self._multiple(method_name, data_list, kwargs, waits=False)
+
+    def run_all_workers_sharded_data(
+        self,
+        method_name: str,
+        *args: Any,
+        in_sharded_axes: Axes = None,
+        replicate_on_axes: Axes = None,
+        output_is_replicated: Axes = None,
+        make_dummy_calls_to_free_axes: bool = False,
+        common_kwargs: Mapping[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> MultiWorkerFuture:
+        """Each argument is a list, nested as `in_sharded_axes`. All workers along `replicate_on_axes` get an item. Along other
+        axes only the first does, and with dummy calls the rest get None. Results are in the order of the items: from the
+        first on those other axes and on `output_is_replicated`."""
+        if (sharding := self.sharding_annotations) is None:
+            raise MisuseError(
+                f"{self.name} has no axes: make it with sharding_annotations=NamedSharding(...)"
+            )
+        axes, given = (
+            (in_sharded_axes, replicate_on_axes, output_is_replicated),
+            Part(range(self.world_size), args, kwargs),
+        )
+        return self._send(
+            method_name,
+            *spreading.sharded(sharding, given, axes, make_dummy_calls_to_free_axes, common_kwargs),
+        )
+
+    def get_all_worker_results(self, future_bundle: list[Any]) -> list[Any]:
+        """As `future_bundle.result()`; results stay as they are."""
+        return (
+            future_bundle.result()
+            if isinstance(future_bundle, MultiWorkerFuture)
+            else future_bundle
+        )
+
+    def run_single_worker_single_data(
+        self, method_name: str, worker_idx: int, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Call one rank."""
+        return self._outcome(
+            self.run_single_worker_single_data_async(method_name, worker_idx, *args, **kwargs)
+        )
+
+    def run_single_worker_single_data_async(
+        self, method_name: str, worker_idx: int, *args: Any, **kwargs: Any
+    ) -> Future[Any]:
+        if (rank := whole("worker_idx", worker_idx, 0)) >= self.world_size:
+            raise MisuseError(f"worker_idx={rank}: {self.name} has {self.world_size} workers")
+        return self._send(method_name, [Part([rank], args, kwargs)], [rank])[0]
+
+    def run_rank_0(self, method_name: str, *args: Any, **kwargs: Any) -> Any:
+        """Call rank 0."""
+        return self.run_single_worker_single_data(method_name, 0, *args, **kwargs)
+
+    def run_rank_0_async(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
+        return self.run_single_worker_single_data_async(method_name, 0, *args, **kwargs)
+
+    def submit(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Call the worker, or the tied group, that `load_balancing_strategy` chooses: "round_robin", "least_loaded", "random"."""
+        sent = self._send(
+            method_name, self._balancer.spread([Part((), args, kwargs)], self._tied), ()
+        ).futures
+        return self._crew.caller.joined(method_name, sent) if sent[1:] else sent[0]
+
+    def get_worker_status(self) -> list[WorkerStatus]:
+        """By rank. `stuck_s`: how long its current call has run."""
+        busy, status = (
+            self._crew.busy(),
+            session.ask_agent(context.current().control.address, "status"),
+        )
+        return [
+            one._replace(stuck_s=busy.get(one.rank, (None,))[0])
+            for one in workers_by_role(status)[self.name]
+        ]
+
+    def get_resource_usage(self) -> list[ResourceUsage]:
+        """By rank."""
+        return [
+            ResourceUsage(rank, *found or ())
+            for rank, found in enumerate(self._crew.ask_all("usage"))
+        ]
+
+    def detect_stuck_workers(self, threshold_s: float = 60) -> list[int]:
+        """The ranks that have been in one call for so long."""
+        return list(self.stuck_report(threshold_s))
+
+    def stuck_report(self, threshold_s: float = 60) -> dict[int, str]:
+        """The same, with the stack of each."""
+        return {
+            rank: f"for {seconds:.0f} s {stack}"
+            for rank, (seconds, stack) in self._crew.busy().items()
+            if seconds >= threshold_s
+        }
+
+    def restart_failed_workers(self) -> list[int]:
+        """Construct dead workers anew, and gives their ranks. Workers that share a process group all restart."""
+        return self._crew.restart()
+
+    def shutdown(
+        self, cleanup_method: str | None = None, timeout: float | None = 30, force: bool = False
+    ) -> bool:
+        """End the workers; those that are busy after `timeout` seconds are killed, with `force` at once. False if
+        `cleanup_method`, which all run first, has failed, or a worker's last checkpoint."""
+        if self not in self.cluster._groups:
+            return True
+        if cleanup_method:
+            self._check(cleanup_method)
+        begun, clean = time.monotonic(), True
+        try:
+            if cleanup_method and not force:
+                self.run_all_workers_single_data_async(cleanup_method).result(timeout)
+        except RuntimeFault as error:
+            log.warning("%s", error)
+            clean = False
+        clean &= self._crew.remove(
+            0 if force else 1e6 if timeout is None else timeout - (time.monotonic() - begun)
+        )
+        with session.lock:
+            self.cluster._groups.pop(self, None)
+        return clean
+
+    def _outcome(self, future: MultiWorkerFuture | Future[Any]) -> Any:
+        try:
+            return future if self._async else future.result()
+        except KeyboardInterrupt:
+            future.cancel()
+            raise
+
+    def _check(self, method: str) -> None:
+        if method not in (known := self._crew.methods):
+            raise NotExposedError(
+                f"{self.name} has no public method {method!r}{nearest(str(method), known)}; it has {listed(sorted(known))}"
+            )
+
+    def _send(self, method: str, parts: list[Part], kept: Sequence[int]) -> MultiWorkerFuture:
+        self._check(method)
+        self._crew.ready()
+        return MultiWorkerFuture(
+            method,
+            self._crew.caller.send(method, parts),
+            set(kept).__contains__,
+            self._crew.give_up,
+        )
+
+    def _multiple(
+        self, method: str, data_list: Any, kwargs: dict[str, Any], *, waits: bool
+    ) -> MultiWorkerFuture:
+        axes, common = kwargs.pop("run_rank_0_only_axes", None), kwargs.pop("common_kwargs", None)
+        items, targets = spreading.items(data_list, kwargs, common), self._tied
+        if axes or (len(items) == self.world_size and not self._balances):
+            targets = [
+                [rank]
+                for rank in spreading.leading(self.sharding_annotations, self.world_size, axes)
+            ]
+        leaders = [ranks[0] for ranks in targets]
+        if not self._balances:
+            if len(items) != len(targets):
+                raise MisuseError(
+                    f"{len(items)} items for {len(targets)} workers of {self.name}; enable_load_balancing=True takes any number"
+                )
+            return self._send(
+                method,
+                [item._replace(ranks=ranks) for item, ranks in zip(items, targets, strict=True)],
+                leaders,
+            )
+        self._check(method)
+        self._crew.ready()
+        sent = self._balancer.send(method, items, targets, waits=waits)
+        result = MultiWorkerFuture(method, sent, set(leaders).__contains__, self._crew.give_up)
+        result._by_item = True
+        return result
+
+
+def _free_name(wished: str) -> str:
+    taken = {member["role"] for member in session.ask("members")} | {
+        group.name for one in session.clusters for group in one._groups
+    }
+    base = re.sub(r"[^A-Za-z0-9_.-]|^(?=[^A-Za-z_])|-(?=\d+$)", "_", wished[:50])
+    return next(
+        name for n in itertools.count(1) if (name := f"{base}_{n}" if n > 1 else base) not in taken
+    )
+
+
+def _one_of(name: str, given: Any, allowed: Sequence[Any]) -> Any:
+    if (value := given.lower() if isinstance(given, str) else given) not in allowed:
+        raise MisuseError(f"{name}={given!r}: allowed are {', '.join(map(repr, allowed))}")
+    return value
+
+
+def _bytes(limit: str | int | None) -> int:
+    """GB and GiB are both powers of two."""
+    if limit is None:
+        return 0
+    found = re.fullmatch(r"(\d+\.?\d*) *(?:([KMGT])I?)?B?", str(limit).strip().upper())
+    if (
+        not found
+        or (size := int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " "))) < 1 << 20
+    ):
+        raise MisuseError(f"memory_limit={limit!r}: write it as '8GB' or '512MiB'")
+    return size

@@ -1,0 +1,186 @@
+"""What runs in the process of a group's worker: it makes the user's object, exposes its methods, and says how it is."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import pickle
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pkgutil import resolve_name
+from typing import Any
+
+from runtime.errors import MisuseError
+from runtime.peer.method import rpc
+from runtime.peer.proxy import export_rpc_method
+
+_settings: dict[str, Any] = {}
+"""Of this process's group."""
+
+
+class Host:
+    """The entry of a group's role."""
+
+    def __init__(self) -> None:
+        self._busy: dict[object, tuple[float, str, int]] = {}
+        """Of each call that runs: since when, its method, its thread."""
+        self._cpu = time.monotonic(), time.process_time()
+
+    @rpc("group.create")
+    def create(
+        self, kind: str | bytes, arguments: tuple[Any, Any], settings: Mapping[str, Any]
+    ) -> list[str]:
+        """Gives the names of the methods."""
+        own = settings["workers"][int(os.environ["RANK"])]
+        _settings.update(settings)
+        os.environ.update(own["env"])
+        make = resolve_name(kind) if isinstance(kind, str) else pickle.loads(kind)
+        self._worker = worker = make(*arguments[0], **arguments[1] | _configured(make, own))
+        if settings["backend"]:
+            _join_process_group()
+        found = {
+            name: inspect.getattr_static(worker, name, None)
+            for name in dir(worker)
+            if not name.startswith("_")
+        }
+        names = [
+            name
+            for name, raw in found.items()
+            if callable(raw) or isinstance(raw, classmethod | functools.partialmethod)
+        ]
+        for name in names:
+            export_rpc_method(name, self._watched(name, getattr(worker, name)))
+        return names
+
+    @rpc("group.inspect")
+    async def inspect(self) -> dict[str, Any]:
+        """Answers beside a plain method that runs."""
+        since, method, thread = min(self._busy.copy().values(), default=(0.0, "", 0))
+        frame, dist = sys._current_frames().get(thread), sys.modules.get("torch.distributed")
+        frames = traceback.extract_stack(frame) if frame and thread != threading.get_ident() else []
+        ours = max(
+            (number for number, one in enumerate(frames) if one.filename == __file__), default=-1
+        )
+        return {
+            "busy_s": time.monotonic() - since if method else None,
+            "stack": f"in {method}()\n{''.join(traceback.format_list(frames[ours + 1 :]))}",
+            "in_group": getattr(dist, "is_initialized", bool)()
+            or any(one.name == "init_process_group" for one in frames),
+        }
+
+    @rpc("group.usage")
+    async def usage(self) -> list[Any]:
+        import resource
+
+        import psutil
+
+        (then, used), self._cpu = self._cpu, (time.monotonic(), time.process_time())
+        cuda: Any = sys.modules.get("torch.cuda")
+        on_gpu = (
+            (cuda.memory_reserved(), cuda.max_memory_reserved())
+            if getattr(cuda, "is_initialized", bool)()
+            else (0, 0)
+        )
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+        return [
+            100 * (self._cpu[1] - used) / (self._cpu[0] - then),
+            psutil.Process().memory_info().rss,
+            peak,
+            *on_gpu,
+        ]
+
+    def _watched(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        if not inspect.isroutine(method):  # a model, say
+            method = method.__call__  # type: ignore[operator]
+
+        def plain(*args: Any, **kwargs: Any) -> Any:
+            with self._running(name):
+                return method(*args, **kwargs)
+
+        async def awaited(*args: Any, **kwargs: Any) -> Any:
+            with self._running(name):
+                return await method(*args, **kwargs)
+
+        if inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
+            return method
+        return functools.update_wrapper(
+            awaited if inspect.iscoroutinefunction(method) else plain, method
+        )
+
+    @contextmanager
+    def _running(self, name: str) -> Iterator[None]:
+        self._busy[key := object()] = time.monotonic(), name, threading.get_ident()
+        try:
+            yield
+        finally:
+            del self._busy[key]
+            if _settings["monitor_memory"]:
+                _report_memory()
+
+
+def _report_memory() -> None:
+    import psutil
+
+    from runtime.worker import current_worker
+
+    cuda: Any = sys.modules.get("torch.cuda")
+    on_gpu = (
+        {"gpu_gib": cuda.memory_reserved() / 2**30}
+        if getattr(cuda, "is_initialized", bool)()
+        else {}
+    )
+    current_worker().report(None, memory_gib=psutil.Process().memory_info().rss / 2**30, **on_gpu)
+
+
+def _configured(kind: Any, own: Mapping[str, Any]) -> dict[str, Any]:
+    """Set the variables that `configure_worker` asks for; gives its arguments for the constructor."""
+    if (configure := getattr(kind, "configure_worker", None)) is None:
+        return {}
+    takes = inspect.signature(configure).parameters
+    takes_all = any(one.kind is one.VAR_KEYWORD for one in takes.values())
+    answer = configure(
+        **{name: value for name, value in own["configure"].items() if takes_all or name in takes}
+    )
+    if not isinstance(answer, tuple | list) or len(answer) not in (3, 4):
+        raise MisuseError(
+            "configure_worker must return (resources, env_vars, init_kwargs, runtime_env), each a dict or None"
+        )
+    _, env, arguments, runtime_env = (dict(part or {}) for part in [*answer, None][:4])
+    os.environ.update(
+        {name: str(value) for name, value in (runtime_env.pop("env_vars", {}) | env).items()}
+    )
+    if runtime_env:
+        raise MisuseError(
+            f"configure_worker: of a runtime_env only env_vars is taken, not {', '.join(runtime_env)}"
+        )
+    return arguments
+
+
+def _join_process_group() -> None:
+    import torch
+
+    if not torch.distributed.is_initialized():
+        on_gpu = _settings.get("backend") != "gloo" and torch.cuda.is_available()
+        torch.distributed.init_process_group("cpu:gloo,cuda:nccl" if on_gpu else "gloo")
+
+
+def ddp(model: Any, **options: Any) -> Any:
+    """In a worker: `DistributedDataParallel(model, **options)` over its group, with the group's gradient compression."""
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+    from torch.nn.parallel import DistributedDataParallel
+
+    _join_process_group()
+    wrapped, group = DistributedDataParallel(model, **options), options.get("process_group")
+    if (kind := _settings.get("compression")) == "powersgd":
+        state = powerSGD_hook.PowerSGDState(group, 4)
+        wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    elif kind:
+        compress = getattr(default_hooks, f"{kind}_compress_hook")
+        # torch refuses its bf16 hook by name where there is no NCCL, though gloo can do it.
+        wrapped.register_comm_hook(group, lambda state, bucket: compress(state, bucket))
+    return wrapped

@@ -1,0 +1,88 @@
+"""The one job that all clusters of a program share, and the questions to its master and agents."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from runtime import handle
+from runtime.control.public import blocking
+from runtime.errors import MisuseError
+from runtime.job import OpenJob
+from runtime.peer import context
+from runtime.plan import by_value
+
+lock = threading.RLock()
+"""Held while bundles are given out or back."""
+clusters: list[Any] = []
+"""Those that have bundles."""
+_started: list[handle.Run] = []
+_other_users: set[object] = set()
+_AGENT_S = 10.0
+
+
+def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
+    """Start the job, unless this program has one."""
+    if (spec := context.identity()) is None:
+        if clusters:
+            raise MisuseError(
+                "the job of this program's clusters has ended: shut them down before making a new one"
+            )
+        name = os.path.basename(sys.argv[0]).removesuffix(".py").lstrip("-") or "python"
+        _started[:] = [handle.start(OpenJob(name, {}), hosts, **options)]
+        atexit.unregister(_at_exit)
+        atexit.register(_at_exit, os.getpid())  # later than the job's own, so it runs first
+    elif spec.entry.target.endswith(":Host") and spec.entry.target.startswith("runtime."):
+        raise MisuseError(
+            'a worker of a group or pipeline would start one itself; if its module does that, put it under `if __name__ == "__main__":`'
+        )
+    by_value.use(program=True)
+
+
+def end_if_unused(error: BaseException | None = None) -> None:
+    """End the job that `join` has started, if no cluster needs it."""
+    if _started and not clusters and not _other_users and threading.main_thread().is_alive():
+        _started.pop().__exit__(None, error, None)
+
+
+@contextmanager
+def used(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterator[None]:
+    """The job, for the time of a block."""
+    with lock:
+        join(hosts, options)
+        _other_users.add(user := object())
+    try:
+        yield
+    finally:
+        with lock:
+            _other_users.remove(user)
+            end_if_unused(sys.exception())
+
+
+def _at_exit(pid: int) -> None:
+    """A program that ends well has finished its job."""
+    for run in _started if pid == os.getpid() and not hasattr(sys, "last_value") else ():
+        assert run._launch is not None
+        run._launch.stop(0)
+
+
+def ask(op: str, **values: Any) -> Any:
+    return blocking(lambda client: client.ask("actors", {"op": op, **values}), "asyncio.to_thread")
+
+
+def agent_of(node: Mapping[str, Any]) -> context.PeerAddress:
+    return context.PeerAddress(node["agent"], node["address"], "@agent", host=node["name"])
+
+
+def ask_agent(agent: context.PeerAddress, method: str, *args: Any) -> Any:
+    async def call(_: object) -> Any:
+        return await context.current().endpoint.call(
+            agent, f"agent.{method}", args, timeout=_AGENT_S
+        )
+
+    return blocking(call, "asyncio.to_thread")

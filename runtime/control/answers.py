@@ -1,0 +1,189 @@
+"""The questions that the machine "actors" answers. Each takes the roster and the message, and changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from itertools import takewhile
+from typing import Any
+
+from runtime.control.failures import root_of
+from runtime.control.messages import listed, text, whole
+from runtime.control.roster import Actor, Roster
+from runtime.errors import MisuseError, PeerLostError
+from runtime.machine import Later, Message
+
+_PUBLIC = (
+    "name",
+    "role",
+    "rank",
+    "host",
+    "state",
+    "incarnation",
+    "address",
+    "metadata",
+    "cause",
+    "code",
+)
+
+
+def wanted(job: Roster, message: Message) -> Any:
+    """The wanted state of a `node`, when it is newer than `since`. Each one is whole, so only the newest counts."""
+    number = whole(message, "node")
+    version = job.nodes[number].version
+    if version <= whole(message, "since"):
+        return Later(f"node {number}", "waiting for something to do")
+    roles, mine = {}, []
+    for role in job.roles.values():
+        here = [actor for actor in role.actors if actor.node == number]
+        mine += here
+        if workers := [
+            _fields(a, "name", "peer", "incarnation", "local_rank", "want") for a in here if a.want
+        ]:
+            roles[role.name] = {
+                "workers": workers,
+                "devices": [a.devices for a in sorted(here, key=lambda a: a.local_rank)],
+                "added": role.added,
+                "master": [job.nodes[role.actors[0].node].ip, role.port]
+                if role.kind == "elastic"
+                else None,
+                **role.stop,
+            }
+    runs = any(actor.want == "run" for actor in mine)
+    end = _end(job) if job.stage == "ended" else None
+    return {
+        "version": version,
+        "roles": roles,
+        "layout": layout(job, {}) if runs else None,
+        "code": job.code,
+        "end": end,
+    }
+
+
+def layout(job: Roster, message: Message) -> dict[str, Any]:
+    """By role, the host of each rank; None for a role that has not changed `since` that version."""
+    since = whole(message, "since", -1)
+    roles = {
+        name: [actor.host for actor in role.actors] if role.version > since else None
+        for name, role in job.roles.items()
+        if role.actors
+    }
+    return {"version": job.version, "roles": roles}
+
+
+def news(job: Roster, message: Message) -> Any:
+    """The `layout`, and the processes that have `ended`; with `wait`, when there is something new.
+
+    Starts are no news: every process listens, so telling them would make a job's start quadratic."""
+    since = whole(message, "since")
+    if message.get("wait") and since >= job.version:
+        return Later("news", "waiting for news of the job")
+    peers = takewhile(lambda peer: job.ended[peer][0] > since, reversed(job.ended))
+    return layout(job, message) | {"ended": {peer: job.ended[peer][1] for peer in peers}}
+
+
+def resolve(job: Roster, message: Message) -> Any:
+    """Where an actor listens, once it runs. A role's name means its rank 0."""
+    name = text(message, "name")
+    if (actor := job.find(name) or job.find(f"{name}-0")) is None:
+        if cause := job.removed.get(name):
+            role, _, rank = name.rpartition("-")
+            raise PeerLostError(f"{name} is gone: {cause}", "", role, int(rank), "", cause)
+        raise MisuseError(
+            f"the job has no actor {name!r}; it has {listed([a.name for a in job.actors()])}"
+        )
+    reason = f": {actor.cause}" if actor.cause else ""
+    if actor.gone:
+        words = f"{actor.name} on {actor.host} is gone{reason}"
+        raise PeerLostError(words, **_fields(actor, "peer", "role", "rank", "host", "cause"))
+    if actor.state != "running":
+        return Later(
+            f"actor {actor.name}", f"waiting for {actor.name} to run; it is {actor.state}{reason}"
+        )
+    return _fields(actor, "peer", "address", "role", "rank", "host", "incarnation")
+
+
+def fate(job: Roster, message: Message) -> Any:
+    """Why a process has ended, once it has; None for one that is not known."""
+    peer = text(message, "peer")
+    if (actor := job.of_peer(peer)) and actor.live:
+        return Later(f"actor {actor.name}", f"waiting for the verdict on {peer}")
+    return job.ended.get(peer, [0, None])[1]
+
+
+def members(job: Roster, message: Message) -> Any:
+    return [_fields(actor, *_PUBLIC) for actor in job.actors()]
+
+
+def status(job: Roster, message: Message) -> Any:
+    workers = [a for a in job.actors() if job.roles[a.role].policy != "none"]
+    return {
+        **{key: getattr(job, key) for key in ("stage", "code", "restarts")},
+        "reason": job.reason or _waiting(job),
+        "since_s": job.now - job.since,
+        "members": [
+            _fields(actor, *_PUBLIC, "due", "peer", "node", "devices") for actor in workers
+        ],
+        "nodes": [asdict(node) for node in job.nodes],
+    }
+
+
+def program(job: Roster, message: Message) -> Any:
+    return job.programs.get(whole(message, "added"))
+
+
+def removed(job: Roster, message: Message) -> Any:
+    """Waits while the `role` is being removed."""
+    role = job.roles.get(text(message, "role"))
+    if role and role.removing and role.busy:
+        busy = next(actor.name for actor in role.actors if actor.want)
+        return Later(f"actor {busy}", f"waiting for {busy} to stop")
+    return None
+
+
+def finished(job: Roster, message: Message) -> Any:
+    """Waits until all drivers have returned, or the job stops."""
+    return Later("stage", "waiting for the other drivers") if job.stage == "running" else None
+
+
+def end(job: Roster, message: Message) -> Any:
+    """How the job has ended, once it has; with `alone`, once all other agents have said their last word."""
+    others = message.get("alone") and sum(node.state == "up" for node in job.nodes) > 1
+    return (
+        Later("stage", "waiting for the job's end") if job.stage != "ended" or others else _end(job)
+    )
+
+
+QUESTIONS: dict[str, Callable[[Roster, Message], Any]] = {
+    question.__name__: question
+    for question in (wanted, news, resolve, fate, members, status, program, removed, finished, end)
+}
+
+
+def _waiting(job: Roster) -> str:
+    """In words, the hosts that the job waits for."""
+    if job.stage == "new":
+        there = sum(node.state == "up" and not node.spare for node in job.nodes)
+        return f"waiting for hosts: {there} of {job.settings.most} are there"
+    waits = ((role.name, role.until) for role in job.roles.values() if role.until is not None)
+    return "; ".join(
+        f"{name} waits {until - job.now:.0f} s more for a host to join" for name, until in waits
+    )
+
+
+def _end(job: Roster) -> dict[str, Any]:
+    current = [f for f in job.failures if not f.recovered and job.code is None]
+    first = root_of(current, job.failures)
+    others = [f for f in sorted(current, key=lambda f: f.happened) if f is not first]
+    return {
+        "code": first.exit_code if first else job.code,
+        "reason": job.reason,
+        "first": first and asdict(first),
+        "others": [asdict(failure) for failure in others],
+        "restarts": job.restarts,
+        "lost_hosts": [n for n, node in enumerate(job.nodes) if node.cause],
+    }
+
+
+def _fields(actor: Actor, *names: str) -> dict[str, Any]:
+    return {name: getattr(actor, name) for name in names}

@@ -1,0 +1,80 @@
+"""The pure machine "locks": one holder for each name, the others in the order of their coming."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from runtime.control.messages import asked, operation, text
+from runtime.machine import Call, Effect, Message, Reply
+
+
+class Locks:
+    """acquire{name, claim} is answered with a number that rises with each holder; release{name, claim} ends that claim,
+    whether it holds or waits. A process that is lost releases all."""
+
+    def __init__(self) -> None:
+        self._queues: dict[str, list[tuple[Call, str]]] = {}
+        self._granted = 0
+
+    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+        call, name, claim = asked(message, call), text(message, "name"), text(message, "claim")
+        if operation("locks", {"acquire": False, "release": True}, message):
+            return [
+                *self._remove(name, lambda other, its: (other.client, its) == (call.client, claim)),
+                Reply(call, None),
+            ]
+        self._queues.setdefault(name, []).append((call, claim))
+        return self._grant(call) if len(self._queues[name]) == 1 else []
+
+    def cancelled(self, call: Call, now: float) -> list[Effect]:
+        return [
+            effect
+            for name in list(self._queues)
+            for effect in self._remove(name, lambda other, _: other == call)
+        ]
+
+    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+        return [
+            effect
+            for name in list(self._queues)
+            for effect in self._remove(name, lambda other, _: other.client == peer)
+        ]
+
+    def tick(self, now: float) -> list[Effect]:
+        return []
+
+    def deadline(self) -> float | None:
+        return None
+
+    def why(self, call: Call) -> str | None:
+        for name, queue in self._queues.items():
+            if call in dict(queue):
+                return f"lock {name!r} is held by {queue[0][0].client.rpartition('.')[0]}"
+        return None
+
+    def dump(self) -> dict[str, Any]:
+        return {
+            "granted": self._granted,
+            "queues": {
+                name: [[*call, claim] for call, claim in queue]
+                for name, queue in self._queues.items()
+            },
+        }
+
+    def load(self, state: dict[str, Any]) -> None:
+        self._granted = state["granted"]
+        self._queues = {
+            name: [(Call(*call), claim) for *call, claim in queue]
+            for name, queue in state["queues"].items()
+        }
+
+    def _remove(self, name: str, is_meant: Callable[[Call, str], bool]) -> list[Effect]:
+        before = self._queues.pop(name, [])
+        if left := [one for one in before if not is_meant(*one)]:
+            self._queues[name] = left
+        return self._grant(left[0][0]) if left and left[0] != before[0] else []
+
+    def _grant(self, call: Call) -> list[Effect]:
+        self._granted += 1
+        return [Reply(call, self._granted)]

@@ -1,0 +1,192 @@
+"""Finds hosts and devices for actors: of new roles, of lost hosts, and of elastic roles that shrink or grow. Pure.
+
+There is no ledger of devices. What is free follows from what the actors have, and an actor has its devices until it is
+moved or removed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from math import inf
+
+from runtime.control.roster import Actor, Node, Role, Roster
+from runtime.errors import ConfigError
+from runtime.job import Entry, JobSpec, Resource, RoleSpec
+from runtime.plan.place import Room
+from runtime.plan.plan import arrange
+
+Places = list[tuple[int, list[str]]]
+"""Node and devices of each rank."""
+
+
+def place_new(job: Roster, roles: Sequence[Role], node_num: int | None) -> dict[str, Places]:
+    """Where these roles would go, by the rules of a plan. Changes nothing; raises `ConfigError`."""
+    usable = [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
+    usable.sort(key=lambda n: _order(job.nodes[n]))
+    if all(role.pinned for role in roles):
+        if lost := {node for role in roles for node, _ in role.pinned} - set(usable):
+            raise ConfigError(f"host {job.nodes[min(lost)].name} is lost")
+        return {role.name: [(node, devices) for node, devices in role.pinned] for role in roles}
+    if roles[0].per_host:
+        assert roles[0].nnodes is not None
+        counts = {
+            n: job.nodes[n].workers or job.nodes[0].workers for n in usable[: roles[0].nnodes[1]]
+        }
+        return {roles[0].name: [(n, []) for n, count in counts.items() for _ in range(count)]}
+    on, rooms = _by_node(job), {}
+    for n in sorted(usable, key=lambda n: len(on[n])):
+        node = job.nodes[n]
+        rooms[n] = Room(
+            node.name, node.slots, node.role, node.devices, len(on[n]), _shares(job, on[n])
+        )
+    sets = dict.fromkeys(role.collocation for role in roles if role.collocation)
+    together = tuple(frozenset(r.name for r in roles if r.collocation == key) for key in sets)
+    spec = JobSpec("", {role.name: _spec(role) for role in roles}, together, node_num=node_num)
+    _, given = arrange(spec, list(rooms.values()))
+    lost_devices = any(node.devices and node.state == "lost" for node in job.nodes)
+    for role in roles:
+        if lost_devices and role.accelerator and not role.implied and not given[role.name][0][1]:
+            raise ConfigError(f"role {role.name}: the hosts that had devices are lost")
+    numbers = {room.name: n for n, room in rooms.items()}
+    return {name: [(numbers[host], own) for host, own in ranks] for name, ranks in given.items()}
+
+
+def holders(job: Roster) -> str:
+    """In words, which roles have devices."""
+    held = {name: sum(_shares(job, role.actors).values()) for name, role in job.roles.items()}
+    return ", ".join(f"{name} holds {amount:.3g}" for name, amount in held.items() if amount)
+
+
+def promote(job: Roster, spare: int, lost: int) -> None:
+    """A spare takes the place of a lost node."""
+    new, old = job.nodes[spare], job.nodes[lost]
+    new.spare, new.replaces, new.role, new.workers = False, lost, old.role, old.workers
+    job.say(f"the spare {new.name} replaces {old.name}")
+
+
+def move_homeless(job: Roster) -> None:
+    """Move what is due from lost hosts to where it fits: to a spare first, else to the least crowded host."""
+    on = _by_node(job)
+    for bundle in _bundles(job, filter(job.homeless, [a for there in on.values() for a in there])):
+        lost = bundle[0].node
+        order = sorted(
+            (node.replaces != lost, not node.spare, len(on[n]), n)
+            for n, node in enumerate(job.nodes)
+        )
+        for *_, n in order:
+            if not on[n] and len({job.nodes[n].order, job.nodes[lost].order} - {None}) == 2:
+                continue  # it has come for the workers of its own --node-rank
+            if (devices := _fit(job, bundle, n, on[n])) is not None:
+                _move(job, bundle, n, devices, on[n])
+                break
+
+
+def resized(job: Roster, role: Role) -> Places | None:
+    """The ranks of an elastic role without its lost hosts, and with those that have room; None if they are too few."""
+    kept = [(a.node, a.devices) for a in role.actors if not job.homeless(a)]
+    if role.kind != "elastic" or role.policy != "gang" or not role.nnodes:
+        return kept if len(kept) == len(role.actors) else None
+    (fewest, most), nodes = role.nnodes, {node for node, _ in kept}
+    others = [n for n, node in enumerate(job.nodes) if not node.spare and n not in nodes]
+    on = _by_node(job) if others else {}
+    pattern = [actor for actor in role.actors if actor.node == role.actors[0].node]
+    for n in others:
+        more = pattern[:1] * job.nodes[n].workers if role.per_host else []
+        more = more or pattern
+        wanted = role.per_host or role.nproc_per_node or len(kept) + len(more) <= role.total
+        if wanted and len(nodes) < most and (devices := _fit(job, more, n, on[n])) is not None:
+            kept += [(n, [devices[old] for old in actor.devices]) for actor in more]
+            nodes.add(n)
+    if not role.collocation:
+        kept.sort(key=lambda place: _order(job.nodes[place[0]]))
+    return kept if len(nodes) >= fewest or len(kept) >= len(role.actors) else None
+
+
+def _order(node: Node) -> float:
+    return inf if node.order is None else node.order
+
+
+def _may_shrink(job: Roster, role: Role) -> bool:
+    homes = {actor.node for actor in role.actors if not job.homeless(actor)}
+    return role.kind == "elastic" and role.nnodes is not None and len(homes) >= role.nnodes[0]
+
+
+def _spec(role: Role) -> RoleSpec:
+    return RoleSpec(
+        role.name, role.kind, Entry("script", ""), role.total, role.per_group,
+        resource=Resource(accelerator=role.accelerator, implied=role.implied),
+        nnodes=(role.nnodes[0], role.nnodes[1]) if role.nnodes else None,
+        nproc_per_node=role.nproc_per_node,
+    )  # fmt: skip
+
+
+def _by_node(job: Roster) -> dict[int, list[Actor]]:
+    on = defaultdict[int, list[Actor]](list)
+    for actor in job.actors():
+        if job.roles[actor.role].policy != "none":
+            on[actor.node].append(actor)
+    return on
+
+
+def _shares(job: Roster, actors: Iterable[Actor]) -> dict[str, float]:
+    """How much of each device these have. An actor's whole devices come first in its list, then its fraction."""
+    shares = defaultdict[str, float](float)
+    for actor in actors:
+        for number, device in enumerate(actor.devices):
+            shares[device] += min(1.0, job.roles[actor.role].accelerator - number)
+    return shares
+
+
+def _bundles(job: Roster, actors: Iterable[Actor]) -> list[list[Actor]]:
+    """Those that must stay together: a group, or an elastic role's ranks of one host, with what is collocated.
+    Those that are hardest to place come first, and last those that their role can do without."""
+    roles = [(actor, job.roles[actor.role]) for actor in actors if not job.roles[actor.role].pinned]
+    elastic = {(a.node, r.collocation or r.name) for a, r in roles if r.kind == "elastic"}
+    bundles = defaultdict[tuple[int, str, int], list[Actor]](list)
+    for actor, role in roles:
+        unit = actor.node, role.collocation or role.name
+        bundles[*unit, -1 if unit in elastic else actor.rank // role.per_group].append(actor)
+    keys = sorted(bundles, key=lambda key: (key[2] >= 0, -sum(_shares(job, bundles[key]).values())))
+    optional = {name for name, role in job.roles.items() if _may_shrink(job, role)}
+    keys.sort(key=lambda key: key[1] in optional)
+    return [bundles[key] for key in keys if any(actor.due for actor in bundles[key])]
+
+
+def _fit(
+    job: Roster, bundle: Sequence[Actor], n: int, there: Sequence[Actor]
+) -> dict[str, str] | None:
+    """For each device of the bundle one of node `n`, so that what was shared stays so. None: it does not fit."""
+    node, counts = job.nodes[n], Counter(actor.role for actor in bundle)
+    kept_for = job.nodes[bundle[0].node].role
+    is_free = node.role is None and (node.spare or node.joined)
+    if node.state != "up" or (node.role != kept_for and not is_free):
+        return None
+    ranks = [actor for actor in there if job.roles[actor.role].kind == "elastic"]
+    for name, count in counts.items():
+        role = job.roles[name]
+        full = node.slots is not None and len(ranks) + count > node.slots
+        unlike = role.per_host and node.workers not in (0, count)
+        if role.kind == "elastic" and (full or unlike or any(a.role == name for a in ranks)):
+            return None
+    taken, found = _shares(job, there), dict[str, str]()
+    fullest = sorted(node.devices, key=lambda device: -taken[device])
+    for old, share in sorted(_shares(job, bundle).items(), key=lambda item: -item[1]):
+        fitting = (d for d in fullest if taken[d] + share <= 1 + 1e-6 and d not in found.values())
+        if (new := next(fitting, None)) is None:
+            return None
+        found[old] = new
+    return found
+
+
+def _move(
+    job: Roster, bundle: list[Actor], n: int, devices: dict[str, str], there: list[Actor]
+) -> None:
+    if job.nodes[n].spare:
+        promote(job, n, bundle[0].node)
+    for actor in bundle:
+        actor.node, actor.host = n, job.nodes[n].name
+        actor.devices = [devices[old] for old in actor.devices]
+        actor.local_rank = sum(other.role == actor.role for other in there)
+        there.append(actor)
+        job.roles[actor.role].version = job.announce()

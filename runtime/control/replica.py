@@ -1,0 +1,213 @@
+"""One agent's part in replicating the control plane, after Viewstamped Replication (Liskov and Cowling, 2012). Pure.
+
+Each *view* has one master at most, chosen by a majority of the *voters*. It sends them its whole state, then each entry
+(`leading.py`), and nothing that it decides takes effect before a majority has it. Two majorities share a voter; that one
+votes for nobody whose copy is older than its own, and takes nothing from an older view afterwards. So the next master has
+all that took effect. An agent never returns under its old name, so nothing is stored, and no log is repaired.
+
+Unlike in the paper, a voter asks for the view instead of getting it by turns, and first asks whether it would get it: a
+voter that was cut off then deposes nobody.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+from runtime.control.leading import BEATS, Leading
+from runtime.control.master import Master
+from runtime.machine import Call, Effect, Emit, Message, Send
+
+ELECTION_S = 3.0
+_DOUBT = 2 / 3
+"""Of the election time: a voter that has heard the master since then votes for nobody else."""
+
+
+class Replica:
+    """A machine around a `Master`. Messages of other replicas come without a call, with their `sender`; commands are
+    dropped unless this is the master, since clients repeat theirs to the next one.
+
+    `election_s`: the silence after which voters elect; None: there are no others. It emits master{view, peer} when it hears of one."""
+
+    def __init__(self, me: str, master: Master, election_s: float | None, *, first: bool) -> None:
+        self.me, self.master, self._election_s = me, master, election_s or 0.0
+        self.view = self._voted = 0
+        self._known = 0, ""
+        """The newest master that is known, and its view."""
+        self._copy = -1, 0
+        """The view from which the plane here is, and its number of entries."""
+        self._voters: list[str] = []
+        self._heard = self._ask_at = self._ahead = 0.0
+        """`_ahead`: of log time, beside this agent's clock."""
+        self._ballot: tuple[int, bool] | None = None
+        self._votes: set[str] = set()
+        self.leading = Leading(me, master, (0, 0), [me], election_s) if first else None
+
+    @property
+    def voters(self) -> list[str]:
+        """As far as this agent knows."""
+        return self.leading.voters if self.leading else self._voters
+
+    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+        if call is not None:  # a heartbeat's answer can wait for the next round
+            return self._decide(
+                lambda at: self.master.handle(message, call, at),
+                now,
+                urgent=not is_heartbeat(message),
+            )
+        if message["view"] > self.view and not message.get("trial"):
+            self._enter(message["view"], now)
+        if message["op"] == "ack":
+            return (
+                self.leading.acknowledged(message, now + self._ahead)
+                if self.leading and message["of"] == self.view
+                else []
+            )
+        return {"append": self._append, "elect": self._elect, "vote": self._vote}[message["op"]](
+            message, now
+        )
+
+    def cancelled(self, call: Call, now: float) -> list[Effect]:
+        return self._decide(lambda at: self.master.cancelled(call, at), now)
+
+    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+        return self._decide(lambda at: self.master.lost(peer, cause, at), now)
+
+    def tick(self, now: float) -> list[Effect]:
+        if not self.leading:
+            return self._campaign(self.view + 1, now, trial=True)
+        due = self.master.deadline()
+        decided = (
+            self._decide(self.master.tick, now)
+            if due is not None and due <= now + self._ahead
+            else []
+        )
+        return decided + self.leading.beat(now + self._ahead)
+
+    def deadline(self) -> float | None:
+        if not self.leading:
+            return self._ask_at if self.me in self._voters else None
+        due = (self.master.deadline(), self.leading.deadline())
+        return min(
+            (at - self._ahead + 1e-6 for at in due if at is not None), default=None
+        )  # past it, however it is rounded
+
+    def _decide(
+        self, work: Callable[[float], list[Effect]], now: float, *, urgent: bool = True
+    ) -> list[Effect]:
+        return (
+            self.leading.hold(work(now + self._ahead), now + self._ahead, urgent=urgent)
+            if self.leading
+            else []
+        )
+
+    def _enter(self, view: int, now: float) -> None:
+        if self.leading:
+            self._copy, self._voters = self.leading.copy, self.leading.voters
+        self.view, self.leading, self._ballot, self.master.plane.journal = view, None, None, None
+        self._wait(now, self._election_s / 3)
+
+    def _wait(self, now: float, seconds: float) -> None:
+        """Voters ask one after the other, so the first host is preferred."""
+        before = [voter for voter in self._voters if voter != self._known[1] or voter == self.me]
+        self._ask_at = (
+            now
+            + seconds
+            + (before.index(self.me) if self.me in before else 0) * 2 * self._election_s / BEATS
+        )
+
+    def _append(self, message: Message, now: float) -> list[Effect]:
+        """{copy, voters, now}, and what leads there: the `state`, the last `entries`, or nothing."""
+        out = self._hear_of(message["view"], message["sender"])
+
+        if message["view"] == self.view:
+            (view, count), entries = message["copy"], message.get("entries", ())
+            if (view, count) > self._copy and (
+                "state" in message or (view, count - len(entries)) <= self._copy
+            ):
+                if "state" in message:
+                    self.master.plane.load(pickle.loads(message["state"]))
+                for entry in filter(None, entries[self._copy[1] - count :]):
+                    self.master.plane.apply(pickle.loads(entry))
+                self._copy, self._voters = (view, count), list(message["voters"])
+            self._heard, self._ahead, self._ballot = now, message["now"] - now, None
+            self._wait(now, self._election_s)
+        ack = {
+            "op": "ack",
+            "view": self.view,
+            "of": message["view"],
+            "copy": self._copy,
+            "number": message["number"],
+        }
+        has_it = message["view"] == self.view and self._copy >= tuple(message["copy"])
+        return [*out, Send(message["sender"], ack | {"round": message["round"] if has_it else 0})]
+
+    def _hear_of(self, view: int, peer: str) -> list[Effect]:
+        if (view, peer) <= self._known:
+            return []
+        self._known = view, peer
+        return [Emit({"kind": "master", "view": view, "peer": peer})]
+
+    def _campaign(self, view: int, now: float, *, trial: bool) -> list[Effect]:
+        self._ballot, self._votes = (view, trial), set()
+        self._wait(now, self._election_s / 3)
+        request: dict[str, Any] = {"op": "elect", "view": view, "trial": trial, "copy": self._copy}
+        return [
+            *(Send(voter, request) for voter in self._voters if voter != self.me),
+            *self._count(self.me, now),
+        ]
+
+    def _elect(self, message: Message, now: float) -> list[Effect]:
+        view, trial = message["view"], message["trial"]
+        if view < (self.view + 1 if trial else self.view):  # it is to hear of the newer view
+            return [
+                Send(
+                    message["sender"],
+                    {"op": "vote", "view": self.view, "trial": False, "yes": False},
+                )
+            ]
+        if self.leading or tuple(message["copy"]) < self._copy:
+            return []
+        if trial and now < self._heard + _DOUBT * self._election_s:
+            return []
+        if not trial:
+            if self._voted >= view:
+                return []
+            self._voted = view
+        return [Send(message["sender"], {"op": "vote", "view": view, "trial": trial, "yes": True})]
+
+    def _vote(self, message: Message, now: float) -> list[Effect]:
+        counts = message["yes"] and self._ballot == (message["view"], message["trial"])
+        return self._count(message["sender"], now) if counts else []
+
+    def _count(self, voter: str, now: float) -> list[Effect]:
+        assert self._ballot is not None
+        self._votes.add(voter)
+        if 2 * len(self._votes.intersection(self._voters)) <= len(self._voters):
+            return []
+        (view, trial), self._ballot = self._ballot, None
+        if trial:
+            self.view = self._voted = view
+            return self._campaign(view, now, trial=False)
+        return self._take_over(view, now)
+
+    def _take_over(self, view: int, now: float) -> list[Effect]:
+        # Log time leaves out the silence, in which nobody could renew a key or a lease.
+        self._ahead -= min(now - self._heard, self._election_s)
+        at, last = now + self._ahead, self._known[1]
+        since = at - _DOUBT * self._election_s
+        self.master.take_over({last: since} if last != self.me else {}, at)
+        self.leading = Leading(
+            self.me,
+            self.master,
+            (view, self._copy[1]),
+            self._voters,
+            self._election_s,
+            (last, since),
+        )
+        return self._hear_of(view, self.me) + self.leading.beat(at)
+
+
+def is_heartbeat(command: Message) -> bool:
+    return command.get("machine") == "master" and command["message"].get("op") == "heartbeat"

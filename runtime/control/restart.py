@@ -1,0 +1,324 @@
+"""What follows when a worker ends or a host is lost: a restart, or the end of the job. Functions on the `Roster`.
+
+    gang    one fails: the others of the role are stopped, then all start again
+    one     only the one that failed starts again
+    never   a failure is the end of the job
+
+Each role (gang) or actor (one) may be restarted `max` times; a lost host uses up none of these. An event only marks actors
+as due. `advance` then does whatever has become possible.
+
+What a worker does after it was asked to stop is no failure. Which failure was the first is decided when all are known
+(`failures.py`).
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from math import inf
+
+from runtime.control import placing
+from runtime.control.failures import HOST_LOST, SIGNAL_HEAD_START_S, Death, first_of
+from runtime.control.messages import listed, mapping, whole
+from runtime.control.roster import Actor, Role, Roster
+from runtime.job import WITNESS
+from runtime.machine import Changed, Emit, Message
+
+_SIGTERM = 15
+_SAME_FAILURES = 3
+_FAILURES_KEPT = 256
+_RESTART_GRACE_S = 2.0
+"""For the ranks of a gang that has lost one: they cannot save a whole step any more."""
+
+
+def ended(job: Roster, actor: Actor, report: Message) -> None:
+    """A process has ended. `report`: fields of a `Death`, and `seen`, `stopped`, `lost`."""
+    role, want, seen = job.roles[actor.role], actor.want, float(report.get("seen") or 0.0)
+    who = {key: getattr(actor, key) for key in ("name", "role", "rank", "host", "incarnation")}
+    death = Death.of(
+        {**report, **who, "attempt": actor.incarnation, "at": report.get("at") or seen}
+    )
+    actor.want, actor.code = "", death.exit_code
+    job.fence(actor, death.cause)
+    if not death.exit_code or role.policy == "none":
+        return
+    if want != "run":
+        dismissed = job.stage == "running" and not actor.due
+        if dismissed or _only_obeyed(role, report, want == "kill"):
+            return
+    job.failures.append(death)
+    if role.stop_seen is None:
+        role.stop_seen = job.seen = seen or death.at
+    if want != "run":
+        return
+    if role.policy == "never" or death.error.get("final"):
+        _give_up(job, role, role.actors, "")
+    else:
+        role.restarting |= role.policy == "gang"
+        job.set_due(role.actors if role.restarting else [actor], True)
+
+
+def lose(job: Roster, number: int, cause: str) -> None:
+    """A host is lost, and its processes with it."""
+    node = job.nodes[number]
+    if node.state == "lost":
+        return
+    node.state, node.cause = "lost", cause
+    job.out.append(Changed("stage"))
+    if job.stage in ("new", "running"):
+        job.say(f"host {node.name} is lost: {cause}")
+        job.hosts_changed()
+    for actor in job.actors():
+        if actor.node == number:
+            if actor.want or actor.live:
+                ended(
+                    job,
+                    actor,
+                    {"code": 0 if actor.returned else HOST_LOST, "cause": cause, "lost": True},
+                )
+            actor.displaced, job.roles[actor.role].until = actor.due, None
+    spares = [
+        n
+        for n, other in enumerate(job.nodes)
+        if other.spare and other.role != WITNESS and other.state != "lost"
+    ]
+    if spares and not node.spare and job.stage in ("new", "running"):
+        placing.promote(job, spares[0], number)
+    if node.has_launcher:
+        stop_job(
+            job,
+            f"host {node.name}, where the job was launched, was lost: {cause}",
+            HOST_LOST,
+            grace_s=_RESTART_GRACE_S,
+        )
+    if node.agent:
+        job.drop_requests(node.agent)
+        job.out.append(Emit({"kind": "lost", "peer": node.agent, "cause": cause}))
+
+
+def renew(job: Roster, role: Role, why: str, grace_s: float | None = None) -> None:
+    """Start all actors of a role anew, though none has failed."""
+    if not role.restarting and not role.removing:
+        role.restarting, role.stop_seen = True, 0.0  # no end from now on is a failure
+        job.set_due(role.actors, True)
+        job.stop(role, why, grace_s)
+
+
+def dismiss(
+    job: Roster, role: Role, actors: list[Actor], why: str, grace_s: float | None = None
+) -> None:
+    """These actors, which are all of the role or have no process, are not started again. The job goes on."""
+    job.set_due(actors, False)
+    _forgive(job, _failures_of(job, actors))
+    role.until = None
+    if len(actors) == len(role.actors):
+        role.restarting = False
+        job.stop(role, why, grace_s)
+
+
+def stop_job(
+    job: Roster,
+    reason: str,
+    code: int | None = None,
+    stage: str = "stopping",
+    grace_s: float | None = None,
+) -> None:
+    """Without `code` the job fails, with the code of its first failure."""
+    if job.stage in ("stopping", "ended"):
+        return
+    job.enter(stage)
+    job.reason, job.code = reason, code
+    for role in job.roles.values():
+        role.until, role.stop_seen = None, job.seen if role.stop_seen is None else role.stop_seen
+        job.set_due(role.actors, False)
+        job.stop(
+            role,
+            reason or ("the job has failed" if code is None else "the job is finished"),
+            grace_s,
+        )
+
+
+def advance(job: Roster) -> None:
+    """Start what is due and can be started; end the job when it is over."""
+    if job.stage == "running":
+        _advance_roles(job)
+    if job.stage == "running" and not job.held:
+        _maybe_finish(job)
+    if job.stage in ("stopping", "finishing") and not any(r.busy for r in job.roles.values()):
+        job.enter("ended")
+        job.out.append(Emit({"kind": "ended"}))
+        job.until = None
+        for node in range(len(job.nodes)):
+            job.wake(node)
+
+
+def _advance_roles(job: Roster) -> None:
+    for role in [role for role in job.roles.values() if role.removing and not role.busy]:
+        job.lay_out(role, [], "its role was removed")
+        del job.roles[role.name]
+        if not any(other.added == role.added for other in job.roles.values()):
+            job.programs.pop(role.added, None)
+    # Elastic roles first: one that shrinks frees the roles that are collocated with it.
+    for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
+        due = [actor for actor in role.actors if actor.due]
+        if any(map(job.homeless, due)):
+            placing.move_homeless(job)
+        if due and role.restarting:
+            _advance_together(job, role)
+        elif due:
+            _advance_each(job, role, due)
+
+
+def _advance_each(job: Roster, role: Role, due: list[Actor]) -> None:
+    _wait_for_host(job, role, [actor for actor in due if job.homeless(actor)])
+    for actor in due:
+        if actor.due and not job.homeless(actor):
+            _restart(job, role, [actor])
+
+
+def _advance_together(job: Roster, role: Role) -> None:
+    places = placing.resized(job, role)
+    _wait_for_host(job, role, [] if places else role.actors)
+    if not role.actors[0].due:
+        return
+    if any(actor.want == "run" for actor in role.actors):
+        _stop_gang(job, role)
+    if places and not role.busy:
+        _restart(job, role, role.actors, places)
+
+
+def _stop_gang(job: Roster, role: Role) -> None:
+    why = f"{_failures_of(job, role.actors)[0].name} failed"
+    if role.actors[0].restarts < role.max or any(actor.displaced for actor in role.actors):
+        job.stop(role, why, min(_RESTART_GRACE_S, job.settings.stop_timeout_s))
+    elif len({actor.node for actor in role.actors}) > 1:
+        job.stop(role, why)  # it may have failed of a host whose loss is not known yet
+    else:
+        _give_up(job, role, role.actors, "")
+
+
+def _wait_for_host(job: Roster, role: Role, stuck: list[Actor]) -> None:
+    partners = (
+        r for r in job.roles.values() if r.collocation and r.collocation == role.collocation
+    )
+    # An elastic partner that is about to shrink leaves these free to move by themselves.
+    shrinking = any(r.kind == "elastic" and r.restarting and r.until is None for r in partners)
+    if not stuck or (role.kind == "simple" and shrinking):
+        role.until = None
+        return
+    names = listed([actor.name for actor in stuck if job.homeless(actor)], 4)
+    limit = role.join_timeout_s or job.settings.join_timeout_s
+    if role.until is None:
+        role.until = job.now + limit
+        if limit:
+            job.say(f"no host has room for {names}: waiting up to {limit:g} s for one to join")
+    if job.now >= role.until:
+        advice = (
+            f"none has joined within {limit:g} s"
+            if limit
+            else "see --spares, --nnodes MIN:MAX, --join-timeout"
+        )
+        _give_up(job, role, stuck, f"no other host has room for {names}; {advice}")
+
+
+def _restart(
+    job: Roster, role: Role, actors: list[Actor], places: placing.Places | None = None
+) -> None:
+    """Start one actor again, or all of a role at these `places`, if the policy allows it."""
+    failures, counter = _failures_of(job, actors), actors[0]
+    first = None if any(actor.displaced for actor in actors) else first_of(failures)
+    if first is not None:
+        used_up = counter.restarts >= role.max
+        if (reason := "" if used_up else _hopeless(role, counter, first)) or used_up:
+            return _give_up(job, role, actors, reason)
+        counter.restarts += 1
+    _forgive(job, failures)
+    if places and places != [(actor.node, actor.devices) for actor in actors]:
+        job.lay_out(role, places, "its role has fewer hosts now")
+    role.restarting, role.stop_seen, role.port = False, None, 0
+    job.restarts += 1
+    event = {"kind": "restarting", "role": role.name, "names": [actor.name for actor in actors]}
+    event |= {"hosts": list(dict.fromkeys(actor.host for actor in actors))}
+    used = {"attempt": counter.restarts, "max": role.max, "failure": first and asdict(first)}
+    job.out.append(Emit(event | used))
+    attempt = counter.incarnation + 1
+    for actor in actors:
+        job.run(actor, attempt if role.policy == "gang" else actor.incarnation + 1)
+
+
+def _hopeless(role: Role, counter: Actor, failure: Death) -> str:
+    """Note the failure, and say why a restart would not help; "" if it may."""
+    if role.only_killed and not failure.killed:
+        return f"{failure.name} is not restarted, since it was not killed; restart = {{ max = 3 }} in its role restarts after errors, too"
+    error = failure.error
+    signature = [error.get("type"), error.get("message"), error.get("traceback"), failure.step]
+    counter.errors = [*counter.errors, signature][-_SAME_FAILURES:]
+    if failure.step is None or not error or counter.errors != [signature] * _SAME_FAILURES:
+        return ""
+    return (
+        f"{failure.name} failed with the same error at step {failure.step} in {_SAME_FAILURES} "
+        "attempts running: not restarted again"
+    )
+
+
+def _give_up(job: Roster, role: Role, actors: list[Actor], reason: str) -> None:
+    """The job fails. An added role fails alone if it is no driver, or cannot be loaded."""
+    first = first_of(_failures_of(job, actors))
+    if not role.added or (role.driver and not (first and first.error.get("final"))):
+        return stop_job(job, reason, None if first else HOST_LOST)
+    role.driver = False
+    if first is not None:
+        lines = str(first.error.get("message") or first.cause).splitlines() or [""]
+        words = lines[
+            -1 if lines[0].lstrip().startswith('File "') else 0
+        ]  # a SyntaxError ends with its name
+        role.actors[first.rank].cause = words
+        reason = f"{first.name} failed ({words})"
+    job.say(f"{reason}; the job goes on without {listed([actor.name for actor in actors], 4)}")
+    dismiss(job, role, actors, reason)
+
+
+def _maybe_finish(job: Roster) -> None:
+    for role in job.roles.values():
+        if role.restarting and role.busy and role.actors[0].restarts >= role.max:
+            return  # its failure may yet end the job
+    drivers = [role for role in job.roles.values() if role.driver]
+    working = [
+        role for role in drivers if any(a.due or not (a.gone or a.returned) for a in role.actors)
+    ]
+    if not working and (drivers or job.had_drivers):
+        stop_job(job, "", 0, "finishing")
+    elif (
+        0 < len(working) < len(drivers) and all(role.serves for role in working) and not job.warned
+    ):
+        names = ", ".join(role.name for role in working)
+        job.say(
+            f"the job waits for {names}, which never returns; driver = false (.not_driver()) lets it end"
+        )
+        job.warned = True
+
+
+def _failures_of(job: Roster, actors: list[Actor]) -> list[Death]:
+    names = {actor.name for actor in actors}
+    return [failure for failure in job.failures if failure.name in names and not failure.recovered]
+
+
+def _forgive(job: Roster, failures: list[Death]) -> None:
+    """These do not end the job. The latest are kept, since later failures may follow from them."""
+    names = {failure.name for failure in failures}
+    past = [f for f in job.failures if f.recovered] + [replace(f, recovered=True) for f in failures]
+    current = [f for f in job.failures if not f.recovered and f.name not in names]
+    job.failures = past[-_FAILURES_KEPT:] + current
+
+
+def _only_obeyed(role: Role, report: Message, killed: bool) -> bool:
+    """Whether a worker that was asked to stop has ended because of that."""
+    error, number = mapping(report, "error", {}), whole(report, "signal", 0)
+    terminated = number == _SIGTERM or report.get("code") == 128 + _SIGTERM
+    if report.get("stopped") and terminated and not error:
+        return True  # its agent had asked it: no need to compare the clocks of two hosts
+    if role.stop_seen is None or report.get("lost"):  # a lost host may have caused the stop
+        return False
+    # It has failed if it ended before the stop could reach it, or by somebody else's signal a moment later.
+    foreign = not error and number not in (0, _SIGTERM) and not killed
+    when = float((error and report.get("at")) or report.get("seen") or inf)
+    return when >= role.stop_seen + (SIGNAL_HEAD_START_S if foreign else 0.0)

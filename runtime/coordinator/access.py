@@ -1,0 +1,60 @@
+"""Where a standing coordinator listens, and the key that lets a process in."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from tempfile import NamedTemporaryFile
+from urllib.parse import urlsplit
+
+from runtime.errors import ConfigError
+from runtime.transport.security import Security
+
+PEER = "@coordinator.0"
+_PORT = 50051
+
+
+def host_and_port(url: str) -> tuple[str, int]:
+    """Raises `ConfigError`."""
+    with suppress(ValueError):
+        parts = urlsplit(url.strip() if "://" in url else f"tcp://{url.strip()}")
+        if parts.scheme in ("tcp", "http") and parts.hostname and not parts.path.strip("/"):
+            return parts.hostname, _PORT if parts.port is None else parts.port
+    raise ConfigError(f"{url!r} is no address of a coordinator: write tcp://HOST:PORT")
+
+
+def resolved(host: str) -> str:
+    """Its IP address, IPv4 by preference. Raises `OSError`."""
+    return str(min(socket.getaddrinfo(host, None), key=lambda found: found[0])[4][0])
+
+
+def key_file() -> str:
+    return os.path.abspath(
+        os.path.expanduser(os.environ.get("COORDINATOR_KEY_FILE") or "~/.runtime/coordinator.key")
+    )
+
+
+def read_key() -> Security:
+    """Raises `OSError`, `ConfigError`."""
+    with open(key_file(), encoding="utf-8-sig") as file, suppress(ValueError):
+        if len(pair := bytes.fromhex(file.read(1024))) == 64:
+            return Security(pair[:32], pair[32:], frozenset([pair[:32]]))
+    raise ConfigError(
+        f"{key_file()} is not the key of a coordinator, which makes that file itself if there is none"
+    )
+
+
+def make_key() -> Security:
+    """As `read_key`; the file is made if there is none."""
+    from runtime.transport.sockets import mint
+
+    if not os.path.exists(path := key_file()):
+        os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
+        with (
+            NamedTemporaryFile("w", 1, dir=os.path.dirname(path)) as file,
+            suppress(FileExistsError),
+        ):
+            file.write(b"".join(mint()[:2]).hex() + "\n")
+            os.link(file.name, path)
+    return read_key()

@@ -1,0 +1,249 @@
+"""The three control planes that datasets and orchestrators can ask: a job's, a standing coordinator, or none but the
+process's own ledger. Each can be asked from any thread."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+import threading
+import weakref
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from runtime import config
+from runtime.aio import background
+from runtime.blocking import Aside
+from runtime.control.client import ControlClient
+from runtime.control.ledger import Ledger
+from runtime.coordinator import access
+from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
+from runtime.machine import Call, Message, Reply
+from runtime.peer import context
+from runtime.peer.endpoint import Endpoint
+from runtime.transport.address import Address
+from runtime.transport.settings import SocketSettings
+
+GATHER_S = 600.0
+_LEAVE_S = 1.0
+
+
+class Link:
+    """`rank` of `world`: who this process is there."""
+
+    knows_rank = True
+
+    def __init__(self) -> None:
+        self.rank, self.world = config.own_rank(), config.own_world_size()
+
+    def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
+        """Cancelling the future withdraws the question."""
+        raise NotImplementedError
+
+    def ask(self, machine: str, message: Message, timeout: float | None = None) -> Any:
+        if (node := context.installed()) and node.loop is asyncio._get_running_loop():
+            raise MisuseError(
+                "this would block the runtime's own loop: use `await asyncio.to_thread(...)`"
+            )
+        future = self.submit(machine, message, timeout)
+        try:
+            return future.result()
+        except CancelledError:
+            raise Closed("the link to the control plane was closed") from None
+        finally:
+            future.cancel()
+
+    def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
+        """The ids of the ranks that share a dataset with `worker`, and of those absent in `epoch`. `by_hand`: `add_worker`
+        has named some."""
+        return [] if by_hand and self.world == 1 else [
+            f"worker-{rank}" for rank in range(self.world)
+        ], []
+
+
+class OwnLink(Link):
+    def __init__(self) -> None:
+        super().__init__()
+        self._ledger, self._lock = Ledger(), threading.Lock()
+
+    def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
+        if machine != "ledger" or (self.world > 1 and message["op"] == "lease"):
+            raise MisuseError(
+                "several ranks share leases only in a job or at a coordinator: call runtime.init() first"
+            )
+        with self._lock:
+            answer, future = self._ledger.handle(message, Call("own.0", 0), 0.0)[0], Future[Any]()
+        if not isinstance(answer, Reply):
+            raise MisuseError(f"another thread is still registering {message['dataset']!r}")
+        future.set_result(answer.value)
+        return future
+
+
+class JobLink(Link):
+    def __init__(self) -> None:
+        spec = context.identity()
+        self._role, self._drives = spec.info.role, spec.info.role not in spec.job.roles
+        self.rank, self.world = (0, 1) if self._drives else (spec.info.rank, spec.info.world_size)
+
+    def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
+        node = context.current()
+        return asyncio.run_coroutine_threadsafe(
+            node.control.ask(machine, message, timeout), node.loop
+        )
+
+    def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
+        roles, role = context.current().directory.roles(), str(worker).rpartition("-")[0]
+        if role not in roles:
+            role, *more = [name for name in roles if (name != self._role) == self._drives] or [
+                self._role
+            ]
+            if more:
+                raise MisuseError(f"the job has several roles: name the worker, as in '{role}-0'")
+        return [info.name for info in roles[role]], []
+
+
+class CoordinatorLink(Link):
+    """Connects at the first question, beats on a thread of its own, and leaves when it is closed or collected."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__()
+        self.at, self._pid, self._lock = access.host_and_port(url), os.getpid(), threading.Lock()
+        self.knows_rank = self.world > 1 or "RANK" in os.environ
+        self.progress: dict[str, Any] = {}
+        """Goes with each heartbeat."""
+        self._connection: _Connection | None = None
+
+    def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
+        if os.getpid() != self._pid:
+            raise MisuseError("a forked process cannot use its parent's link to the coordinator")
+        with self._lock:
+            if self._connection is None:
+                self._connection = _Connection(self.at, self.progress)
+                weakref.finalize(self, self._connection.close)
+            return self._connection.aside.submit(self._connection.ask(machine, message, timeout))
+
+    def close(self) -> None:
+        """A later question connects anew, as another process would."""
+        with self._lock:
+            connection, self._connection = self._connection, None
+        if connection is not None:
+            _registered.discard(self)
+            connection.close()
+
+    def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
+        if not by_hand or self.ask("workers", {"op": "list"}):
+            self.ask("workers", {"op": "gathered"}, GATHER_S)
+        ids, absent = self.ask("workers", {"op": "members", "epoch": epoch})
+        return ids, absent
+
+
+class _Connection:
+    def __init__(self, at: tuple[str, int], progress: dict[str, Any]) -> None:
+        self._at, self._progress, self._pid = at, progress, os.getpid()
+        self._settings = config.read_config().coordinator
+        self._patience = self._settings.heartbeat_timeout_ms / 1000
+        self._client: ControlClient | None = None
+        self._endpoint: Endpoint | None = None
+        self._connecting = asyncio.Lock()
+        self._silent = asyncio.Event()
+        self.aside = Aside(self._live(), "runtime-coordinator-link")
+
+    def close(self) -> None:
+        if os.getpid() == self._pid:
+            self.aside.cancel()
+
+    async def ask(self, machine: str, message: Message, timeout: float | None) -> Any:
+        async with self._connecting:
+            self._client = self._client or await self._connect()
+        async with background(self._fail_if_silent(), "silence"):
+            return await self._client.ask(machine, message, timeout)
+
+    async def _fail_if_silent(self) -> None:
+        await self._silent.wait()
+        raise self._lost("it has stopped answering")
+
+    async def _live(self) -> None:
+        try:
+            while True:
+                await asyncio.sleep(self._settings.heartbeat_interval_ms / 1000)
+                await self._beat()
+        finally:
+            if self._client is not None:
+                with suppress(RuntimeFault, TimeoutError):
+                    async with asyncio.timeout(_LEAVE_S):
+                        await self._client.ask("workers", {"op": "leave"})
+            if self._endpoint is not None:
+                await self._endpoint.close()
+
+    async def _beat(self) -> None:
+        try:
+            if self._client is not None:
+                await self._client.ask(
+                    "master",
+                    {"op": "heartbeat", "steps": dict(self._progress), "quiet": True},
+                    self._patience,
+                )
+        except RuntimeFault:  # those that wait now are told
+            self._silent.set()
+            self._silent = asyncio.Event()
+
+    async def _connect(self) -> ControlClient:
+        """The coordinator, its name and its key file may all come a little later than the workers."""
+        from runtime.transport.sockets import SocketTransport
+
+        why = ""
+        with suppress(TimeoutError, PeerLostError):
+            async with asyncio.timeout(self._patience):
+                while True:
+                    try:
+                        ip, key = await asyncio.to_thread(
+                            lambda: (access.resolved(self._at[0]), access.read_key())
+                        )
+                        break
+                    except OSError as error:
+                        why = f"{error.filename or self._at[0]}: {error.strerror}"
+                        await asyncio.sleep(0.2)
+                if self._endpoint is not None:
+                    await self._endpoint.close()
+                peer, why = f"@{socket.gethostname()}:{self._pid}.{secrets.token_hex(4)}", ""
+                self._endpoint = Endpoint(
+                    SocketTransport(peer, "tcp://127.0.0.1:0", SocketSettings(security=key))
+                )
+                await self._endpoint.start()
+                there = context.PeerAddress(
+                    access.PEER, str(Address("tcp", ip, self._at[1], key.public))
+                )
+                client = ControlClient(self._endpoint, there, me=None, patience=self._patience)
+                await client.ask("workers", {"op": "hello", "quiet": True})
+                return client
+        raise self._lost(
+            f"{why or 'no answer'}. Does `peer-runtime coordinator` run there, and is {access.key_file()} a copy of its key?"
+        )
+
+    def _lost(self, why: str) -> PeerLostError:
+        return PeerLostError(
+            f"the coordinator at {self._at[0]}:{self._at[1]} was not reached for {self._patience:g} s: {why}"
+        )
+
+
+_shared = weakref.WeakValueDictionary[tuple[int, tuple[str, int]], CoordinatorLink]()
+_registered = set[CoordinatorLink]()
+"""They beat on, even if the program drops its orchestrator."""
+_own = cache(OwnLink)
+
+
+def link_to(url: str | None) -> Link:
+    """None: to `COORDINATOR_URL`, else to the job, else to a ledger of this process."""
+    if url := url or os.environ.get("COORDINATOR_URL"):
+        return _shared.setdefault((os.getpid(), access.host_and_port(url)), CoordinatorLink(url))
+    return JobLink() if context.identity() else _own()
+
+
+def share(link: CoordinatorLink) -> None:
+    """From now on this process reads datasets there as the worker that has registered by this link."""
+    _shared[os.getpid(), link.at] = link
+    _registered.add(link)
+    link.knows_rank = True

@@ -1,0 +1,99 @@
+"""Where a pipeline is described, and submitted."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from runtime.dataflow.contexts import Interceptor
+from runtime.dataflow.dispatcher import Dispatcher, Result
+from runtime.dataflow.graph import ExecutionGraph, Node, Placed, Stream
+from runtime.dataflow.tasks import TaskFactory
+from runtime.errors import MisuseError
+from runtime.given import whole
+
+
+class LocalEnvironment:
+    """A pipeline whose replicas are threads of this process."""
+
+    platform = "local"
+
+    def __init__(self, name: str = "pipeline") -> None:
+        self.name, self.graph, self.task_factory = name, ExecutionGraph(), TaskFactory(self)
+        self.interceptors: list[Interceptor] = []
+        self.hosts: str | Sequence[str] | None = None
+        self.launch_options: dict[str, Any] = {}
+        self._dispatcher: Dispatcher | None = None
+
+    def from_source(self, source: Any, /, *args: Any, **kwargs: Any) -> Stream:
+        """`execute()` gives the next item, or None if there is none now; at the end it raises `StopIteration` or gives
+        `StopSignal`. Or it yields all. Each replica runs the whole source: share it out by `ctx.parallel_index`."""
+        return self.graph.add("source", source, args, kwargs)
+
+    def from_batch(self, source: Any, /, *args: Any, **kwargs: Any) -> Stream:
+        """A source that ends with its first None."""
+        return self.graph.add("batch", source, args, kwargs)
+
+    def from_collection(self, items: Iterable[Any], name: str | None = None) -> Stream:
+        """The items of a list, a file, a generator. This program reads them, as there is room."""
+        if isinstance(items, str | bytes) or not (
+            hasattr(items, "__iter__") or hasattr(items, "__getitem__")
+        ):
+            raise MisuseError(
+                f"from_collection takes a list or another iterable, not {items!r:.60}"
+            )
+        return self.graph.add("collection", items, (), {"name": name})
+
+    def register_service(
+        self, name: str, service: Any, /, *args: Any, concurrency: int = 1, **kwargs: Any
+    ) -> Placed:
+        """One object, `service(*args, **kwargs)`, that all operators can call, `concurrency` calls at a time. It is opened
+        before the first operator and closed after the last, and may call the services that were registered before it."""
+        if (args or kwargs) and not inspect.isclass(service):
+            raise MisuseError(f"service {name}: arguments are for the constructor of a class")
+        node = Node(
+            "service",
+            service,
+            args,
+            kwargs,
+            name=self.graph.free(name),
+            concurrency=whole("concurrency", concurrency, 1),
+        )
+        self.graph.service_nodes[name] = node
+        return Placed(self.graph, node)
+
+    def add_interceptor(self, interceptor: Interceptor) -> None:
+        """`interceptor(call, proceed)` runs in the caller around each call of a service, and returns `proceed(call)` or its
+        own answer. `call` has `service`, `method`, `args`, `kwargs`, `timeout` and `caller`. The first one is outermost."""
+        self.interceptors.append(interceptor)
+
+    def submit(self, blocking: bool = True) -> Any:
+        """Run it. Gives the `Result`, or raises `DataflowError`; without `blocking`, gives the `Dispatcher` at once."""
+        if self._dispatcher and self._dispatcher.status == "running":
+            raise MisuseError(f"{self.name} runs already")
+        self._dispatcher = Dispatcher(self.graph, self)
+        if blocking:
+            return self._dispatcher.wait()
+        self._dispatcher.start()
+        return self._dispatcher
+
+    def stop(self, timeout: float | None = None) -> Result | None:
+        """As `Dispatcher.stop`; None if it was never submitted."""
+        return self._dispatcher.stop(timeout) if self._dispatcher else None
+
+
+class Environment(LocalEnvironment):
+    """A pipeline whose replicas are processes of this program's job. If it has none, one is started, with `hosts` and the
+    other options of `runtime.start`."""
+
+    platform = "remote"
+
+    def __init__(
+        self,
+        name: str = "pipeline",
+        hosts: str | Sequence[str] | None = None,
+        **launch_options: Any,
+    ) -> None:
+        super().__init__(name)
+        self.hosts, self.launch_options = hosts, launch_options

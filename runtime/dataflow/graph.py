@@ -1,0 +1,223 @@
+"""A pipeline as data, and the calls that build it. Whatever is wrong with its form is found before anything starts."""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import re
+from collections.abc import Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import Any, Self
+
+from runtime.dataflow.packets import STRATEGIES
+from runtime.errors import MisuseError, nearest
+from runtime.given import whole
+
+SOURCES = ("source", "batch", "collection")
+_YIELDING = (*SOURCES, "flat_map", "join")
+_POLICIES = ("fail", "skip", "dead_letter")
+_OPTIONS = ("parallelism", "on_error", "queue_size", "name")
+
+
+@dataclass
+class Node:
+    """An operator or a service. `inputs`: the names of the operators before it."""
+
+    kind: str
+    operator: Any
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    inputs: Sequence[str] = ()
+    name: str = ""
+    parallelism: int = 1
+    on_error: str = "fail"
+    queue_size: int = 1024
+    concurrency: int = 1
+    strategy: str | None = None
+    """Of the packets that it sends."""
+    gpus: float = 0
+    restarts: int = 3
+    replay: bool = False
+
+    @property
+    def methods(self) -> list[str]:
+        """By input, the method that gets its packets; "" where the operator is a function."""
+        if self.kind == "comap":
+            return [f"map{number}" for number in range(len(self.inputs))]
+        is_class = inspect.isclass(self.operator) and self.operator.__module__ != "builtins"
+        name = "execute"
+        if not hasattr(self.operator, name) and (not is_class or "__call__" in dir(self.operator)):
+            name = "__call__" if is_class else ""
+        return [name] * max(1, len(self.inputs))
+
+
+@dataclass
+class ExecutionGraph:
+    """The operators and services of a pipeline, by name."""
+
+    nodes: dict[str, Node] = field(default_factory=dict)
+    service_nodes: dict[str, Node] = field(default_factory=dict)
+
+    def add(
+        self,
+        kind: str,
+        operator: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        inputs: Sequence[Node] = (),
+    ) -> Stream:
+        options = {key: kwargs.pop(key) for key in _OPTIONS if key in kwargs}
+        node = Node(kind, operator, args, kwargs, [one.name for one in inputs], **options)
+        node.replay = kind == "join"
+        if node.methods[0] and any(operator is other.operator for other in self.nodes.values()):
+            node.operator = deepcopy(operator)  # each has its own `ctx`
+        own = getattr(operator, "__name__", "")
+        base = own if re.fullmatch(r"\w+", own) and kind not in ("collection", "collect") else kind
+        names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
+        node.name = (
+            self.free(node.name)
+            if node.name
+            else next(n for n in names if n not in self.nodes | self.service_nodes)
+        )
+        node.parallelism = whole("parallelism", node.parallelism, 1)
+        node.queue_size = whole("queue_size", node.queue_size, 1)
+        _check(node, inputs)
+        node.strategy = "hash" if inputs and all(one.strategy == "hash" for one in inputs) else None
+        self.nodes[node.name] = node
+        return Stream(self, node)
+
+    def free(self, name: str) -> str:
+        if not isinstance(name, str) or name in self.nodes | self.service_nodes:
+            raise MisuseError(
+                f"name={name!r}: must be a text that no other operator or service has"
+            )
+        return name
+
+    def check(self) -> None:
+        used = {name for node in self.nodes.values() for name in node.inputs}
+        loose = [
+            name
+            for name, node in self.nodes.items()
+            if name not in used and node.kind not in ("sink", "collect")
+        ]
+        if loose or not self.nodes:
+            raise MisuseError(
+                f"what {loose[0]} gives goes nowhere: end it with sink() or collect()"
+                if loose
+                else "the pipeline has no source"
+            )
+
+
+def _check(node: Node, inputs: Sequence[Node]) -> None:
+    if node.on_error not in _POLICIES:
+        raise MisuseError(f"on_error={node.on_error!r}: allowed are {', '.join(_POLICIES)}")
+    if ends := [one.name for one in inputs if one.kind in ("sink", "collect")]:
+        raise MisuseError(f"nothing can follow the sink {ends[0]}")
+    if node.kind == "join" and not all(one.strategy in ("hash", "broadcast") for one in inputs):
+        raise MisuseError("each input of a join needs key_by()")
+    if node.kind in ("collection", "collect"):
+        return
+    for method in (*node.methods, "open", "flush", "close"):
+        function = getattr(node.operator, method, None) if method else node.operator
+        what = f"{node.kind}({node.operator!r:.60})"
+        if method in node.methods and not callable(function):
+            raise MisuseError(f"{what}: give a function, or a class with {method or 'execute'}()")
+        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+            raise MisuseError(f"{what}: operators cannot be `async def`; services can")
+        may_yield = node.kind != "sink" and (
+            method == "close" or (method in node.methods and node.kind in _YIELDING)
+        )
+        if inspect.isgeneratorfunction(function) and not may_yield:
+            raise MisuseError(f"{what}: {method or 'it'} cannot yield; use flat_map for that")
+    try:
+        inspect.signature(node.operator).bind_partial(**node.kwargs) if node.kwargs else None
+    except ValueError:
+        pass  # a builtin without a signature
+    except TypeError as error:
+        raise MisuseError(
+            f"{node.name}: {error}{''.join(nearest(key, _OPTIONS) for key in node.kwargs)}"
+        ) from None
+
+
+class Placed:
+    """An operator or service of a graph."""
+
+    def __init__(self, graph: ExecutionGraph, node: Node) -> None:
+        self._graph, self._node = graph, node
+
+    def options(
+        self, *, gpus: float | None = None, restarts: int | None = None, replay: bool | None = None
+    ) -> Self:
+        """Of this operator's processes: the `gpus` of each, how many `restarts` after a kill (3), and whether a restarted
+        one gets all its packets again (`replay`; so for joins). A `LocalEnvironment` ignores them."""
+        given = {
+            "gpus": gpus,
+            "restarts": restarts and whole("restarts", restarts, 0),
+            "replay": replay,
+        }
+        vars(self._node).update({key: value for key, value in given.items() if value is not None})
+        return self
+
+
+class Stream(Placed):
+    """What an operator gives. Several operators may read it, and each gets all.
+
+    An operator is a class with `execute`, made once for each replica with the further arguments; or a function, which gets
+    them after the item. These keywords are not passed on: `parallelism=1`, `on_error="fail"` ("skip", "dead_letter"),
+    `queue_size=1024`, `name`."""
+
+    def map(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:
+        """One item for each; None is an item, too."""
+        return self._graph.add("map", operator, args, kwargs, [self._node])
+
+    def flat_map(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:
+        """The items of what it returns or yields."""
+        return self._graph.add("flat_map", operator, args, kwargs, [self._node])
+
+    def filter(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:
+        """The items for which it is true."""
+        return self._graph.add("filter", operator, args, kwargs, [self._node])
+
+    def key_by(self, operator: Any, /, *args: Any, strategy: str = "hash", **kwargs: Any) -> Stream:
+        """From here on, items of one key go to one replica. "broadcast": to all replicas of the next operator; "round_robin": by turns."""
+        if strategy not in STRATEGIES or any(
+            isinstance(one, str) and one in STRATEGIES for one in args
+        ):
+            raise MisuseError(f"key_by takes strategy= by name, and one of {', '.join(STRATEGIES)}")
+        keyed = self._graph.add("key_by", operator, args, kwargs, [self._node])
+        keyed._node.strategy = strategy
+        return keyed
+
+    def connect(self, *others: Stream) -> Connected:
+        """For `.comap(C)`, whose `map0`, `map1`, … get the items of each, or `.join(J)`, whose `execute(item, key, input)` gives a list."""
+        return Connected(self._graph, [self._node]).connect(*others)
+
+    def sink(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:
+        """The end of a stream."""
+        return self._graph.add("sink", operator, args, kwargs, [self._node])
+
+    def collect(self) -> list[Any]:
+        """The end of a stream: a list in this program, which fills while the pipeline runs."""
+        self._graph.add("collect", (items := list[Any]()).append, (), {}, [self._node])
+        return items
+
+
+class Connected:
+    """Several streams, as the inputs of one operator."""
+
+    def __init__(self, graph: ExecutionGraph, nodes: list[Node]) -> None:
+        self._graph, self._nodes = graph, nodes
+
+    def connect(self, *others: Stream) -> Connected:
+        if not others or not all(
+            isinstance(other, Stream) and other._graph is self._graph for other in others
+        ):
+            raise MisuseError("connect takes streams of the same environment")
+        return Connected(self._graph, [*self._nodes, *(other._node for other in others)])
+
+    def comap(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:
+        return self._graph.add("comap", operator, args, kwargs, self._nodes)
+
+    def join(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:
+        return self._graph.add("join", operator, args, kwargs, self._nodes)

@@ -1,0 +1,235 @@
+"""The helper processes of a `DataLoaderIter`. Unlike torch's workers each has a pipe of its own, so one that dies takes
+nothing with it but its own batches, which its successor makes again.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import random
+import signal
+import threading
+import weakref
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice, repeat
+from multiprocessing.connection import Connection, wait
+from multiprocessing.reduction import ForkingPickler
+from queue import SimpleQueue
+from typing import Any, Self
+
+import numpy as np
+import torch
+from torch._utils import ExceptionWrapper
+from torch.utils.data import IterableDataset
+from torch.utils.data._utils import pin_memory, worker
+
+from runtime.errors import DatasetError, Timeout
+
+log = logging.getLogger(__name__)
+
+_DEATHS = 3
+_SETTINGS = (
+    "dataset",
+    "collate_fn",
+    "worker_init_fn",
+    "batch_size",
+    "drop_last",
+    "_auto_collation",
+)
+
+
+class _Helper:
+    """One place in the round. `asked`: the requests that are not answered; `given`: the batches of this loop so far."""
+
+    def __init__(self, loader: Any, number: int, count: int, seed: int) -> None:
+        self._settings = {name: getattr(loader, name) for name in _SETTINGS}
+        self._context, self._timeout = (
+            loader.multiprocessing_context or torch.multiprocessing,
+            loader.timeout or None,
+        )
+        self._number, self._count, self._seed = number, count, seed + number
+        self.asked, self.given = deque[Any](), 0
+        self._start()
+
+    def _start(self) -> None:
+        self._pipe, its = self._context.Pipe()
+        # A stream must come again as it was; random changes to single samples should not.
+        seed = self._seed + self.given * self._count * (
+            not isinstance(self._settings["dataset"], IterableDataset)
+        )
+        with its:
+            self._process = self._context.Process(
+                target=_serve,
+                args=(its, self._settings, self._number, self._count, seed),
+                daemon=True,
+            )
+            self._process.start()
+        self.stop = weakref.finalize(self, _stop, self._process, self._pipe, os.getpid())
+
+    def ask(self, indices: Any) -> None:
+        self.asked.append((self.given + len(self.asked), indices))
+        with suppress(OSError):  # `answer` finds that it has died
+            self._pipe.send(self.asked[-1])
+
+    def answer(self) -> tuple[str, Any]:
+        for _ in range(_DEATHS):
+            if not (ready := wait([self._pipe, self._process.sentinel], self._timeout)):
+                raise Timeout(
+                    f"the DataLoader's timeout: no batch within {self._timeout} s",
+                    self._timeout or 0.0,
+                )
+            try:  # tensors are fetched from the helper while they are unpickled
+                if self._pipe in ready:
+                    answer: tuple[str, Any] = self._pipe.recv()
+                    self.asked.popleft()
+                    self.given += 1
+                    return answer
+            except (EOFError, OSError, RuntimeError):
+                if not wait([self._process.sentinel], 5.0):
+                    raise
+            self.stop()
+            code, again, self.asked = self._process.exitcode, self.asked, deque()
+            log.warning(
+                "helper %d of a DataLoader has died (exit code %s) and is replaced",
+                self._number,
+                code,
+            )
+            self._start()
+            for _, indices in again:
+                self.ask(indices)
+        self.stop()
+        raise DatasetError(
+            f"{_DEATHS} helpers in a row have died (exit code {code}) at one of the batches {[one for _, one in self.asked]!s:.200}"
+        )
+
+
+def _stop(process: Any, pipe: Connection, parent: int) -> None:
+    if os.getpid() == parent:
+        with pipe, suppress(OSError):
+            pipe.send(None)
+        process.join(0.2)  # one that is idle flushes its output
+        process.kill()
+        process.join(5.0)
+
+
+class Helpers:
+    """Stands in for the iterator of a `DataLoader`, which calls `_reset` for each later loop if its workers are persistent."""
+
+    def __init__(self, loader: Any, count: int, prefetch: int) -> None:
+        self._streams = isinstance(loader.dataset, IterableDataset)
+        self._count, self._prefetch = (
+            max(1, loader.num_workers) if self._streams else count,
+            prefetch,
+        )
+        self._pins, self._persistent = (
+            loader.pin_memory and torch.cuda.is_available(),
+            loader.persistent_workers,
+        )
+        self._helpers: list[_Helper] = []
+        self._reset(loader)
+
+    def _reset(self, loader: Any) -> None:
+        self._sampler = loader._index_sampler
+        self._indices = repeat(None) if self._streams else iter(self._sampler)
+        if not self._helpers or any(helper.asked for helper in self._helpers):
+            self._helpers.clear()
+            seed = int(torch.empty((), dtype=torch.int64).random_(generator=loader.generator))
+            self._helpers += [
+                _Helper(loader, number, self._count, seed) for number in range(self._count)
+            ]
+        self._turns = deque[_Helper]()
+        for helper in self._helpers:
+            helper.given = 0
+        for helper in self._helpers * self._prefetch:
+            self._ask(helper)
+
+    def _ask(self, helper: _Helper) -> None:
+        for indices in islice(self._indices, 1):
+            helper.ask(indices)
+            self._turns.append(helper)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __next__(self) -> Any:
+        while self._turns:
+            kind, value = self._turns[0].answer()
+            helper = self._turns.popleft()
+            if kind != "end":
+                self._ask(helper)
+                if kind == "error":
+                    value.reraise()
+                return pin_memory.pin_memory(value) if self._pins else value  # type: ignore[no-untyped-call]
+        if not self._persistent:
+            self._helpers.clear()
+        raise StopIteration
+
+
+def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, seed: int) -> None:
+    """A thread sends, so that requests are taken while an answer waits for room in the pipe."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    torch.set_num_threads(1)
+    torch.manual_seed(seed)
+    random.seed(seed)
+    np.random.seed(np.random.SeedSequence(seed).generate_state(4))
+    worker._worker_info = worker.WorkerInfo(
+        id=number, num_workers=count, seed=seed, dataset=settings["dataset"]
+    )
+    parent, answers, maker = os.getppid(), SimpleQueue[Any](), _Maker(settings, number)
+
+    def send() -> None:
+        with suppress(OSError):
+            while True:
+                pipe.send_bytes(answers.get())
+
+    threading.Thread(target=send, daemon=True).start()
+    with suppress(EOFError, ConnectionError):
+        while (
+            os.getppid() == parent
+            and (request := pipe.recv() if pipe.poll(1.0) else ()) is not None
+        ):
+            try:
+                if request:
+                    answers.put(ForkingPickler.dumps(maker.make(*request)))
+            except Exception:  # noqa: BLE001 - it is raised in the training process
+                answers.put(_failure(number))
+
+
+def _failure(number: int) -> bytes:
+    error = ExceptionWrapper(where=f"in DataLoader helper {number}")  # type: ignore[no-untyped-call]
+    if "<locals>" in error.exc_type.__qualname__:
+        error.exc_type = RuntimeError
+    return pickle.dumps(("error", error))
+
+
+class _Maker:
+    def __init__(self, settings: dict[str, Any], number: int) -> None:
+        self._dataset, self._collate, self._init, self._size, self._drop_last, self._batches = map(
+            settings.__getitem__, _SETTINGS
+        )
+        self._number = number
+        self._stream: Iterator[Any] | None = None
+
+    def make(self, given: int, indices: Any) -> tuple[str, Any]:
+        """`given`: how many batches this helper and those before it in its place have made in this loop."""
+        if self._init is not None:
+            self._init(self._number)
+            self._init = None
+        dataset, size = self._dataset, self._size or 1
+        if not isinstance(dataset, IterableDataset):
+            fetch = getattr(dataset, "__getitems__", None) or (
+                lambda some: [dataset[index] for index in some]
+            )
+            return "batch", self._collate(fetch(indices) if self._batches else dataset[indices])
+        if self._stream is None or not given:
+            self._stream = (item for item in islice(dataset, given * size, None))
+        if len(some := list(islice(self._stream, size))) < (size if self._drop_last else 1):
+            return "end", None
+        return "batch", self._collate(some if self._batches else some[0])

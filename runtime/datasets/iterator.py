@@ -1,0 +1,204 @@
+"""`ShardIterator`: a rank's ranges of samples, for programs that read or acknowledge by themselves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future
+from typing import Any, NamedTuple, Self
+
+from runtime.datasets.cursors import Dynamic, Ordered, Task, make_cursor
+from runtime.datasets.formats import FORMATS
+from runtime.datasets.registry import DatasetRegistry, ShardAssignment, look_up
+from runtime.errors import LeaseLost, MisuseError
+from runtime.given import whole
+
+
+class Shard(NamedTuple):
+    """A shard, or a slice of one, as in `ShardAssignment`. `position`: in ordered mode its step, counted from 0 in each epoch;
+    in dynamic mode its place among the epoch's shards."""
+
+    shard_id: int
+    file_paths: list[str]
+    start_sample: int
+    end_sample: int
+    position: int
+
+
+class ShardIterator:
+    """Gives `Shard`s to `for` or `async for`: one epoch for each loop, from `epoch` on.
+
+    "ordered": this rank's slice of each global batch of `batch_size`, in two parts where a shard ends. "dynamic": whole
+    shards, each leased until `ack`; the loop ends when the others have acknowledged theirs. `options`: as in `ShardedDataset`."""
+
+    def __init__(
+        self,
+        dataset_id: str,
+        epoch: int | None = None,
+        mode: str = "ordered",
+        *,
+        batch_size: int | None = None,
+        registry: DatasetRegistry | None = None,
+        **options: Any,
+    ) -> None:
+        self._dataset = look_up(dataset_id, registry)
+        self._cursor, self._index = (
+            make_cursor(self._dataset, mode, epoch, 0, options),
+            self._dataset.index,
+        )
+        if (batch_size is None) == (mode == "ordered"):
+            raise MisuseError(
+                "ordered mode needs batch_size=, that of all ranks together; dynamic mode gives whole shards, and takes none"
+            )
+        self._size = 1 if batch_size is None else whole("batch_size", batch_size, 1)
+        self._slices: Iterator[Shard] | None = None
+        self._last: Task | None = None
+        self._leasing: Future[Any] | None = None
+        """Outlives an `async for` that is cancelled, or its shard would be lost."""
+        self._records: tuple[int, list[Any]] = -1, []
+
+        self._skip_committed()
+
+    @property
+    def epoch(self) -> int:
+        """That of the loop that is under way, or else of the next."""
+        return self._cursor.epoch
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Shard:
+        if isinstance(self._cursor, Ordered):
+            self._slices = self._slices or self._ordered()
+            if shard := next(self._slices, None):
+                return shard
+        else:
+            while not (
+                answer := self._dataset.link.ask("ledger", self._request())
+            ) and self._dataset.ask("unleased", epoch=self.epoch):
+                pass
+            if answer:
+                return self._leased(answer)
+        self._slices = None
+        self._cursor.next_epoch()
+        self._skip_committed()
+        raise StopIteration
+
+    async def __anext__(self) -> Shard:
+        if isinstance(self._cursor, Ordered):
+            if shard := next(self, None):
+                return shard
+            raise StopAsyncIteration
+        while True:
+            self._leasing = self._leasing or self._dataset.link.submit("ledger", self._request())
+            await asyncio.wait({asyncio.wrap_future(self._leasing)})
+            asked, self._leasing = self._leasing, None
+            if answer := asked.result():
+                return self._leased(answer)
+            if not await asyncio.wrap_future(
+                self._dataset.link.submit(
+                    "ledger", self._dataset.message("unleased", epoch=self.epoch)
+                )
+            ):
+                self._cursor.next_epoch()
+                raise StopAsyncIteration
+
+    def read(self, shard: Shard | ShardAssignment) -> list[Any]:
+        """Its samples, in the order of the files."""
+        if self._records[0] != shard.shard_id:
+            self._index = self._index.scanned()
+            self._records = shard.shard_id, self._index.records(shard.shard_id)
+        base = shard.shard_id * self._index.shard_size
+        return list(
+            map(
+                FORMATS[self._index.format].decode,
+                self._records[1][shard.start_sample - base : shard.end_sample - base],
+            )
+        )
+
+    def ack(self, shard: Shard | None = None) -> None:
+        """That shard, or the last one given, is consumed. Raises `LeaseLost` if the dataset was set back meanwhile."""
+        if not isinstance(cursor := self._cursor, Dynamic):
+            raise MisuseError(
+                "in ordered mode, whole steps are acknowledged: by step_committed(), or by a checkpoint"
+            )
+        for task in list(cursor.leases):
+            if self._whole(task) == shard or (shard is None and task == self._last):
+                self._dataset.ask("ack", consumed=None, **cursor.leases.pop(task))
+                return
+        raise LeaseLost(
+            "this shard is not leased here: it is acknowledged already, or the dataset was set back"
+        )
+
+    def step_committed(self, step: int) -> None:
+        """This rank has done the steps up to this `position`. New iterators begin after what all ranks have committed."""
+        if not isinstance(cursor := self._cursor, Ordered):
+            raise MisuseError("dynamic mode has no steps: ack() each shard")
+        if (last := self._last) is None or (
+            ago := last.first // self._size - whole("step", step, 0)
+        ) < 0:
+            raise MisuseError(
+                f"step {step} has not been given out: steps are the shards' .position"
+            )
+        position = last.first - (ago - 1) * self._size if ago else last.last
+        self._dataset.ask(
+            "reach", epoch=last.epoch, rank=cursor.rank, world=cursor.world, position=position
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """What was given out (ordered) or acknowledged (dynamic). In dynamic mode all ranks call it, unless `alone=True`."""
+        return self._cursor.state()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Go on from there. In dynamic mode all ranks call it, and older leases are void."""
+        self._cursor.load(state)
+        self._rewind()
+
+    def reset(self) -> None:
+        """Go back to the beginning of epoch 0, as `load_state_dict` would."""
+        self._cursor.reset()
+        self._rewind()
+
+    def close(self) -> None:
+        """Give back the shards that are not acknowledged, as the end of the process does."""
+        asked, self._leasing = self._leasing, None
+        if asked and (answer := asked.result()):
+            self._leased(answer)
+        self._cursor.release()
+
+    def _skip_committed(self) -> None:
+        if isinstance(self._cursor, Ordered):
+            self._cursor.begin = self._dataset.ask("reached", epoch=self.epoch), 0
+
+    def _request(self) -> dict[str, Any]:
+        assert isinstance(self._cursor, Dynamic)
+        return self._cursor.request()
+
+    def _rewind(self) -> None:
+        self._slices = self._leasing = None
+        if isinstance(self._cursor, Ordered):
+            self._dataset.ask("rewind")
+
+    def _ordered(self) -> Iterator[Shard]:
+        order = self._index.order(self.epoch)
+        for task in self._cursor.tasks(self._size):
+            for place, start, end in order.runs(task.start, task.end):
+                self._last, self._cursor.mark = task, (task, order.start(place) + end)
+                yield self._shard(order.shards[place], start, end, task.first // self._size)
+
+    def _leased(self, answer: list[int]) -> Shard:
+        assert isinstance(self._cursor, Dynamic)
+        self._last = self._cursor.leased(answer)
+        return self._whole(self._last)
+
+    def _whole(self, task: Task) -> Shard:
+        order = self._index.order(task.epoch)
+        ((place, start, end),) = order.runs(task.start, task.end)
+        return self._shard(order.shards[place], start, end, place)
+
+    def _shard(self, number: int, start: int, end: int, position: int) -> Shard:
+        base = number * self._index.shard_size
+        return Shard(number, self._index.paths(number), base + start, base + end, position)

@@ -1,0 +1,83 @@
+"""`DataLoaderIter`: the batches of a torch `DataLoader`, made in helper processes."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from copy import copy
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from runtime.errors import MisuseError
+from runtime.given import whole
+
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+
+T = TypeVar("T")
+
+
+class DataLoaderIter(Generic[T]):
+    """Gives the batches of `dataloader` in their order, each loop from the beginning. `num_actors` processes read
+    its dataset and collate, each up to `prefetch` batches ahead; `dataloader` itself stays as it is. A process that dies is
+    replaced, and no batch is lost.
+    An `IterableDataset` is read by as many as `dataloader` has workers, and at least by one: it may not know how to
+    share its samples out, and each process would give all of them.
+    """
+
+    def __init__(self, dataloader: DataLoader[T], num_actors: int = 4, prefetch: int = 2) -> None:
+        from torch.utils.data import DataLoader, IterableDataset
+
+        if not isinstance(dataloader, DataLoader):
+            raise MisuseError(f"DataLoaderIter takes a DataLoader, not {type(dataloader).__name__}")
+        processes, prefetch = whole("num_actors", num_actors, 1), whole("prefetch", prefetch, 1)
+        self._loader = loader = copy(dataloader)
+        loader.num_workers = (
+            max(1, loader.num_workers) if isinstance(loader.dataset, IterableDataset) else processes
+        )
+        loader.prefetch_factor, loader._iterator = (
+            prefetch,
+            None,
+        )  # those of persistent workers are not shared
+        if type(loader)._get_iterator.__module__ in (
+            "torch.utils.data.dataloader",
+            __name__,
+        ):  # else it has its own workers
+            vars(loader)["_get_iterator"] = partial(
+                _helpers, weakref.proxy(loader), processes, prefetch
+            )
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(self._loader)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+
+def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], None]:
+    """Make every `DataLoader` of this process work as a `DataLoaderIter`; one that has `num_workers` keeps that number.
+    Gives a function that undoes it."""
+    from multiprocessing import current_process
+
+    from torch.utils.data import DataLoader
+
+    before, processes, prefetch = (
+        DataLoader._get_iterator,
+        whole("num_actors", num_actors, 1),
+        whole("prefetch", prefetch, 1),
+    )
+
+    def iterator(loader: Any) -> Any:
+        if current_process().daemon:  # a helper can have none
+            return before(loader)
+        return _helpers(loader, loader.num_workers or processes, loader.prefetch_factor or prefetch)
+
+    patch = partial(setattr, DataLoader, "_get_iterator")
+    patch(iterator)
+    return partial(patch, before)
+
+
+def _helpers(loader: Any, processes: int, prefetch: int) -> Any:
+    from runtime.datasets.helpers import Helpers
+
+    return Helpers(loader, processes, prefetch)

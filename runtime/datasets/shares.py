@@ -1,0 +1,157 @@
+"""Divides shards or files among workers: balanced, with the fewest moves, and the same wherever it is computed.
+
+The workers are added one by one, and each takes its share from those that have most. So the answer for 101 workers
+differs from that for 100 only in what the last one has, and nobody has to remember the earlier answer.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+
+from runtime.control.messages import listed
+from runtime.datasets.order import shuffled
+from runtime.datasets.ring import checked_weight
+from runtime.errors import MisuseError
+from runtime.given import whole
+
+MOST_SHARDS = 1_000_000
+_TRIES = 16
+Changes = tuple[tuple[str, float], ...]
+"""Workers with their weights in the order of their coming; weight 0 removes one."""
+
+
+class _Division:
+    def __init__(self, sizes: Sequence[int]) -> None:
+        self._sizes = sizes
+        self.shares: dict[str, list[int]] = {}
+        self._load: dict[str, int] = {}
+        self._weight: dict[str, float] = {}
+        self._number: dict[str, int] = {}
+        """Breaks ties, so that names do not count."""
+        self._givers: list[tuple[float, int, str]] = []
+        """A heap of those that have more than one item, the fullest first."""
+
+    def change(self, worker: str, weight: float) -> None:
+        if self._weight.get(worker, 0) == weight:
+            return
+        if worker in self.shares:
+            self._remove(worker)
+        if weight:
+            self._add(worker, weight)
+
+    def _add(self, new: str, weight: float) -> None:
+        own = [] if self.shares else list(range(len(self._sizes)))
+        self._number.setdefault(new, len(self._number))
+        self.shares[new], self._weight[new], self._load[new] = (
+            own,
+            weight,
+            sum(self._sizes) if own else 0,
+        )
+        passed = [new]
+        while self._givers and len(passed) < _TRIES:
+            fullness, _, giver = heapq.heappop(self._givers)
+            size = self._sizes[self.shares[giver][-1]]
+            if (self._load[new] + size) / weight >= -fullness:
+                passed.append(giver)
+                continue
+            own.append(self.shares[giver].pop())
+            self._load[new] += size
+            self._load[giver] -= size
+            self._offer(giver)
+        own.sort()
+        for worker in passed:
+            self._offer(worker)
+
+    def _remove(self, gone: str) -> None:
+        left, _ = self.shares.pop(gone), self._weight.pop(gone)
+        takers = sorted((self._load[w] / self._weight[w], self._number[w], w) for w in self.shares)
+        for item in left if takers else ():
+            _, number, taker = takers[0]
+            self.shares[taker].append(item)
+            self._load[taker] += self._sizes[item]
+            heapq.heapreplace(takers, (self._load[taker] / self._weight[taker], number, taker))
+        self._givers = []
+        for worker, share in self.shares.items():
+            share.sort()
+            self._offer(worker)
+
+    def _offer(self, worker: str) -> None:
+        if len(self.shares[worker]) > 1:
+            heapq.heappush(
+                self._givers,
+                (-self._load[worker] / self._weight[worker], -self._number[worker], worker),
+            )
+
+
+@lru_cache(4)
+def _divided(sizes: tuple[int, ...] | int, changes: Changes) -> Mapping[str, list[int]]:
+    """`sizes`: the largest first, or the number of equal ones."""
+    division = _Division([1] * sizes if isinstance(sizes, int) else sizes)
+    for change in changes:
+        division.change(*change)
+    return division.shares
+
+
+def id_of(worker: int | str, changes: Changes) -> str:
+    """A number is a rank: workers count in the order in which they first came."""
+    known = list(dict(changes))
+    if worker in known:
+        return worker
+    if isinstance(worker, str) or whole("worker_rank", worker, 0) >= len(known):
+        raise MisuseError(
+            f"there is no worker {worker!r}; there are {len(known)}: {listed(list(map(str, known)), 8)}"
+        )
+    return known[worker]
+
+
+def share_of(
+    worker: int | str, changes: Changes, order: Sequence[int], sizes: Sequence[int] | None = None
+) -> list[int]:
+    """The items of `order` that fall to a worker, in that order; none if it was removed. `sizes`: by item."""
+    worker = id_of(worker, changes)
+    if sizes is None:
+        return [order[place] for place in _divided(len(order), changes).get(worker, ())]
+    ranked = sorted(order, key=lambda item: -sizes[item])
+    own = {
+        ranked[place]
+        for place in _divided(tuple(max(1, sizes[item]) for item in ranked), changes).get(
+            worker, ()
+        )
+    }
+    return [item for item in order if item in own]
+
+
+class ShardManager:
+    """The assignment of a `DatasetRegistry`, without one. Processes that make the same calls get the same answers."""
+
+    def __init__(
+        self,
+        dataset_id: str,
+        total_shards: int,
+        workers: Iterable[str] = (),
+        seed: int | None = None,
+        shuffle: bool = False,
+    ) -> None:
+        self.dataset_id, self.total_shards = dataset_id, whole("total_shards", total_shards, 0)
+        if self.total_shards > MOST_SHARDS:
+            raise MisuseError(f"total_shards={total_shards}: at most {MOST_SHARDS:,} are allowed")
+        if isinstance(workers, int | str):
+            raise MisuseError(f"workers={workers!r}: give a list of ids, or range(n)")
+        self._seed = whole("seed", seed or 0, 0) if shuffle else None
+        self._changes: Changes = tuple((worker, 1) for worker in workers)
+
+    def add_worker(self, worker_id: str, weight: float = 1) -> None:
+        """It takes its share from the others, and nothing else moves."""
+        self._changes += ((worker_id, checked_weight(weight)),)
+
+    def remove_worker(self, worker_id: str) -> None:
+        """Its shards go to the others, and nothing else moves."""
+        self._changes += ((id_of(worker_id, self._changes), 0),)
+
+    def assign_shards(self, epoch: int, worker: int | str) -> list[int]:
+        """The shards of a worker, given by id or rank. At equal weights, shares differ by one shard at most."""
+        return share_of(
+            worker, self._changes, shuffled(self.total_shards, self._seed, whole("epoch", epoch, 0))
+        )

@@ -1,0 +1,82 @@
+"""Keeps the job's record on the master's host up to date, so that commands find hosts that join and workers that move."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from runtime import aio
+from runtime.errors import ConfigError
+from runtime.host.starting import Ask
+from runtime.processes.disks import in_a_home
+from runtime.status import jobs
+from runtime.status.records import JobEndpoint
+
+_NAME = "@record"
+
+
+class RecordKeeper(aio.Service):
+    """Writes one version after the other, and skips those that are out of date by then."""
+
+    def __init__(self) -> None:
+        super().__init__("record")
+        self._record: JobEndpoint | None = None
+        self._written: JobEndpoint | None = None
+        self._nodes: Sequence[Mapping[str, Any]] = ()
+        self.peer = ""
+        """The job's first agent, which tells it from others of its id."""
+        self._writing = asyncio.Lock()
+
+    def take(self, record: JobEndpoint, *, written: bool) -> None:
+        """The launcher's record; `written`: it is on this host already."""
+        self._record, self._written = record, record if written else None
+        self.update(self._nodes)
+
+    def share(self, ask: Ask) -> None:
+        """Keep the record in the control plane, for later masters."""
+        assert self._record is not None
+        self.spawn(
+            ask(
+                "directory",
+                {
+                    "op": "register",
+                    "name": _NAME,
+                    "last": True,
+                    "value": jobs.to_plain(self._record),
+                },
+            ),
+            "share",
+        )
+
+    def inherit(self, ask: Ask) -> None:
+        async def fetch() -> None:
+            record = jobs.from_plain(
+                (await ask("directory", {"op": "lookup", "name": _NAME, "quiet": True}))["value"]
+            )
+            self.peer = record.peer
+            self.take(record, written=False)
+
+        if self.running:
+            self.spawn(fetch(), "inherit")
+
+    def update(self, nodes: Sequence[Mapping[str, Any]]) -> None:
+        """The control plane's nodes have changed."""
+        self._nodes = nodes
+        if self.running:
+            self.spawn(self._write(), "write")
+
+    async def _write(self) -> None:
+        async with self._writing:
+            if (
+                self._record
+                and (new := jobs.with_nodes(self._record, self._nodes)) != self._written
+            ):
+                self._written = new
+                with suppress(ConfigError, OSError):
+                    await in_a_home(partial(jobs.register, new), 1.0)
+
+    async def _on_close(self) -> None:
+        await self._write()

@@ -1,0 +1,296 @@
+"""The launcher of a host that joins a job: `peer-runtime join`, and every node but the first that is started by hand.
+
+It gets a *welcome* from the first agent, at the door or at the endpoint (`rendezvous.py`), and starts an agent with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import socket
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from runtime.control.failures import HOST_LOST
+from runtime.errors import ConfigError, MisuseError, RendezvousError
+from runtime.host.ports import is_free
+from runtime.launcher import byhand, greeting, queries, rendezvous
+from runtime.launcher.addresses import Chosen, candidates, choose_addresses
+from runtime.launcher.around import source_towards
+from runtime.launcher.assigning import assign, record
+from runtime.launcher.dial import way_to
+from runtime.launcher.entrance import entrance
+from runtime.launcher.link import AgentLink, HostsFailed
+from runtime.launcher.options import LaunchOptions
+from runtime.launcher.prepare import node_of, workers_on
+from runtime.launcher.session import Event, Listener, Session
+from runtime.launcher.ssh import DialSettings, forwarded
+from runtime.launcher.visit import visit
+from runtime.plan.assignment import Assignment
+from runtime.plan.devices import MASK
+from runtime.plan.entries import looked_up
+from runtime.plan.hosts import is_local, parse_hosts
+from runtime.plan.plan import Facts, Plan, rooms_of
+from runtime.status import jobs
+from runtime.status.records import JobHost
+
+_AGAIN_S, _SAY_EVERY_S, _RESOLVE_S = 0.5, 30.0, 5.0
+
+
+class Welcome(NamedTuple):
+    """The first host's assignment, as far as it holds for all hosts; and its slots."""
+
+    common: Assignment
+    slots: int | None
+
+
+class _NobodyThere(RendezvousError):
+    code = HOST_LOST
+
+
+async def find_job(
+    options: LaunchOptions, facts: Facts, listener: Listener, held: ExitStack
+) -> Welcome | None:
+    """None: this node is the first one, as long as `held` is open. Raises `RuntimeFault`."""
+    if options.join is not None and options.rdzv_endpoint is None:
+        told: dict[str, Any] | None = await _at_door(options, facts)
+    else:
+        told = await _at_endpoint(options, facts, listener, held)
+    if told is None:
+        return None
+    if not told["hello"]:
+        raise ConfigError(
+            "that job has one host and opens no port; start it with --join-timeout SECONDS to let hosts join"
+        )
+    first = greeting.Hello(**told["hello"])
+    if failures := greeting.check(
+        {first.hostname: first._replace(addresses=())}, greeting.describe({})
+    ):
+        raise HostsFailed.of(failures)
+    return Welcome(pickle.loads(told["assignment"]), told["slots"])
+
+
+async def _at_door(options: LaunchOptions, facts: Facts) -> dict[str, Any]:
+    settings = ssh_settings(options, facts)
+    if options.hosts is None:
+        try:
+            job = await queries.find(options.join)
+            first, others = await entrance(job), job.hosts
+        except MisuseError as error:
+            raise MisuseError(f"{error}; --host names the host of the job's master") from None
+    else:
+        host = parse_hosts(options.hosts, "--host")[0]
+        way = way_to(host, settings)
+        async with visit(JobHost(host.name, "", way=way, machine=host.name)) as ask:
+            others = jobs.from_plain((await ask("record", job=options.join))["record"]).hosts
+        first = min(
+            others, key=lambda one: (one.lost, host.name not in (one.name, one.machine))
+        )._replace(way=way)
+    async with visit(first) as ask:
+        if "gone" in (told := await ask("welcome")):
+            raise MisuseError(
+                f"job {options.join} has ended, or is asked elsewhere than on its first host, {first.name}"
+            )
+    roles = pickle.loads(told["assignment"]).job.roles.values()
+    asks = any(role.resource.accelerator and not role.resource.implied for role in roles)
+    if (asks or facts.gpu_count) and MASK not in facts.env:
+        await _refuse_member(list(others))
+    return told
+
+
+async def _refuse_member(hosts: list[JobHost]) -> None:
+    """A machine that joined twice would give its devices out twice."""
+    for host in filter(jobs.is_here, hosts):
+        async with visit(host) as ask:
+            if not host.lost and (await ask("left", within=0))["left"]:
+                raise ConfigError(
+                    f"this machine is in the job already, as {host.name}; run join on the new host"
+                )
+
+
+async def _at_endpoint(
+    options: LaunchOptions, facts: Facts, listener: Listener, held: ExitStack
+) -> dict[str, Any] | None:
+    """Nodes come in any order, and the endpoint's name may not resolve before its own node runs."""
+    at, key, clock = (
+        byhand.endpoint(options),
+        facts.env.get(byhand.KEY, ""),
+        asyncio.get_running_loop().time,
+    )
+    limit = byhand.seconds(options, "join_timeout")
+    until, say_at = clock() + limit, clock() + 4 * _AGAIN_S
+    while True:
+        if options.join is None and await _may_be_first(options, facts) and _claim(at[1], held):
+            return None
+        if options.join is None and byhand.node_rank(options) == 0:
+            raise ConfigError(
+                f"port {at[1]} is in use here, where --node-rank 0 is to listen; give all nodes another one"
+            )
+        try:
+            return await rendezvous.knock(
+                at, options.join or options.job_id, key, options.port_range
+            )
+        except OSError as error:
+            why = (
+                f"the first node at {at[0]}:{at[1]} ({error.strerror or str(error) or 'no answer'})"
+            )
+        if clock() >= until:
+            raise _NobodyThere(
+                f"waited {limit:g} s for {why}; if that is this node, say --rdzv-conf is_host=1"
+            )
+        if clock() >= say_at:
+            say_at = clock() + _SAY_EVERY_S
+            await listener(Event("message", f"waiting up to {limit:g} s for {why}"))
+        await asyncio.sleep(_AGAIN_S)
+
+
+async def _may_be_first(options: LaunchOptions, facts: Facts) -> bool:
+    if (said := options.rdzv_conf.get("is_host")) is not None:
+        return said.lower() in ("1", "true", "t", "yes", "y")
+    if (rank := byhand.node_rank(options)) is not None:
+        return rank == 0
+    names = [byhand.endpoint(options)[0]]
+    with suppress(OSError, UnicodeError):
+        async with asyncio.timeout(_RESOLVE_S):
+            found = await asyncio.get_running_loop().getaddrinfo(names[0], None)
+        names += [str(at[0]) for *_, at in found]
+    return any(is_local(name, facts.own_names) for name in names)
+
+
+def _claim(port: int, held: ExitStack) -> bool:
+    """Of several launchers on the endpoint's machine one wins. An abstract socket is a lock with a port's scope."""
+    with ExitStack() as trial, suppress(OSError):
+        trial.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0peer-runtime-endpoint-{port}")
+        if is_free(port):
+            held.push(trial.pop_all())
+            return True
+    return False
+
+
+async def first_address(link: AgentLink, options: LaunchOptions) -> Chosen:
+    """Of the first node: the one that the endpoint stands for, if it has that."""
+    host, name = byhand.endpoint(options)[0], link.host.name
+    assert link.hello is not None
+    if not options.iface and (is_local(host, ()) or not link.hello.addresses):
+        return Chosen({name: "127.0.0.1"}, {name: "lo"})
+    link.host = replace(link.host, addr=host)
+    return await choose_addresses([link], options.iface)
+
+
+def ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
+    """How the first host is reached from here, and this one by commands."""
+    return DialSettings(
+        facts.python,
+        facts.cwd,
+        ssh_port=options.ssh_port,
+        ssh_config=options.ssh_config,
+        ssh_args=options.ssh_args,
+    )
+
+
+async def session(
+    options: LaunchOptions,
+    facts: Facts,
+    welcome: Welcome,
+    plan: Plan | None,
+    link: AgentLink,
+    listener: Listener,
+) -> Session:
+    """`plan`: of a node that is started by hand, which runs its own command line. Raises `ConfigError`."""
+    common, name = welcome.common, link.host.name
+    chosen = _own_address(link, options, common)
+    if plan is None:
+        own, node = _like_the_first(options, facts, welcome, link, chosen)
+    else:
+        _refuse_unlike(options, plan, common)
+        (own,) = assign(options, plan, common.settings, [link], chosen, facts)
+        shared = (
+            "job_id",
+            "first",
+            "control",
+            "security",
+            "accept_from",
+            "node_rank",
+            "endpoint",
+            "ports",
+        )
+        own, node = (
+            replace(own, **{key: getattr(common, key) for key in shared}),
+            plan.begin["nodes"][0],
+        )
+    job = record([link], [own], ssh_settings(options, facts))
+    own = replace(own, entry={**node, "record": job.hosts[0]._asdict()})
+    await listener(
+        Event(
+            "message",
+            f"{name} joins job {job.job_id} ({job.name}) of {common.first}; logs in {job.log_dir}",
+        )
+    )
+    return Session([link], [own], job, listener)
+
+
+def _own_address(link: AgentLink, options: LaunchOptions, common: Assignment) -> Chosen:
+    assert link.hello is not None
+    name, advice = link.host.name, "start it with --join-timeout SECONDS to let other hosts join"
+    if not common.address:
+        raise ConfigError(f"job {common.job_id} opens no port; {advice}")
+    try:
+        source = source_towards(common.address)
+    except OSError as error:
+        raise ConfigError(
+            f"no route to {common.first} at {common.address}: {error.strerror}"
+        ) from None
+    if common.accept_from and source not in common.accept_from:
+        raise ConfigError(
+            f"job {common.job_id} takes connections only from the hosts that it started with; {advice}"
+        )
+    if is_local(source, ()):
+        return Chosen({name: source}, {name: "lo"})
+    if not (fitting := candidates(link.hello.addresses, [source], options.iface)):
+        raise ConfigError(f"--iface {','.join(options.iface)}: this host has no such address")
+    return Chosen(
+        {name: fitting[0].address}, {name: fitting[0].interface}, wished=bool(options.iface)
+    )
+
+
+def _like_the_first(
+    options: LaunchOptions, facts: Facts, welcome: Welcome, link: AgentLink, chosen: Chosen
+) -> tuple[Assignment, dict[str, Any]]:
+    assert link.hello is not None
+    common, name = welcome.common, link.host.name
+    scripts = {n: role for n, role in common.job.roles.items() if role.entry.form == "script"}
+    looked_up(
+        replace(common.job, roles=scripts), common.workdir
+    )  # a worker that lacks its script would end the job
+    if problems := greeting.describe({"workdir": common.workdir}).problems:
+        raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
+    env = {**facts.env, **forwarded(common.env), **chosen.variables(name)}
+    output = replace(common.output, console={}, several_hosts=True, colour=options.colour)
+    own = replace(
+        common,
+        host=name,
+        address=chosen.address[name],
+        job_dir=link.hello.job_dir,
+        env=env,
+        output=output,
+    )
+    slots = (options.nproc_per_node and workers_on(options, link.host, facts)) or 0
+    (room,) = rooms_of(common.job, [replace(link.host, slots=slots or welcome.slots)], facts)
+    if common.hello["gpu_count"] and not facts.gpu_count:
+        room = room._replace(devices=())
+    return own, node_of(room, slots)
+
+
+def _refuse_unlike(options: LaunchOptions, plan: Plan, common: Assignment) -> None:
+    here, there = (", ".join(sorted(job.roles)) for job in (plan.job, common.job))
+    if here != there:
+        raise ConfigError(
+            f"this node has the roles {here}, but the job on {common.first} has {there}; for several roles give all nodes the same --job"
+        )
+    for name, role in plan.job.roles.items() if options.job_file else ():
+        other = common.job.roles[name]
+        if role.kind != other.kind or (role.kind == "simple" and role.total != other.total):
+            raise ConfigError(
+                f"role {name} has another kind or total on {common.first}; give all nodes the same --job"
+            )

@@ -1,0 +1,290 @@
+"""What commands and programs ask a job that runs or has ended: find it, its status, its logs, its end.
+
+All of it goes through `visit`. No host waits for another, and one that cannot be asked is named with the reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, nullcontext, suppress
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+from runtime import aio
+from runtime.control.failures import STOPPED
+from runtime.errors import Closed, MisuseError, RuntimeFault
+from runtime.launcher.dial import allow_links, way_like
+from runtime.launcher.entrance import at_entrance, entrance
+from runtime.launcher.visit import Ask, visit
+from runtime.processes.disks import on_disk
+from runtime.status import jobs, logfiles
+from runtime.status.logfiles import Piece, Query
+from runtime.status.outcome import from_plain
+from runtime.status.overview import job_status
+from runtime.status.records import Ended, JobEndpoint, JobHost, JobStatus, Missing
+from runtime.status.report import Outcome
+
+_LOGINS = 8
+_RECORDS_S = 15.0
+_WAIT_S, _FOLLOW_S = 2.0, 0.2
+_STOP_MARGIN_S = 8.0
+"""What a job may take to end beyond the time that its workers were given."""
+
+T = TypeVar("T")
+Seen = JobStatus | Ended | Missing
+
+
+async def records(read: Callable[..., T], *args: Any) -> T:
+    """Read files about jobs. Raises `RuntimeFault` when their disk hangs."""
+    try:
+        return await on_disk(read, *args, limit=_RECORDS_S)
+    except OSError as error:
+        raise RuntimeFault(
+            f"cannot read the home directory or the log folder: {error.strerror}; a job can still be ended by signalling its launcher"
+        ) from None
+
+
+async def _if_in_time(work: Callable[..., T], *args: Any) -> T | None:
+    with suppress(OSError):
+        return await on_disk(work, *args, limit=_WAIT_S)
+    return None
+
+
+async def find(which: str | None, *, only: bool = False) -> JobEndpoint:
+    """Of the `jobs.matching`, the newest that runs, or else the newest. Raises as that does, and `MisuseError` for a
+    name that several running jobs have; with `only` also for no name."""
+    meant = await records(jobs.matching, which)
+    if len(meant) == 1 or (
+        which is None and not only and isinstance(await look(meant[0]), JobStatus)
+    ):
+        return meant[0]
+    seen = zip(meant, await look_at_all(meant), strict=True)
+    runs = [job for job, status in seen if isinstance(status, JobStatus)]
+    if (which is not None or only) and len(runs) > 1:
+        raise MisuseError(jobs.several(which, runs))
+    return (runs or meant)[0]
+
+
+async def look_at_all(some: Sequence[JobEndpoint]) -> list[Seen]:
+    """`look` at each."""
+    gate = asyncio.Semaphore(_LOGINS)
+    return await asyncio.gather(*(look(job, gate=gate) for job in some))
+
+
+async def look(
+    job: JobEndpoint,
+    again: Callable[[JobStatus], bool] | None = None,
+    every_s: float = 1.0,
+    gate: asyncio.Semaphore | None = None,
+) -> Seen:
+    """How the job stands. While it runs and `again` says so of its status, it is asked again."""
+    if known := await _if_in_time(jobs.outcome, job):
+        return known
+
+    async def watch(host: JobHost, ask: Ask) -> Seen:
+        while "gone" not in (found := await ask("status")):
+            status = job_status(job, found, found["hosts"], datetime.now(UTC).timestamp())
+            if again is None or not again(status):
+                return status
+            await ask("left", within=every_s)
+        return await _how_it_ended(job, host, ask)
+
+    try:
+        return await at_entrance(job, watch, gate)
+    except RuntimeFault as error:
+        who = job.names[0] if len(job.hosts) < 3 else "its hosts"
+        return Missing(
+            "unknown", f"{who} cannot be asked ({error}); whether the job runs is not known"
+        )
+
+
+async def _how_it_ended(job: JobEndpoint, first: JobHost, ask: Ask) -> Ended | Missing:
+    lives = (await ask("left", within=2 * _WAIT_S))["left"]  # it may be ending just now
+    if found := await ask("outcome", peer=job.peer):
+        end = Ended(from_plain(found["outcome"]), found["at"])
+        await _if_in_time(jobs.remember, job, *end)
+        return end
+    if lives:
+        agent = f"process {first.process[0]} on {first.name}"
+        return Missing("unknown", f"its agent ({agent}) lives, but does not answer")
+    where = f"{first.log_dir} on {first.name}"
+    return Missing("lost", f"its control plane is gone; how it ended is not in {where}")
+
+
+async def until_gone(ask: Ask) -> None:
+    """Wait until no process of the job is left on the host."""
+    while (await ask("left", within=_WAIT_S))["left"]:
+        pass
+
+
+async def refreshed(job: JobEndpoint) -> JobEndpoint:
+    """The job's newest record. Raises `RuntimeFault` when it cannot be asked."""
+    async with visit(await entrance(job)) as ask:
+        return await _newest(job, ask)
+
+
+async def _newest(job: JobEndpoint, ask: Ask) -> JobEndpoint:
+    """The record as that host or its agent has it: hosts may have joined, and workers may have moved."""
+    found = job
+    with suppress(RuntimeFault):
+        kept = jobs.from_plain((await ask("record", job=job.job_id))["record"])
+        found = kept if kept.peer == job.peer else job
+    if len(found.hosts) > 2:  # only the master writes the record
+        with suppress(RuntimeFault):
+            found = jobs.with_nodes(found, (await ask("nodes")).get("nodes", ()))
+    # We run the commands that lead to a host, so we take none from another machine.
+    ways = [host.way for host in job.hosts]
+    ways += [way_like(job.hosts[0], host.machine) for host in found.hosts[len(ways) :]]
+    return job._replace(
+        hosts=tuple(h._replace(way=w) for h, w in zip(found.hosts, ways, strict=False))
+    )
+
+
+async def wait(job: JobEndpoint) -> Ended | Missing:
+    """Wait for the job's end. Raises `RuntimeFault` when it cannot be asked."""
+    if known := await _if_in_time(jobs.outcome, job):
+        return known
+
+    async def outlast(host: JobHost, ask: Ask) -> Ended | Missing:
+        await until_gone(ask)
+        return await _how_it_ended(job, host, ask)
+
+    return await at_entrance(job, outlast)
+
+
+async def restart(job: JobEndpoint, role: str | None) -> None:
+    """Start the workers of a role (None: of all) anew; returns when the old ones are gone. Raises `Closed` when the job ends."""
+    async with visit(await entrance(job)) as ask:
+        await ask("restart", role=role)
+        while "gone" not in (found := await ask("status")):
+            if not any(m["due"] and role in (None, m["role"]) for m in found["members"]):
+                return
+            await asyncio.sleep(_FOLLOW_S)
+    raise Closed(f"job {job.job_id} has ended")
+
+
+def stop_limit(job: JobEndpoint, force: bool) -> float:
+    """Seconds that the job has to end by itself."""
+    return _WAIT_S if force else job.shutdown_timeout_s + _STOP_MARGIN_S
+
+
+async def stop(job: JobEndpoint, reason: str, *, force: bool) -> dict[str, list[str]]:
+    """End the job. Gives by host, in words, what is left of it there or why that is not known.
+
+    `force` kills the workers, and agents that do not end then. Without it, an agent that does not answer is a
+    `RuntimeFault`."""
+    told: dict[str, Any] = {}
+    with suppress(RuntimeFault) if force else nullcontext():
+        async with visit(await entrance(job)) as ask:
+            told = await ask("stop", reason=reason, force=force)
+            job = await _newest(job, ask)
+    job = job._replace(
+        hosts=tuple(
+            host for n, host in enumerate(job.hosts) if not (host.lost or n in told.get("lost", ()))
+        )
+    )
+    clock, gate = asyncio.get_running_loop().time, asyncio.Semaphore(_LOGINS)
+    until = clock() + stop_limit(job, force)
+
+    async def left_on(host: JobHost) -> list[str]:
+        try:
+            async with visit(host, gate) as ask:
+                while (left := (await ask("left", within=_WAIT_S))["left"]) and clock() < until:
+                    pass
+                if left and force:
+                    left = (await ask("left", within=_WAIT_S, kill=True))["left"]
+        except RuntimeFault as error:
+            return [] if host.joined else [f"{error}; what is left there is not known"]
+        return [f"process {pid} ({name}) is still there" for pid, name in left]
+
+    allow_links(len(job.hosts))
+    left = await asyncio.gather(*map(left_on, job.hosts))
+    if (
+        not ("gone" in told or left[0]) and (await look(job)).stage == "lost"
+    ):  # we have killed its agent
+        await _if_in_time(jobs.remember, job, Outcome(STOPPED, reason, job.job_id, job.name))
+    return dict(zip(job.names, left, strict=True))
+
+
+async def logs(
+    job: JobEndpoint,
+    query: Query,
+    show: Callable[[str, Piece | RuntimeFault], Awaitable[None]],
+    *,
+    follow: bool = False,
+) -> None:
+    """`show` what the workers printed, with their host; until the job ends if it is to `follow`. Of a host that cannot
+    be asked its error is shown."""
+    reading: set[tuple[str, str, int]] = set()
+    readers: dict[tuple[object, ...], JobHost] = {}  # by file: several hosts may see it
+    gate = asyncio.Semaphore(_LOGINS)
+
+    async def show_once(host: JobHost, piece: Piece) -> None:
+        if readers.setdefault(piece[:4], host) is host:
+            await show(job.host_of(piece.role, piece.rank, piece.attempt), piece)
+
+    async def read(host: JobHost) -> None:
+        try:
+            async with visit(host, gate) as ask:
+                positions, more = None, True
+                while more:
+                    more = follow  # before the read: after the job's end there is one more
+                    found = await ask("logs", query=query, positions=positions)
+                    positions, more = found["positions"], more or found["more"]
+                    for piece in map(Piece._make, found["pieces"]):
+                        await show_once(host, piece)
+                    await asyncio.sleep(_FOLLOW_S if more and not found["more"] else 0)
+        except RuntimeFault as error:
+            await show(host.name, error)
+
+    async def read_new_sources() -> None:
+        allow_links(len(job.hosts))
+        for source in await records(_log_sources, job, query, reading):
+            tasks.append(await stack.enter_async_context(aio.background(read(source), source.name)))
+
+    async def keep_up(host: JobHost, ask: Ask) -> Ended | Missing | None:
+        nonlocal job
+        while True:
+            runs = follow and (await ask("left", within=_WAIT_S / 2))["left"]
+            if (newest := await _newest(job, ask)) != job:
+                job = newest
+                await read_new_sources()
+            if not runs:
+                return await _how_it_ended(job, host, ask) if follow else None
+
+    tasks: list[asyncio.Task[None]] = []
+    async with AsyncExitStack() as stack:
+        await read_new_sources()
+        try:
+            if isinstance(end := await at_entrance(job, keep_up), Missing):
+                await show("the job", RuntimeFault(end.reason))
+        except RuntimeFault as error:
+            if follow:
+                await show("the job", error)
+        follow = False
+        await asyncio.gather(*tasks)
+
+
+def _log_sources(
+    job: JobEndpoint, query: Query, reading: set[tuple[str, str, int]]
+) -> list[JobHost]:
+    """The hosts to read from, with those ranks that are not in `reading` yet, to which they are added. This machine
+    stands in for all hosts whose files it sees."""
+    seen, shared, sources = logfiles.ranks(job.log_dir), list[tuple[str, int]](), []
+    for host in job.hosts:
+        ranks = tuple(
+            (role, n)
+            for role, n in host.ranks
+            if query.role in (None, role)
+            and query.rank in (None, n)
+            and (host.name, role, n) not in reading
+        )
+        reading.update((host.name, *rank) for rank in ranks)
+        if all((role, n, host.since.get(f"{role}-{n}", 0)) in seen for role, n in ranks):
+            shared += ranks
+        else:
+            sources.append(host._replace(ranks=ranks))
+    here = job.hosts[0]._replace(ranks=tuple(shared), machine=socket.gethostname())
+    return [here] * bool(shared) + sources

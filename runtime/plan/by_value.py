@@ -1,0 +1,78 @@
+"""Pickles functions and classes with their code where the receiver cannot import them: those of a script or notebook."""
+
+from __future__ import annotations
+
+import functools
+import marshal
+import sys
+import weakref
+from operator import attrgetter
+from types import CodeType, FunctionType
+from typing import Any
+
+import cloudpickle
+
+from runtime.wire import values
+
+_known = weakref.WeakSet[Any]()
+"""Classes and functions that have left or arrived by value."""
+
+
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """For a program that drives a job: no other process has its `__main__`."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, CodeType):  # cloudpickle drops the file name, which tracebacks need
+            return marshal.loads, (marshal.dumps(value),)
+        if type(value) is functools.cached_property:  # its lock cannot be pickled
+            return type(value), (value.func,), {"attrname": value.attrname}
+        if isinstance(value, functools._lru_cache_wrapper) and value.__module__ == "__main__":
+            return _cached, (value.__wrapped__, value.cache_parameters())
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented or len(reduced) < 6:
+            return reduced
+        _known.add(value)
+        make, arguments, state, _, _, fill = reduced
+        return make, arguments, (fill, state), None, None, _fill_once
+
+
+class _WorkersPickler(Pickler):
+    """The ranks of a script have the same `__main__`: what has a name there is sent by it."""
+
+    def reducer_override(self, value: Any) -> Any:
+        named = isinstance(value, type | FunctionType) and has_name(value) and value not in _known
+        return NotImplemented if named else super().reducer_override(value)
+
+
+def use(*, program: bool = False) -> None:
+    """From now on this process sends code. A worker needs to once it has got some."""
+    if values.PICKLER is not Pickler:
+        values.PICKLER = Pickler if program else _WorkersPickler
+
+
+def has_name(value: Any) -> bool:
+    """Whether its module has it under its name."""
+    try:
+        return attrgetter(value.__qualname__)(sys.modules[value.__module__]) is value
+    except (AttributeError, KeyError):
+        return False
+
+
+def _cached(function: Any, parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
+
+
+def _fill_once(made: Any, how: tuple[Any, Any]) -> None:
+    """cloudpickle would replace the methods and attributes of a class each time that an instance of it arrives."""
+    if made not in _known:
+        how[0](made, how[1])
+        _known.add(made)
+        use()
+        main = vars(sys.modules["__main__"])
+        # `torch.save` and `multiprocessing` look it up by name. A script's own globals stay as they are.
+        if (
+            made.__module__ == "__main__"
+            and values.PICKLER is not Pickler
+            and "__file__" not in main
+        ):
+            main.setdefault(made.__qualname__, made)

@@ -1,0 +1,63 @@
+"""What a program gives a job that workers cannot import: its own functions and classes, and its config."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import site
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import cloudpickle
+
+from runtime.job import Entry
+from runtime.plan.by_value import Pickler, has_name
+from runtime.plan.entries import files_of
+
+_LARGEST_MIB = 64
+
+
+def entry_of(given: Callable[..., Any]) -> Entry:
+    """By name where workers can import it, else by value. Raises as `pickled`."""
+    module = getattr(given, "__module__", None) or "__main__"
+    target = f"{module}:{getattr(given, '__qualname__', type(given).__name__)}"
+    if module != "__main__" and _on_path(module) and has_name(given):
+        return Entry("object", target)
+    return Entry("object", target, code=pickled(given))
+
+
+def pickled(value: Any) -> bytes:
+    """`value` with the code that it needs. Raises `ValueError` saying why it cannot be sent."""
+    name = getattr(value, "__module__", None) or "__main__"
+    loaded_by_hand = name != "__main__" and name in sys.modules and not _on_path(name)
+    if loaded_by_hand:  # as pytest loads tests
+        cloudpickle.register_pickle_by_value(sys.modules[name])
+    stream = io.BytesIO()
+    try:
+        Pickler(stream, protocol=5).dump(value)
+    except Exception as error:
+        hint = "make files, locks and connections inside the role (an operator: in open()), not in a global that it uses"
+        raise ValueError(f"cannot be sent to the workers ({error}); {hint}") from error
+    if stream.tell() > _LARGEST_MIB << 20:
+        raise ValueError(
+            f"has {stream.tell() >> 20} MiB with the globals that it uses, at most {_LARGEST_MIB}; "
+            "load models and data inside the role, or pass them in a call"
+        )
+    return stream.getvalue()
+
+
+def own_path() -> tuple[str, ...]:
+    """This program's `sys.path` with "" in place of Python's own folders, which may differ from host to host."""
+    installed = (os.path.dirname(os.__file__), *site.getsitepackages(), site.getusersitepackages())
+    path = (
+        folder
+        for folder in map(os.path.abspath, sys.path)
+        if not re.search(r"/python\d+\.zip$", folder)
+    )
+    return tuple("" if folder.startswith(installed) else folder for folder in path)
+
+
+def _on_path(module: str) -> bool:
+    return len(files_of(module, sys.path)) > module.count(".")

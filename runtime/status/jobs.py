@@ -1,0 +1,245 @@
+"""Jobs as they can be found again: a private file each, and how each one ended.
+
+`~/.runtime/jobs/<job id>/endpoint.json` (folder 0700, file 0600) names a job's hosts and the commands that lead there.
+A file that is not ours, or that others may write, is not believed, since we run those commands. How a job ended stands
+in `outcome.json`: in its log folder, from its first agent, or beside the endpoint, from whoever heard of it here.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import socket
+import stat
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from glob import glob
+from typing import IO, Any
+
+from runtime.errors import ConfigError, MisuseError
+from runtime.processes.disks import homes
+from runtime.status.outcome import FILE as OUTCOME
+from runtime.status.outcome import FORMAT, keep, read_kept
+from runtime.status.records import Ended, JobEndpoint, JobHost, Way
+from runtime.status.report import Outcome
+
+_FILE = "endpoint.json"
+_LARGEST = 16 * 1024 * 1024
+
+
+# Files
+
+
+def folder(job_id: str) -> str:
+    """Where a job's file is."""
+    places = _folders(job_id)
+    found = [path for place in places if os.path.exists(path := f"{place}/{_FILE}")]
+    return os.path.dirname(max(found, key=os.path.getmtime)) if found else places[0]
+
+
+def register(endpoint: JobEndpoint, home: str = "") -> None:
+    """Write a job's file, in one of the `homes`. Raises `OSError`."""
+    _write(os.path.join(_made(endpoint.job_id, home), _FILE), to_plain(endpoint))
+
+
+def claim(job_id: str, home: str) -> IO[bytes] | None:
+    """A lock on an id, until it is closed; None if another launcher has it. Raises `OSError`."""
+    lock = open(os.path.join(_made(job_id, home), "lock"), "ab")  # noqa: SIM115
+    with suppress(OSError):  # a file system without locks
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            lock.close()
+            return None
+    return lock
+
+
+def to_plain(endpoint: JobEndpoint) -> dict[str, Any]:
+    """What its file holds."""
+    return endpoint._asdict() | {
+        "format": FORMAT,
+        "hosts": [host._asdict() for host in endpoint.hosts],
+    }
+
+
+def from_plain(record: dict[str, Any]) -> JobEndpoint:
+    """What `to_plain` made, or a file of format 1, which knew the name of the launcher's machine only."""
+    hosts = []
+    for host in record["hosts"]:
+        if host.pop("local", False):
+            host["machine"] = record["machine"]
+        hosts.append(_host_from(host))
+    record.setdefault("command", "")
+    return JobEndpoint(*(record[key] for key in JobEndpoint._fields))._replace(hosts=tuple(hosts))
+
+
+def _host_from(host: Mapping[str, Any]) -> JobHost:
+    way = host["way"] and Way(host["way"][0], tuple(host["way"][1]))
+    ranks = tuple(map(tuple, host["ranks"]))
+    return JobHost(**{**host, "process": tuple(host["process"]), "ranks": ranks, "way": way})
+
+
+def with_nodes(job: JobEndpoint, nodes: Sequence[Mapping[str, Any]]) -> JobEndpoint:
+    """The record with what the control plane knows of the job's hosts (`control.roster.Node`)."""
+    hosts = [*job.hosts, *(_host_from(node["record"]) for node in nodes[len(job.hosts) :])]
+    for number, node in enumerate(nodes):
+        names = (name.rpartition("-") for name in node["started"])
+        hosts[number] = hosts[number]._replace(
+            name=node["name"],
+            ranks=tuple((role, int(rank)) for role, _, rank in names),
+            since={name: attempt for name, attempt in node["started"].items() if attempt},
+            lost=node["state"] == "lost",
+            joined=bool(node["record"]),
+        )
+    return job._replace(hosts=tuple(hosts))
+
+
+def open_log(job_id: str, home: str = "") -> IO[bytes]:
+    """A file in the job's folder, for what has no better place. Raises `OSError`."""
+    path = os.path.join(_made(job_id, home), "agent.log")
+    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600), "ab")
+
+
+def forget(job_id: str) -> None:
+    """Remove a job's file; its logs stay."""
+    shutil.rmtree(folder(job_id), ignore_errors=True)
+
+
+def read(job_id: str) -> JobEndpoint:
+    """Read a job's file. Raises `ConfigError` saying why it is not believed, or what is wrong with it."""
+    path = os.path.join(folder(job_id), _FILE)
+    try:
+        _refuse_strangers(os.lstat(os.path.dirname(path)), os.path.dirname(path), stat.S_ISDIR)
+        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from error
+    with open(fd, "rb") as file:
+        _refuse_strangers(os.fstat(fd), path, stat.S_ISREG)
+        text = file.read(_LARGEST)
+    try:
+        endpoint = from_plain(json.loads(text))
+        float(endpoint.started)
+        if endpoint.job_id != job_id:
+            raise ValueError(f"it is of job {endpoint.job_id!r}")
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise ConfigError(f"{path} is no endpoint file: {error!r}") from error
+    return endpoint
+
+
+def known() -> tuple[list[JobEndpoint], list[str]]:
+    """Every job that has a file, the newest first; and for each file that is not believed the reason."""
+    endpoints, refused = [], []
+    for job_id in sorted(_names()):
+        try:
+            endpoints.append(read(job_id))
+        except ConfigError as error:
+            refused.append(str(error))
+    return sorted(endpoints, key=lambda e: e.started, reverse=True), refused
+
+
+def matching(which: str | None) -> list[JobEndpoint]:
+    """The job of that id, else those of that name, else the only one whose id begins so; None: all. The newest first.
+
+    Raises `MisuseError` when there is none, and `ConfigError` for a file that is not believed."""
+    if which is not None and which in _names():
+        return [read(which)]
+    endpoints, refused = known()
+    meant = [e for e in endpoints if which is None or which == e.name]
+    if which is not None and not meant:
+        meant = [e for e in endpoints if e.job_id.startswith(which)]
+        if len(meant) > 1:
+            raise MisuseError(several(which, meant))
+    if not meant:
+        what = f"no job {which!r}" if which is not None else "no job"
+        raise MisuseError(
+            "\n".join(
+                (
+                    f"{what} was launched from here by this user ({socket.gethostname()}); ask where it was launched, or on its master's host",
+                    *refused,
+                )
+            )
+        )
+    return meant
+
+
+def is_here(host: JobHost) -> bool:
+    """Whether this machine is that host."""
+    return host.machine == socket.gethostname()
+
+
+def outcome(endpoint: JobEndpoint) -> Ended | None:
+    """How a job ended; None while it runs, and when nobody was left to say."""
+    return kept(endpoint.log_dir, endpoint.peer, endpoint.job_id)
+
+
+def kept(log_folder: str, peer: str, job_id: str) -> Ended | None:
+    """The outcome of the job whose first agent was `peer`, from its log folder or from a home."""
+    found = (read_kept(where, peer) for where in (log_folder, *_folders(job_id)))
+    return next(filter(None, found), None)
+
+
+def keep_in_home(how: Outcome, peer: str, home: str) -> None:
+    """For an outcome that the log folder does not take. Raises `OSError`."""
+    keep(how, peer, _made(how.job_id, home))
+
+
+def remember(endpoint: JobEndpoint, how: Outcome, at: float | None = None) -> None:
+    """Write down here how a job ended, where its first agent could not, or on another machine; `at`: when, if that
+    is not now. On a disk that takes nothing it is not remembered."""
+    if outcome(endpoint) is None:
+        where = folder(endpoint.job_id)
+        with suppress(OSError):
+            keep(how, endpoint.peer, where)
+            os.utime(os.path.join(where, OUTCOME), (at, at) if at else None)
+
+
+# Inside
+
+
+def _folders(job_id: str) -> list[str]:
+    return [os.path.join(home, "jobs", job_id) for home in homes()]
+
+
+def _made(job_id: str, home: str) -> str:
+    where = os.path.join(home or homes()[0], "jobs", job_id)
+    os.makedirs(os.path.dirname(where), mode=0o700, exist_ok=True)
+    os.makedirs(where, mode=0o700, exist_ok=True)
+    os.chmod(where, 0o700)
+    return where
+
+
+def _names() -> set[str]:
+    return {
+        os.path.dirname(file)
+        for place in _folders("")
+        for file in glob(f"*/{_FILE}", root_dir=place)
+    }
+
+
+def several(which: str | None, endpoints: list[JobEndpoint]) -> str:
+    what = f"{which!r} means several jobs" if which else "several jobs run"
+    lines = [f"  {e.job_id}  {e.name}  {e.command}".rstrip() for e in endpoints]
+    return "\n".join((f"{what}; which of them?", *lines))
+
+
+def _refuse_strangers(found: os.stat_result, path: str, kind: Any) -> None:
+    if not kind(found.st_mode):
+        raise ConfigError(f"{path} is not believed: it is no regular file or folder")
+    if found.st_uid != os.getuid():
+        raise ConfigError(f"{path} is not believed: it belongs to user {found.st_uid}")
+    if found.st_mode & 0o077:
+        mode = stat.S_IMODE(found.st_mode)
+        raise ConfigError(
+            f"{path} is not believed: its mode is {mode:04o}, others may have read or written it"
+        )
+
+
+def _write(path: str, record: Mapping[str, Any]) -> None:
+    """All of it or nothing, readable by us alone."""
+    new = f"{path}.{os.urandom(4).hex()}"
+    with open(new, "w", opener=partial(os.open, mode=0o600)) as file:
+        json.dump(record, file)
+    os.replace(new, path)

@@ -1,0 +1,129 @@
+"""SIGTERM in a worker: a request to stop for a program that looks for one, else the program's end."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from _thread import start_new_thread
+from collections.abc import Callable
+from contextlib import suppress
+from types import FrameType
+
+from runtime import entrypoint
+from runtime.processes import spawn
+
+_STOPPED = 128 + signal.SIGTERM
+_STUCK_S = 0.3
+
+
+class StopRequest:
+    """SIGTERM, as the program sees it.
+
+    Nobody looks at `should_stop`: the main thread gets `SystemExit(143)`; if it is stuck in code that
+    does not return to the interpreter, a helper thread ends the process instead. Somebody does look:
+    they decide, until the agent's patience ends.
+    """
+
+    def __init__(self, grace_s: float, deadline_link: str = "") -> None:
+        self._grace_s, self._link = grace_s, deadline_link
+        self._seen = False
+        self.event = threading.Event()
+        self.requested = False
+        self._deadline: float | None = None
+        self.watched = False
+        self._instead: Callable[[], None] | None = None
+
+    @property
+    def deadline(self) -> float | None:
+        """When the process is killed, as its agent has written down; else a guess."""
+        with suppress(OSError):
+            return self._deadline and float(os.readlink(self._link))
+        return self._deadline
+
+    def watch(self) -> None:
+        """The program looks for the request, so SIGUSR1 is one, too.
+
+        Slurm signals every process of a job. There it stays ignored, as the program's children inherit that; the agent
+        sends SIGTERM."""
+        if (
+            not self.watched
+            and threading.current_thread() is threading.main_thread()
+            and self._is_ours()
+        ):
+            before = signal.getsignal(signal.SIGUSR1)
+            if before is signal.SIG_DFL or (
+                before is signal.SIG_IGN and "SLURM_JOB_ID" not in os.environ
+            ):
+                signal.signal(signal.SIGUSR1, self._on_signal)
+        self.watched = True
+
+    def leave_to(self, instead: Callable[[], None]) -> None:
+        """From now on `instead` is called, in the signal handler: the main thread serves calls, or is
+        leaving already, and must not be interrupted."""
+        self._instead = instead
+        if self.requested:
+            instead()
+
+    def install(self) -> None:
+        """Take over SIGTERM. On the main thread only."""
+        wake, wakeup = os.pipe()
+        os.set_blocking(wakeup, False)
+        signal.signal(signal.SIGTERM, self._on_signal)
+        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+        # In a process that the program forks, its signals are its own business.
+        os.register_at_fork(after_in_child=self.give_back)
+        threading.Thread(
+            target=self._watch, args=(wake,), name="runtime-signals", daemon=True
+        ).start()
+
+    def give_back(self) -> None:
+        """SIGTERM ends the process again, as it does by default."""
+        if self._is_ours():
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.set_wakeup_fd(-1)
+
+    def _is_ours(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) == self._on_signal
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        first, self._seen = not self._seen, True
+        self._request()
+        if self._instead is not None:
+            self._instead()
+        elif first and not self.watched:
+            raise SystemExit(_STOPPED)
+
+    def _request(self) -> None:
+        if self.requested:
+            return
+        self.requested = True
+        self._deadline = time.monotonic() + self._grace_s
+        # Not from here: a handler may have interrupted the main thread inside of this very lock.
+        start_new_thread(self.event.set, ())
+
+    def _watch(self, wake: int) -> None:
+        while True:
+            try:
+                numbers = os.read(wake, 64)
+            except OSError:  # the program closed all descriptors that it did not know
+                return
+            if not numbers:
+                return
+            if signal.SIGTERM in numbers and self._is_ours():
+                self._end_if_stuck()
+            elif any(number in numbers for number in spawn.WARNING_SIGNALS):
+                self._request()  # the program's own handler has it, in place of SIGTERM
+
+    def _end_if_stuck(self) -> None:
+        limit = time.monotonic() + _STUCK_S
+        while not self._seen:
+            if time.monotonic() > limit:
+                break
+            time.sleep(0.01)
+        else:
+            return
+        self._request()
+        if not self.watched and self._instead is None:
+            entrypoint.end_now(_STOPPED)

@@ -1,0 +1,128 @@
+"""Batches, their shards and micro-batches; and the grid of ranks."""
+
+import pickle
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from runtime import BatchedDataDict, MisuseError, NamedSharding
+
+
+def rows(count):
+    return BatchedDataDict(
+        n=torch.arange(count), array=np.arange(count), log=[[n] for n in range(count)]
+    )
+
+
+def numbers(batch):
+    assert batch["n"].tolist() == batch["array"].tolist() == [one[0] for one in batch["log"]]
+    return batch["n"].tolist()
+
+
+def test_exact_values():
+    assert list(map(numbers, rows(8).shard_by_batch_size(2, 4))) == [[0, 1, 4, 5], [2, 3, 6, 7]]
+    assert list(map(numbers, rows(2).shard_by_batch_size(3, allow_uneven_shards=True))) == [
+        [0],
+        [1],
+        [],
+    ]
+    assert (
+        [numbers(rows(4).chunk(rank, 4)) for rank in range(4)]
+        == list(map(numbers, rows(4).make_microbatch_iterator(1)))
+        == [[0], [1], [2], [3]]
+    )
+    assert (
+        numbers(rows(4).select_indices(torch.arange(4) > 1))
+        == numbers(rows(4).get_batch(1, 2))
+        == [2, 3]
+    )
+    twice = (source := rows(2)).repeat_interleave(2)
+    twice["log"][0].append("more")
+    assert (numbers(twice), twice["log"][1], source["log"]) == ([0, 0, 1, 1], [0], [[0], [1]])
+    assert [
+        one["n"].is_meta for one in (source.to_device("meta"), source.copy(), source.to("meta"))
+    ] == [True, False, True]
+
+
+def test_batches_are_padded():
+    joined = BatchedDataDict.from_batches(
+        [{"x": torch.ones(1, n), "loss": n} for n in (1, 2)], {"x": -1}
+    )
+    assert (joined["x"].tolist(), joined["loss"]) == ([[1, -1], [1, 1]], [1, 2])
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [lambda b: b.chunk(0, 3), lambda b: b.shard_by_batch_size(3), lambda b: b.reorder_data([0, 0, 1, 2]), lambda b: b.select_indices([4]),
+     lambda b: BatchedDataDict(b, text="abcd").slice(0, 1), lambda b: b.from_batches([b, {"n": [1]}]),
+     lambda b: b.shard_by_batch_size(2, sequence_packing_args={"max_tokens_per_microbatch": 2, "input_lengths_key": "n"})],
+)  # fmt: skip
+def test_what_would_lose_rows_is_refused(wrong):
+    with pytest.raises(MisuseError):
+        wrong(rows(4))
+
+
+@given(
+    st.integers(1, 4),
+    st.integers(1, 5),
+    st.integers(1, 3),
+    st.sampled_from(["", "concatenative", "first_fit_decreasing"]),
+    st.data(),
+)
+def test_every_row_survives_and_all_shards_have_equally_many_micro_batches(
+    count, each, batches, algorithm, data
+):
+    batch = rows(total := count * each * batches)
+    batch["lengths"] = torch.tensor(
+        data.draw(st.lists(st.integers(0, 12), min_size=total, max_size=total))
+    )
+    batch |= {"ids": torch.arange(12) < batch["lengths"][:, None], "image": torch.ones(total, 20)}
+    limits = {
+        "max_tokens_per_microbatch": 16,
+        "input_key": "ids",
+        "input_lengths_key": "lengths",
+        "sequence_length_round": 2,
+    }
+    how = (
+        {"sequence_packing_args": limits | {"algorithm": algorithm}}
+        if algorithm
+        else {"dynamic_batching_args": limits}
+    )
+    shards, order = pickle.loads(
+        pickle.dumps(batch.shard_by_batch_size(count, count * each, **how))
+    )
+    for number in range(batches):
+        parts = [shard.get_batch(number) for shard in shards]
+        assert len({part.get_microbatch_iterator_dynamic_shapes_len() for part in parts}) == 1
+        assert {n // (count * each) for part in parts for n in numbers(part)} == {number}
+    way = "for_packable_sequences" if algorithm else "with_dynamic_shapes"
+    micro = [one for shard in shards for one in getattr(shard, f"make_microbatch_iterator_{way}")()]
+    assert all(
+        one.size and (one["lengths"].sum() if algorithm else one["ids"].numel()) <= 16
+        for one in micro
+    )
+    again = BatchedDataDict.from_batches(micro).reorder_data(order)
+    assert (numbers(again), again["ids"].sum(1).tolist(), again["image"].sum()) == (
+        numbers(batch),
+        batch["lengths"].tolist(),
+        20 * total,
+    )
+
+
+def test_named_sharding():
+    grid = NamedSharding(torch.arange(12).view(2, 3, 2), ["pp", "dp", "tp"])
+    assert (grid.shape, grid.get_worker_coords(9)) == (
+        {"pp": 2, "dp": 3, "tp": 2},
+        {"pp": 1, "dp": 1, "tp": 1},
+    )
+    assert (grid.get_ranks_by_coord(dp=1), grid.get_ranks_by_coord(dp=3)) == ([2, 3, 8, 9], [])
+    assert (grid.get_ranks(pp=1, tp=0), grid.get_ranks(pp=1, dp=0, tp=1)) == (
+        NamedSharding([6, 8, 10], ["dp"]),
+        7,
+    )
+    for layout in ([0, 0], [[0], [1, 2]], [0.5], [[0]], []):
+        with pytest.raises(MisuseError):
+            NamedSharding(layout, ["dp"])

@@ -1,0 +1,137 @@
+"""The machine "commits", with writers and workers that fail at any step."""
+
+import random
+from collections import Counter
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from runtime.control.commits import GATHER_S, Commits, divide
+from runtime.machine import Call, Later
+
+
+class Rig:
+    """Each message goes to a machine that was made from the last one's dump."""
+
+    def __init__(self, world=2):
+        self.machine, self.world, self.count = Commits(), world, 0
+
+    def ask(self, op, rank=0, token="", **values):
+        state, self.machine = msgpack.packb(self.machine.dump()), Commits()
+        self.machine.load(msgpack.unpackb(state, strict_map_key=False))
+        answer = self.machine.handle(
+            {"op": op, "rank": rank, "token": token, **values}, Call(f"@agent-{rank}.a", 0), 0.0
+        )[0]
+        return answer if isinstance(answer, Later) else answer.value
+
+    def begin(self, rank, step):
+        self.count += 1
+        return self.ask(
+            "begin", rank, str(self.count), path="p", role="t", step=step, world=self.world
+        )
+
+
+@given(
+    st.lists(
+        st.sets(st.integers(1, 1 << 32) | st.sampled_from([7, 1 << 30]), min_size=1, max_size=4),
+        min_size=1,
+        max_size=8,
+    )
+)
+def test_each_byte_is_written_once_by_a_rank_that_has_it(sizes):
+    extents, shares = divide(
+        {rank: {n: [str(n), n] for n in own} for rank, own in enumerate(sizes)}
+    )
+    places = {}
+    for rank, share in shares.items():
+        for number, (blob, start, length) in enumerate(share):
+            assert int(blob) in sizes[rank]
+            places[rank, sum(before[2] for before in share[:number]), length] = blob, start
+    for size in set().union(*sizes):
+        start = 0
+        for extent in extents[str(size)]:
+            assert places.pop(tuple(extent)) == (str(size), start)
+            start += extent[2]
+        assert start == size
+    assert not places
+
+
+def test_replicas_write_equal_shares():
+    _, shares = divide({rank: {"w": ["w", 1 << 30]} for rank in range(8)})
+    assert {share[0][2] for share in shares.values()} == {1 << 27}
+
+
+def writer(rig, rank, tokens, seen):
+    tokens[rank] = token = rig.begin(rank, 1)
+    yield
+    rig.ask("offer", rank, token, blobs={"index": [str(rank), 9]}, metadata="{}")
+    while isinstance(answer := rig.ask("share", rank, token), Later):
+        yield
+    if "share" in answer:
+        yield
+        seen["parts"] += 1
+        if "manifest" in rig.ask("written", rank, token):
+            yield
+            assert seen["parts"] == rig.world
+            seen["manifests"] += 1
+            yield
+            rig.ask("committed", rank, token, path="p", size=1, name="t-0")
+    while isinstance(answer := rig.ask("outcome", rank, token), Later):
+        yield
+    seen["failed" if answer["error"] else "counts"] += 1
+    seen["discards"] += answer["discard"]
+
+
+def test_whoever_dies_whenever_all_hear_one_outcome_and_no_manifest_lacks_a_part():
+    total = Counter()
+    for dice in map(random.Random, range(600)):
+        rig, tokens, seen, harmed = Rig(dice.randint(1, 4)), {}, Counter(), False
+        writers = {rank: writer(rig, rank, tokens, seen) for rank in range(rig.world)}
+        for _ in range(500):
+            if not writers:
+                break
+            rank, fault = dice.choice(list(writers)), dice.randrange(40)
+            if fault < 2:
+                rig.machine.lost(f"t-{rank}.0", "SIGKILL", 0)
+            if fault == 0:
+                rig.machine.lost(f"@agent-{rank}.a", "no power", 0)
+            if died := fault == 2 and rank in tokens:
+                rig.ask("failed", rank, tokens[rank], error="its writer has died")
+            died |= fault == 0 or (fault == 1 and rank not in tokens)
+            harmed |= died
+            if died or next(writers[rank], True):
+                del writers[rank]
+        assert not writers
+        assert rig.ask("settled") is rig.machine.deadline() is None
+        assert not (seen["failed"] and (seen["counts"] or not harmed))
+        assert not (seen["manifests"] and seen["discards"])
+        assert bool(seen["counts"]) <= bool(rig.ask("latest")) <= seen["manifests"] <= 1
+        total += seen
+    assert min(total["failed"], total["counts"]) > 100
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_step_that_one_rank_saves_fails_and_the_next_one_does_not(order):
+    rig = Rig()
+    tokens = {step: rig.begin(rank, step) for rank, step in [(0, 5), (1, 10)][::order]}
+    assert "same step" in rig.ask("outcome", 0, tokens[5])["error"]
+    assert rig.begin(0, 10) == tokens[10]
+    assert isinstance(rig.ask("settled", path="p", role="t"), Later)
+    assert rig.ask("settled", path="p", role="judge") is None
+
+
+def test_a_rank_that_does_not_come_is_named():
+    rig = Rig()
+    token = rig.begin(0, 1)
+    rig.machine.tick(GATHER_S)
+    assert "rank 1 did not save it" in rig.ask("outcome", 0, token)["error"]
+
+
+def test_a_restarted_gang_does_not_meet_the_failure_of_the_one_before():
+    rig = Rig()
+    old = rig.begin(0, 1)
+    rig.machine.lost("t-1.0", "SIGKILL", 0)
+    rig.machine.handle({"op": "member", "role": "t", "name": "t-1", "state": "starting"}, None, 0)
+    assert rig.begin(1, 1) == rig.begin(0, 1) != old

@@ -1,0 +1,289 @@
+"""Agents with real replicas in a seeded world: delay, loss, reordering, cuts, crashes, pauses, and clocks that differ.
+
+Clients use kv, a lock and a barrier, and what they see is checked. SIM_RUNS=n for more schedules, from SIM_SEED on.
+"""
+
+import heapq
+import os
+import random
+from collections import Counter
+from itertools import count
+
+import pytest
+
+from runtime.control.barrier import Barrier
+from runtime.control.kv import Kv
+from runtime.control.leading import Leading
+from runtime.control.locks import Locks
+from runtime.control.master import Master
+from runtime.control.plane import Plane
+from runtime.control.replica import Replica
+from runtime.coordinator.workers import Workers
+from runtime.errors import VersionConflict
+from runtime.machine import Call, Emit, Fail, Reply, Send
+from tests.sim.mutants import mutated
+
+CLIENTS, STORM_S = 2, 22.0
+
+
+class Agent:
+    def __init__(self, world, name):
+        self.world, self.name, self.alive, self.paused_until, self.due = (
+            world,
+            name,
+            True,
+            0.0,
+            None,
+        )
+        self.offset, self.pace = world.dice.uniform(0, 1e6), world.dice.uniform(0.8, 1.25)
+        plane = Plane({"workers": Workers(), "barrier": Barrier(), "kv": Kv(), "locks": Locks()})
+        self.replica = Replica(name, Master(plane, 1e5), 3.0, first=name == "a")
+
+    def do(self, method, *args):
+        world = self.world
+        if not self.alive:
+            return
+        if world.now < self.paused_until:
+            return world.at(self.paused_until + world.dice.random() / 100, self.do, method, *args)
+        now, effects = self.offset + world.now * self.pace, []
+        if method != "tick":
+            effects = getattr(self.replica, method)(*args, now)
+        elif args[0] == self.due:
+            self.due, due = None, self.replica.deadline()
+            effects = self.replica.tick(now) if due is not None and due <= now else []
+        for effect in effects:
+            world.perform(self, effect)
+        if (due := self.replica.deadline()) is not None and (self.due is None or due < self.due):
+            self.due = due
+            world.at((due - self.offset) / self.pace + 1e-4, self.do, "tick", due)
+
+
+class Client:
+    """It repeats its command only when its agent tells of a master, as a worker does."""
+
+    def __init__(self, world, rank):
+        self.world, self.name, self.master, self.number = world, f"w-{rank}.0", (0, "a"), 0
+        self.program, self.command, self.rounds, self.arrivals = self.run(rank), None, 0, 0
+
+    def run(self, rank):
+        world = self.world
+        yield (
+            "workers",
+            {"op": "register", "worker_id": self.name, "rank": rank, "world": CLIENTS, "about": {}},
+        )
+        while True:
+            for _ in range(2):
+                known = len(world.puts)
+                found = yield "kv", {"op": "get", "key": "n"}
+                assert (found["value"] or 0) == found["version"] >= known, (
+                    "a read is older than an acknowledged put"
+                )
+                world.tried[found["version"] + 1] += 1
+                put = yield (
+                    "kv",
+                    {
+                        "op": "put",
+                        "key": "n",
+                        "value": found["version"] + 1,
+                        "if_version": found["version"],
+                    },
+                )
+                if isinstance(put, VersionConflict):
+                    assert world.tried[found["version"] + 1] > 1, (
+                        "a put meets itself, or what was read is lost"
+                    )
+                else:
+                    assert world.puts.setdefault(put["version"], put) is put, "two puts have won"
+            for name in sorted(set(world.masters.values())):
+                read = {"op": "ask", "machine": "kv", "message": {"op": "get", "key": "n"}}
+                world.at(0, world.agents[name].do, "handle", read, Call("reader", len(world.puts)))
+            fence = yield "locks", {"op": "acquire", "name": "l", "claim": "c"}
+            assert (world.holder, fence) == (None, world.fence + 1), "two hold the lock"
+            world.holder, world.fence = self, fence
+            yield "kv", {"op": "get", "key": "n"}
+            world.holder = None
+            yield "locks", {"op": "release", "name": "l", "claim": "c"}
+            self.arrivals += 1
+            self.rounds = (yield "barrier", {"op": "arrive", "name": "b"})["generation"]
+            assert self.rounds == self.arrivals <= min(other.arrivals for other in world.clients), (
+                "a barrier lets one through"
+            )
+
+    def answered(self, number, answer):
+        if number == self.number:
+            (machine, message), self.number = self.program.send(answer), number + 1
+            self.command = {"op": "ask", "machine": machine, "message": message, "open": []}
+            self.send(self.world.dice.choice([0.01, 0.01, 1.5]))
+
+    def send(self, delay):
+        self.world.at(
+            self.world.now + delay,
+            self.world.agents[self.master[1]].do,
+            "handle",
+            self.command,
+            Call(self.name, self.number),
+        )
+
+    def moved(self, master):
+        if master > self.master:
+            self.master = master
+            self.send(0.01)
+
+
+class World:
+    def __init__(self, seed):
+        self.dice, self.now, self.events, self.order = random.Random(seed), 0.0, [], count()
+        self.agents = {name: Agent(self, name) for name in "abcdef"[: self.dice.randint(3, 6)]}
+        self.clients = [Client(self, rank) for rank in range(CLIENTS)]
+        self.loss, self.slow, self.cuts = (
+            self.dice.choice([0, 0.05, 0.25]),
+            self.dice.choice([0, 0.05, 0.4]),
+            {},
+        )
+        self.masters, self.voters, self.seen = {0: "a"}, (0, ["a"]), Counter()
+        self.puts, self.tried, self.holder, self.fence = {}, Counter(), None, 0
+
+    def at(self, when, *call):
+        heapq.heappush(self.events, (max(when, self.now), next(self.order), call))
+
+    def perform(self, agent, effect):
+        dice, stormy = self.dice, self.now < STORM_S
+        if type(effect) is Send:
+            lost = (
+                self.cuts.get((agent.name, effect.peer), 0) > self.now or dice.random() < self.loss
+            )
+            if not (stormy and lost):
+                delay = dice.random() * (1.5 if stormy and dice.random() < self.slow else 0.02)
+                self.at(
+                    self.now + delay,
+                    self.agents[effect.peer].do,
+                    "handle",
+                    {**effect.message, "sender": agent.name},
+                    None,
+                )
+        elif type(effect) in (Reply, Fail):
+            if effect.call.client == "reader":
+                assert effect.value["version"] >= effect.call.id, "a deposed master answers"
+            for client in self.clients:
+                if client.name == effect.call.client:
+                    self.at(self.now + 0.01, client.answered, effect.call.id, effect[1])
+        elif type(effect) is Emit and (event := effect.event)["kind"] == "master":
+            assert self.masters.setdefault(event["view"], event["peer"]) == event["peer"], (
+                "a view has two masters"
+            )
+            for client in self.clients:
+                self.at(self.now + dice.random() * 4, client.moved, (event["view"], event["peer"]))
+        elif type(effect) is Emit and event["kind"] == "voters" and event["view"] >= self.voters[0]:
+            self.voters = event["view"], event["voters"]
+            self.seen[f"{len(event['voters'])} voters"] += 1
+
+    @property
+    def master(self):
+        return self.agents[self.masters[max(self.masters)]]
+
+    def disturb(self):
+        dice = self.dice
+        victim, until = (
+            dice.choice([self.master, dice.choice([*self.agents.values()])]),
+            min(STORM_S, self.now + dice.uniform(1, 12)),
+        )
+        match dice.choice(["crash", "pause", "cut", "cut", "split", "one way"]):
+            case "crash":
+                victim.alive = False
+                self.at(until, lambda: self.master.do("lost", victim.name, "no power"))
+            case "pause":
+                victim.paused_until = until
+            case kind:
+                side = {victim.name, *dice.sample([*self.agents], 2 * (kind == "split"))}
+                pairs = [
+                    (one, other)
+                    for one in self.agents
+                    for other in self.agents
+                    if (one in side) != (other in side)
+                ]
+                self.cuts |= {
+                    pair: until for pair in pairs if kind != "one way" or dice.random() < 0.5
+                }
+
+    def run(self, until, done=bool):
+        while self.events and self.events[0][0] < until and not done():
+            self.now, _, (function, *args) = heapq.heappop(self.events)
+            function(*args)
+
+    def play(self):
+        for name in self.agents:
+            self.agents["a"].do(
+                "handle",
+                {"op": "ask", "machine": "workers", "message": {"op": "hello"}},
+                Call(name, 1),
+            )
+        for client in self.clients:
+            client.answered(0, None)
+        for _ in range(self.dice.randint(1, 6)):
+            self.at(self.dice.uniform(0, STORM_S), self.disturb)
+        self.run(STORM_S)
+        goal = max(client.arrivals for client in self.clients) + 1
+        self.run(
+            STORM_S + 40, finished := lambda: min(client.rounds for client in self.clients) >= goal
+        )
+        living = {name: agent.replica for name, agent in self.agents.items() if agent.alive}
+        lists = [self.voters[1], *(replica.voters for replica in living.values() if replica.voters)]
+        has_quorum = all(2 * len(living.keys() & set(voters)) > len(voters) for voters in lists)
+        assert finished() or not has_quorum, "a majority lives, and a caller is not answered"
+        if finished() and has_quorum and len(living) >= 3:
+            self.run(
+                self.now + 30,
+                whole := lambda: len(self.voters[1]) == 3 and living.keys() >= set(self.voters[1]),
+            )
+            assert whole(), "a lost voter is not replaced"
+        return self.seen + Counter(moves=len(self.masters) - 1, ends=not finished())
+
+
+@pytest.mark.timeout(900)
+def test_no_schedule_breaks_a_promise():
+    seen, first = Counter(), int(os.environ.get("SIM_SEED", "0"))
+    for seed in range(first, first + int(os.environ.get("SIM_RUNS", "300"))):
+        try:
+            seen += World(seed).play()
+        except Exception as error:
+            error.add_note(f"SIM_SEED={seed}")
+            raise
+    assert seen.keys() >= {"moves", "ends", "2 voters", "4 voters"}
+    print(seen)
+
+
+RARE = {
+    "a vote is given twice": 579,
+    "questions do not wait": 80,
+    "a beat confirms entries": 213,
+    "the state lacks waiters": 110,
+    "the state lacks answers": 251,
+    "a lock's waiters are lost": 273,
+}
+"""Where the search begins for mutants that few schedules find."""
+MUTANTS = {
+    "the quorum of a round is off by one": (Leading._advance, "(len(rounds) - 1) // 2", "-1"),
+    "the quorum of a vote is off by one": (Replica._count, "<= len(self._voters)", "< len(self._voters) - 1"),
+    "a vote is given twice": (Replica._elect, "self._voted >= view", "False"),
+    "an older copy is elected": (Replica._elect, "< self._copy", "is None"),
+    "effects do not wait": (Leading._advance, "or self._is_over", "or True"),
+    "questions do not wait": (Leading.hold, "self._round += 1", "self._round += bool(self._log)"),
+    "a beat confirms entries": (Replica._append, "if has_it", "if True"),
+    "a gap is passed over": (Replica._append, "count - len(entries))", "0)"),
+    "a voter goes on in the old view": (Replica._enter, "= view,", "= self.view,"),
+    "the state lacks waiters": (Plane.load, "dict(waiting)", "{}"),
+    "the state lacks answers": (Plane.load, ", kept)", ", {})"),
+    "a lock's waiters are lost": (Locks.load, "in queue]", "in queue[:1]]"),
+    "a lock is given to all": (Locks.handle, "== 1", ">= 1"),
+    "voters are not replaced": (Leading._next_voters, "if voter not in bad", "if voter"),
+}  # fmt: skip
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", MUTANTS)
+def test_the_schedules_find(name, monkeypatch):
+    monkeypatch.setattr(MUTANTS[name][0], "__code__", mutated(*MUTANTS[name]))
+    with pytest.raises(
+        (AssertionError, TypeError)
+    ):  # the second: a client gets an error for an answer
+        [World(seed).play() for seed in range(RARE.get(name, 0), 5000)]

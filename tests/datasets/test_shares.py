@@ -1,0 +1,94 @@
+"""Who gets what: shards, files, the ring, and the order of an epoch."""
+
+from collections import Counter
+from itertools import chain
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from runtime import ConsistentHash, DatasetRegistry, ShardManager
+from runtime.datasets.order import Order, shuffled
+from runtime.datasets.shares import share_of
+
+
+def owners(manager, workers, epoch=0):
+    shares = [manager.assign_shards(epoch, worker) for worker in workers]
+    assert sorted(chain(*shares)) == list(range(manager.total_shards))
+    assert max(map(len, shares)) - min(map(len, shares)) <= 1
+    return {shard: worker for worker, share in zip(workers, shares, strict=True) for shard in share}
+
+
+def test_imagenet_for_1_to_200_workers():
+    (registry := DatasetRegistry()).register(
+        "imagenet", "/nowhere", "parquet", total_samples=1_281_167
+    )
+    assert [s.end_sample - s.start_sample for s in registry.get_assignment("imagenet", 0, 0)] == [
+        10_000
+    ] * 128 + [1167]
+    for count in range(1, 201):
+        owners(ShardManager("d", 129, range(count), 42, True), range(count))
+
+
+def test_one_more_worker_moves_only_its_share_without_any_memory():
+    before, after = (
+        owners(ShardManager("d", 10_000, range(n), shuffle=True), range(n)) for n in (100, 101)
+    )
+    assert sum(before[shard] != after[shard] for shard in before) == 99
+
+
+@given(st.integers(0, 60), st.text("bcdefg", max_size=20))
+def test_only_the_shards_of_who_comes_or_goes_move(shards, changes):
+    manager, there = ShardManager("d", shards, ["a"], shuffle=True), {"a"}
+    for worker in changes:
+        before = owners(manager, there)
+        (manager.remove_worker if worker in there else manager.add_worker)(worker)
+        there ^= {worker}
+        assert all(
+            now == before[shard] or worker in (now, before[shard])
+            for shard, now in owners(manager, there).items()
+        )
+
+
+def test_weights():
+    (manager := ShardManager("d", 100, ["a"])).add_worker("b", 3)
+    assert len(manager.assign_shards(0, "b")) == 75
+
+
+@given(st.lists(st.integers(1, 1000), min_size=1, max_size=40), st.integers(1, 24))
+def test_files_are_balanced_to_one_file(sizes, count):
+    shares = [
+        share_of(rank, tuple((str(n), 1) for n in range(count)), range(len(sizes)), sizes)
+        for rank in range(count)
+    ]
+    loads = [sum(sizes[file] for file in share) for share in shares]
+    assert sorted(chain(*shares)) == list(range(len(sizes)))
+    assert max(loads) - min(loads) <= max(sizes)
+    assert sum(map(bool, shares)) == min(count, len(sizes))
+
+
+@given(st.integers(1, 80), st.integers(1, 9), st.integers(0, 9))
+def test_positions_cover_the_samples(total, size, epoch):
+    order = Order(total, size, 1, epoch)
+    found = [
+        order.shards[place] * size + at
+        for position in range(total)
+        for place, at, _ in order.runs(position, position + 1)
+    ]
+    assert sorted(found) == list(range(total))
+
+
+def test_the_order_is_the_same_in_every_release():
+    assert shuffled(8, 1, 0) == [2, 4, 0, 1, 5, 3, 7, 6] != shuffled(8, 1, 1)
+
+
+def test_the_ring():
+    ring = ConsistentHash(list("abc"), weights={"c": 2})
+    before = [ring.get_node_for_shard("d", n) for n in range(4000)]
+    assert 1700 < Counter(before)["c"] < 2300
+    (other := ConsistentHash.from_json(ring.to_json())).add_node("d")
+    moved = Counter(
+        now for n, old in enumerate(before) if (now := other.get_node_for_shard("d", n)) != old
+    )
+    assert list(moved) == ["d"]
+    other.remove_node("d")
+    assert [other.get_node(f"d:{n}") for n in range(4000)] == before

@@ -1,0 +1,217 @@
+"""`save` and `restore` in real jobs, whose workers, writers, agents and hosts die."""
+
+import os
+import re
+import signal
+from textwrap import dedent
+
+import pytest
+
+from runtime import CheckpointError, CheckpointManager
+from tests.integration.support.hosts_job import HostsJob
+from tests.integration.support.job import ROOT
+
+HEAD = """
+import os, signal, subprocess, time, psutil, runtime
+rank, path = int(os.environ.get("RANK", 0)), os.path.abspath("c")
+manager = runtime.CheckpointManager(path, keep_last_n=1)
+
+def save_held(step):
+    "Gives this rank's writer, stopped. The folder's lock keeps it from finishing before that."
+    import fcntl
+    os.makedirs(path, exist_ok=True)
+    fcntl.flock(lock := os.open(path, os.O_RDONLY), fcntl.LOCK_SH)
+    if "RANK" in os.environ:
+        runtime.barrier("locked")
+    manager.save({"step": step, "rank": rank}, step)
+    while not (found := [p for p in psutil.process_iter(["cmdline"]) if (p.info["cmdline"] or [])[-2:] == [path, str(os.getpid())]]):
+        pass
+    found[0].suspend()
+    os.close(lock)
+    return found[0]
+"""
+
+
+def continue_writer(job):
+    job.wait_for_text("held")
+    for pid in re.findall(r"held (\d+)", job.out):
+        os.kill(int(pid), signal.SIGCONT)
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_a_trainer_that_dies_right_after_save_loses_nothing(write, launch, tmp_path, restarts):
+    write(
+        "t.py",
+        HEAD
+        + dedent("""
+    if not runtime.current_worker().actor_info.restart_count:
+        print("held", save_held(7).pid, flush=True)
+        runtime.barrier("saved")
+        os.kill(os.getpid(), 9)
+    print("restoring", flush=True)
+    assert manager.restore() == {"step": 7, "rank": rank}
+    assert runtime.latest_checkpoint()[:2] == (7, path)
+    runtime.barrier("asked")
+    runtime.notify_checkpoint(8, "elsewhere", metadata={"a": 1})
+    assert runtime.latest_checkpoint()[:4] == (8, "elsewhere", None, {"a": 1})
+    """),
+    )
+    job = launch("-n", "2", f"--max-restarts={restarts}", "--shutdown-timeout=1", "t.py")
+    job.wait_for_text("restoring" if restarts else "still being written")
+    continue_writer(job)
+    assert job.wait() == (0 if restarts else 137), job.describe()
+    assert CheckpointManager(tmp_path / "c", rank=1).restore() == {"step": 7, "rank": 1}
+    job.assert_nothing_left()
+
+
+def test_nor_does_one_outside_of_a_job(write, shell):
+    write(
+        "t.py",
+        HEAD
+        + 'subprocess.Popen(f"sleep 1; kill -CONT {save_held(7).pid}", shell=True)\nos._exit(0)',
+    )
+    write("r.py", HEAD + "print(manager.restore())")
+    assert "'step': 7" in shell("python t.py; python r.py")
+
+
+def test_training_goes_on_after_a_killed_writer_and_a_step_of_one_rank(write, shell, tmp_path):
+    write(
+        "t.py",
+        HEAD
+        + dedent("""
+    import asyncio, pytest
+    writer = save_held(1)
+    writer.kill() if rank == 0 else writer.resume()
+    with pytest.raises(runtime.CheckpointError, match="writer of default-0"):
+        manager.wait_sync()
+    async def main():
+        if rank == 0:
+            await manager.save(2, 2, alone=True).durable
+            with pytest.raises(runtime.CheckpointError, match="same step"):
+                await manager.save(3, 3).committed
+        await manager.save(rank, 4).committed
+    asyncio.run(main())
+    """),
+    )
+    shell("peer-runtime launch -n 2 t.py")
+    assert {path.name.partition(".")[0] for path in tmp_path.glob("c/*")} == {"", "checkpoint-4"}
+
+
+def test_a_writer_that_hangs_keeps_the_job_for_the_drain_timeout_only(write, launch):
+    job = launch("--drain-timeout=1.1", write("t.py", HEAD + "save_held(1)\nos._exit(3)"))
+    assert job.wait() == 3
+    assert "is given up" in job.err
+    job.assert_nothing_left()
+
+
+def test_a_killed_master_leaves_the_step_before(write, launch, tmp_path):
+    write(
+        "t.py",
+        HEAD
+        + "manager.save(rank, 1).committed.result()\nsave_held(2)\nprint('held', flush=True)\nsignal.pause()",
+    )
+    job = launch("-n", "2", "t.py")
+    job.wait_for_text("held", 2)
+    os.kill(job.agent().pid, signal.SIGKILL)
+    assert job.wait() == 69
+    job.assert_nothing_left()
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [1]
+
+
+def test_a_host_loses_power_during_a_save_and_the_others_go_on(hosts, write, tmp_path):
+    write(
+        "t.py",
+        HEAD
+        + dedent("""
+    if not manager.list_checkpoints_sync():
+        manager.save(rank, 1).committed.result()
+        writer = save_held(2)
+        print("held", rank == 2 or writer.resume(), flush=True)
+        signal.pause()
+    assert manager.restore() == rank
+    manager.save(rank, 3)
+    """),
+    )
+    env = {"RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "4000"}
+    job = HostsJob(
+        hosts, "--hosts=host[1-3]", "--nnodes=2:3", "t.py", cwd=tmp_path, launcher="host1", env=env
+    )
+    try:
+        job.wait_until(lambda: job.out.count("held") == 3, "three saves", 90)
+        hosts.kill("host3")
+        assert job.wait() == 0, job.describe()
+    finally:
+        job.close()
+    assert len(list(tmp_path.glob("c/checkpoint-*"))) == 2
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [3]
+
+
+@pytest.mark.parametrize(
+    ("number", "whom"),
+    [(signal.SIGTERM, "launcher"), (signal.SIGUSR1, "launcher"), (signal.SIGUSR1, "worker")],
+)
+def test_a_signal_gives_the_drain_timeout_to_save(write, launch, tmp_path, number, whom):
+    write(
+        "t.py",
+        HEAD
+        + dedent("""
+    me = runtime.current_worker()
+    print("up", me.should_stop, os.getpid(), flush=True)
+    me.stop_event.wait()
+    time.sleep(0.3)
+    manager.save(me.stop_deadline - time.monotonic(), 1).committed.result()
+    """),
+    )
+    job = launch("--shutdown-timeout=0.2", "--drain-timeout=100", "t.py")
+    job.wait_for_text("up False")
+    os.kill(job.pid if whom == "launcher" else int(job.out.split()[-1]), number)
+    assert job.wait() == (128 + number) * (whom == "launcher"), job.describe()
+    assert (CheckpointManager(tmp_path / "c").restore() > 60) == (whom == "launcher")
+
+
+def test_the_state_may_change_and_grow_at_once(tmp_path):
+    manager, data = CheckpointManager(tmp_path), bytearray()
+    for step in range(3):
+        data[:] = bytes([step]) * (step << 21)
+        manager.save(data, step)
+    data[0] = 9
+    assert all(manager.restore(step=step) == bytes([step]) * (step << 21) for step in range(3))
+    assert manager.statistics().saves == 3
+    with pytest.raises(CheckpointError, match="cannot save step 1"):
+        CheckpointManager("/proc/no").save(1, 1).durable.result()
+
+
+def test_fsdp_resumes_on_other_ranks_also_under_torchrun(shell):
+    train = ROOT / "examples/fsdp/train.py"
+    out = shell(
+        f"torchrun --standalone --nproc-per-node 2 {train} --steps 2; peer-runtime launch -n 3 --preload torch._dynamo {train} --steps 3"
+    )
+    assert re.search(
+        r"(?s)saved step 2 on 2 ranks: (\w+)\n.*resumed step 2 on 3 ranks: \1\n.*saved step 3", out
+    ), out
+
+
+def test_dtensors_of_any_mesh_by_save_and_by_torch_s_own_calls(write, shell):
+    write(
+        "t.py",
+        HEAD
+        + dedent("""
+    import itertools, torch, torch.distributed.checkpoint as dcp
+    from torch.distributed.tensor import Replicate, Shard, distribute_tensor, init_device_mesh
+    torch.distributed.init_process_group("gloo")
+    mesh, whole = init_device_mesh("cpu", (2, 2)), torch.arange(21.0).view(3, 7)
+    ways = [(Shard(0), Shard(0)), (Replicate(), Shard(1)), (Shard(0), Shard(1))]
+    def state(scale, way):
+        return {"m": {"w": distribute_tensor(whole * scale, mesh, way)}, "groups": [{"betas": (scale, 2)}], "n": torch.tensor(scale)}
+    saves = [manager.save, lambda s, n: dcp.async_save(s, storage_writer=manager.dcp_writer(n)).result()]
+    loads = [manager.restore, lambda s: dcp.load(s, storage_reader=manager.dcp_reader())]
+    for step, (save, way) in enumerate(itertools.product(saves, ways), 1):
+        save(state(step, way), step)
+        for load, other in itertools.product(loads, ways):
+            load(got := state(0, other))
+            assert got["m"]["w"].full_tensor().equal(whole * step) and got["n"] == step
+            assert got["groups"] == [{"betas": (step, 2)}]
+    assert manager.list_checkpoints_sync() == [6]
+    """),
+    )
+    shell("peer-runtime launch -n 4 --preload torch.distributed.checkpoint t.py")

@@ -1,0 +1,122 @@
+"""Backends and checkpoints on a real S3 server that fails."""
+
+import asyncio
+import random
+
+import pytest
+
+from runtime import (
+    CheckpointCorrupt,
+    CheckpointError,
+    CheckpointManager,
+    CheckpointWriter,
+    LocalBackend,
+    S3Backend,
+)
+from runtime.checkpoint import s3 as module
+
+DATA = random.Random(0).randbytes(3500)
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    monkeypatch.setattr(module, "PART_BYTES", 1000)
+
+
+@pytest.mark.parametrize("kind", ["local", "s3"])
+async def test_both_backends_do_the_same(kind, s3, tmp_path):
+    backend = LocalBackend(tmp_path) if kind == "local" else S3Backend(f"{s3.bucket}/in here")
+    for name, data in {"a/empty": b"", "a/ü +%": b"small", "large": DATA}.items():
+        assert sorted(
+            await asyncio.gather(*(backend.write_if_absent(name, data) for _ in range(3)))
+        ) == [False, False, True]
+        await backend.write(name, data := data[::-1])
+        for start, size in [(0, None), (2, 0), (3, 2500), (1, 9999), (9999, None)]:
+            assert await backend.read(name, start, size) == data[start:][:size]
+        assert (await backend.stat(name)).size == len(data)
+    assert await backend.list("a/") == ["a/empty", "a/ü +%"]
+    await backend.delete("large")
+    assert [await backend.exists(name) for name in ("large", "a", "a/empty")] == [
+        False,
+        False,
+        True,
+    ]
+    for call in (backend.read, backend.stat, backend.delete):
+        with pytest.raises(FileNotFoundError):
+            await call("large")
+    await CheckpointWriter(backend).write_checkpoint("model", 3, DATA)
+    assert await CheckpointManager(backend).load_checkpoint("model", 3) == DATA
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "PUT * 503 1",
+        "PUT * cut 1",
+        "PUT * drop 1",
+        "GET /{}/x truncate 1",
+        "POST /{}/x?uploadId drop 1",
+    ],
+)
+async def test_a_passing_fault_is_not_noticed(s3, rule):
+    backend, data = S3Backend(s3.bucket), DATA[: 900 if "PUT * drop" in rule else None]
+    s3.fail(rule.format(s3.bucket))
+    assert await backend.write_if_absent("x", data)
+    assert await backend.read("x") == data
+    assert s3.left() == ["x"]
+
+
+def test_bytes_by_the_settings(s3, monkeypatch):
+    monkeypatch.setenv("RUNTIME_STORAGE_BUCKET", s3.bucket)
+    s3.client.create_multipart_upload(
+        Bucket=s3.bucket, Key="run/checkpoint-0.ckpt"
+    )  # of a writer that died
+    manager = CheckpointManager("/run", backend="s3", keep_last_n=2)
+    for step in (1, 2, 3):
+        manager.save_sync(DATA[step:], step)
+    assert s3.left() == [
+        f"run/checkpoint-{step}.ckpt{end}" for step in (2, 3) for end in ("", ".sha256")
+    ]
+    s3.client.put_object(Bucket=s3.bucket, Key="run/checkpoint-3.ckpt", Body=b"other")
+    with pytest.raises(CheckpointCorrupt):
+        manager.load_sync(3)
+    assert manager.load_latest_sync() == DATA[2:]
+
+
+def test_a_lasting_fault_is_raised_once_and_the_step_before_stands(s3, monkeypatch):
+    manager = CheckpointManager(s3.url, keep_last_n=1)
+    manager.save(large := DATA * 5000, 1).committed.result()
+    for rule, env, words in [
+        ("PUT * 503", {}, "SlowDown"),
+        (f"PUT /{s3.bucket}/checkpoint-2.manifest 403", {}, "AccessDenied"),
+        ("PUT * hang", {"RUNTIME_STORAGE_TIMEOUT_S": "1"}, "timeout"),
+        ("", {"AWS_ACCESS_KEY_ID": "expired"}, "cannot save step 2"),
+    ]:
+        s3.fail(rule)
+        with monkeypatch.context() as patch:
+            for name, value in {"AWS_MAX_ATTEMPTS": "1", **env}.items():
+                patch.setenv(name, value)
+            (failing := CheckpointManager(s3.url, keep_last_n=1)).save("new", 2)
+        with pytest.raises(CheckpointError, match=words):
+            failing.wait_sync()
+        failing.wait_sync()
+        assert manager.list_checkpoints_sync() == [1]
+    monkeypatch.setattr(module, "PART_BYTES", 4 << 20)
+    assert manager.restore() == large
+    s3.client.create_multipart_upload(
+        Bucket=s3.bucket, Key="checkpoint-2.0123456789ab.parts/rank3.bin"
+    )
+    manager.save("next", 3).committed.result()
+    assert [name.partition(".")[0] for name in s3.left()] == ["checkpoint-3"] * 2
+
+
+def test_a_missing_bucket_is_not_a_first_run(s3):
+    manager = CheckpointManager(f"{s3.url}-missing/run")
+    for call in (
+        manager.restore,
+        manager.load_sync,
+        manager.list_checkpoints_sync,
+        lambda: manager.save_sync(b"", 1),
+    ):
+        with pytest.raises(CheckpointError, match="NoSuchBucket"):
+            call()

@@ -1,0 +1,335 @@
+"""Pipelines on threads and in processes. A *case* is a function here, which a program of its own runs in either."""
+
+import inspect
+import itertools
+import os
+import sys
+import threading
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+import runtime
+from runtime import DataflowError, LocalEnvironment, MisuseError, Timeout
+from runtime.dataflow import BaseTask, JobManager, QueueDescriptor, TaskFactory
+from tests.integration.support.job import ROOT
+
+HEAD = """
+import itertools, os, sys, threading, time
+from collections import Counter
+from pathlib import Path
+import pytest, runtime
+from runtime import DataflowError, Timeout
+"""
+
+
+def parallel_replicas_keep_all_items_in_order(kind):
+    class Numbers:
+        def execute(self):
+            yield from ((self.ctx.parallel_index, n) for n in range(150))
+
+    class Tag:
+        def execute(self, item):
+            time.sleep(0.001 * (self.ctx.parallel_index == 0))
+            return self.ctx.parallel_index, *item
+
+    env = kind()
+    sources = {count: env.from_source(Numbers, parallelism=count) for count in (1, 2, 3)}
+    found = {
+        (a, b): sources[a].map(Tag, parallelism=b, queue_size=32).collect()
+        for a, b in [(3, 1), (3, 3), (2, 5), (1, 3)]
+    }
+    env.submit()
+    for (a, b), items in found.items():
+        assert sorted(item[1:] for item in items) == list(itertools.product(range(a), range(150)))
+        assert sorted(items, key=lambda item: item[:2]) == sorted(items)
+        assert Counter(item[0] for item in items) == dict.fromkeys(range(b), 150 * a // b)
+
+
+def keys_comaps_and_joins(kind):
+    class Both:
+        def map0(self, item):
+            return item, self.ctx.parallel_index
+
+        map1 = execute = map0
+
+    env, keys, shared = kind(), [0, "", False, None, (1, "a")], []
+    few, many = (
+        env.from_collection(keys),
+        env.from_collection(shared.append(n) or shared for n in range(100)),
+    )
+    both = few.connect(many).comap(Both).collect()
+    keyed = env.from_collection(keys * 9).key_by(lambda key: key, parallelism=2)
+    routed = keyed.map(Both, parallelism=3).collect()
+    everywhere = few.key_by(str, strategy="broadcast").map(Both, parallelism=2).collect()
+    joined = (
+        keyed.filter(lambda _: False)
+        .connect(keyed)
+        .join(lambda item, key, tag: [(item == key, tag)])
+        .collect()
+    )
+    env.submit()
+    assert (len(both), len(everywhere), joined) == (105, 10, [(True, 1)] * 45)
+    assert [len(item) for item, _ in both if isinstance(item, list)] == list(range(1, 101))
+    assert (len(routed), len(set(routed))) == (45, 4)
+
+
+def services(kind):
+    class Service:
+        def open(self):
+            self.ten = threading.Barrier(10)
+
+        def process(self):
+            return self.ten.wait(60)
+
+        def hang(self):
+            while not Path("closed").exists():
+                time.sleep(0.01)
+
+        async def divide(self, n):
+            return 6 // n
+
+        def close(self):
+            Path("closed").touch()
+
+    class Caller:
+        def execute(self, n):
+            try:
+                self.ctx.call_service("one", method="hang", timeout=0.1)
+            except TimeoutError:
+                futures = [self.ctx.call_service_async("ten", timeout=60) for _ in range(10)]
+                return sum(future.result() for future in futures), self.ctx.call_service(
+                    "one", n, method="divide"
+                )
+
+        def close(self):
+            assert not Path("closed").exists()
+
+    env = kind()
+    env.register_service("one", Service), env.register_service("ten", Service, concurrency=10)
+    env.add_interceptor(lambda call, proceed: -proceed(call))
+    items, result = (
+        env.from_collection([2, 0, 3]).map(Caller, on_error="dead_letter").collect(),
+        env.submit(),
+    )
+    assert (items, result.counts["ten"]["out"], Path("closed").exists()) == (
+        [(-45, -3), (-45, -2)],
+        30,
+        True,
+    )
+    assert [
+        (one.packet.payload, "ZeroDivisionError" in one.error) for one in result.dead_letters
+    ] == [(0, True)]
+
+
+def whatever_raises_ends_an_endless_pipeline(kind):
+    class Bad:
+        def open(self):
+            sys.exit(0)
+
+    for build in [
+        lambda env: env.register_service("bad", Bad),
+        lambda env: env.from_batch(lambda: 1 / 0, on_error="skip", name="bad").collect(),
+        lambda env: env.from_collection([1]).map(lambda _: threading.Lock(), name="bad").collect(),
+        lambda env: env.from_collection(itertools.count()).sink(
+            lambda n: 1 / (n - 5), name="bad", parallelism=2
+        ),
+    ]:
+        (env := kind()).from_source(lambda: None).collect()
+        build(env)
+        with pytest.raises(DataflowError, match="bad") as raised:
+            env.submit()
+    assert (raised.value.replica, raised.value.packet.payload) == (1, 5)
+    assert isinstance(raised.value.__cause__, ZeroDivisionError)
+
+
+def queues_push_back_and_stop_loses_nothing(kind):
+    def held(n):
+        while n and not Path("go").exists():
+            time.sleep(0.01)
+        return n
+
+    items = (
+        (env := kind())
+        .from_source(lambda: (yield from itertools.count()))
+        .map(held, queue_size=8)
+        .collect()
+    )
+    run = env.submit(blocking=False)
+    while not items:  # the first does not wait for its batch
+        time.sleep(0.01)
+    with pytest.raises(Timeout):
+        run.wait(0.6)
+    assert run.get_task_status()["source"]["out"] <= 12
+    Path("go").touch()
+    assert list(range(env.stop().counts["source"]["out"])) == items
+
+
+def late_items_arrive_with_their_keys(kind):
+    class Service:
+        async def open(self):
+            self.factor = 2
+
+        async def process(self, n):
+            return self.factor * n or sys.exit()
+
+    class Late:
+        def execute(self, n):
+            def send(future):
+                time.sleep(0.05)
+                self.ctx.send_packet(runtime.Packet(-1 if future.exception() else future.result()))
+
+            self.ctx.call_service_async("s", n, timeout=None).add_done_callback(send)
+
+        def close(self):
+            yield "last"
+
+    class Key:
+        def execute(self, item):
+            return self.ctx.key, item
+
+    (env := kind()).register_service("s", Service)
+    source = env.from_source(lambda: iter([0, 1, threading.Lock(), 2]), on_error="skip")
+    items = source.key_by(str).flat_map(Late).map(Key).collect()
+    env.submit()
+    assert dict(items) == {"0": -1, "1": 2, "2": 4, None: "last"}
+
+
+def a_source_that_waits_is_stopped(kind):
+    class Total(list):
+        execute = list.append
+
+        def close(self):
+            yield sum(self)
+
+    def source():
+        yield from (1, 2)
+        while not Path("over").exists():
+            time.sleep(0.01)
+
+    numbers = (env := kind()).from_source(source)
+    seen, total = numbers.collect(), numbers.flat_map(Total).collect()
+    env.submit(blocking=False)
+    while len(seen) < 2:
+        time.sleep(0.01)
+    env.stop(), Path("over").touch()
+    assert total == [3]
+
+
+def kills_lose_nothing(kind):
+
+    def die(mark):
+        if not Path(mark).exists():
+            Path(mark).touch()
+            os.kill(os.getpid(), 9)
+
+    class Passes:
+        def execute(self, n):
+            return (
+                self.ctx.call_service("s", n, timeout=60)
+                if n == 7
+                else (n == 1500 and die("map")) or n
+            )
+
+    class Gathers(set):
+        execute = set.add
+
+        def close(self):
+            die("close")
+            Path("sum").write_text(str(sum(self)))
+
+    class Writes:
+        def open(self):
+            self.file = open("lines", "a")  # noqa: SIM115
+            self.flush, self.close = self.file.flush, self.file.close
+
+        def execute(self, n):
+            self.file.write(f"{(n == 1200 and die('sink')) or n}\n")
+
+    (env := kind()).register_service("s", lambda n: die("service") or n)
+    numbers = env.from_source(lambda: ((n == 700 and die("source")) or n for n in range(2000)))
+    numbers.map(Passes, parallelism=2).sink(Gathers).options(replay=True)
+    numbers.sink(Writes)
+    assert env.submit().restarts == 5
+    assert set(map(int, Path("lines").read_text().split())) == set(range(2000))
+
+    assert int(Path("sum").read_text()) == sum(range(2000))
+    (env := kind()).from_collection([1]).sink(lambda _: os.kill(os.getpid(), 9)).options(restarts=1)
+    with pytest.raises(DataflowError, match="after 1 restarts: SIGKILL"):
+        env.submit()
+
+
+CASES = [
+    parallel_replicas_keep_all_items_in_order,
+    keys_comaps_and_joins,
+    services,
+    late_items_arrive_with_their_keys,
+    a_source_that_waits_is_stopped,
+    whatever_raises_ends_an_endless_pipeline,
+    queues_push_back_and_stop_loses_nothing,
+]
+
+
+@pytest.fixture(autouse=True)
+def in_its_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(
+        "runtime.wire.values.PICKLER", sys.modules["runtime.wire.values"].PICKLER
+    )  # a pipeline changes it
+    before = set(threading.enumerate())
+    yield
+    for thread in (
+        set(threading.enumerate()) - before
+    ):  # those whose call or source has hung end a moment later
+        thread.join(30)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_on_threads(case):
+    case(LocalEnvironment)
+
+
+@pytest.mark.parametrize(
+    ("case", "how"),
+    [*((case, "python") for case in CASES), (kills_lose_nothing, "peer-runtime launch")],
+)
+def test_in_processes(case, how, write, shell):
+    write("t.py", f"{HEAD}\n{inspect.getsource(case)}\n{case.__name__}(runtime.Environment)")
+    shell(f"{how} t.py")
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [lambda s: s.map(Path), lambda s: s.map(lambda x: x, paralelism=2), lambda s: s.map(str, on_error="retry"), lambda s: s.sink(print).map(str),
+     lambda s: s.connect(s).join(max), lambda s: s.connect(s).comap(Counter), lambda s: s._graph.check(), lambda s: s.sink(lambda x: (yield x))],
+)  # fmt: skip
+def test_a_wrong_graph_is_refused(wrong):
+    with pytest.raises(MisuseError):
+        wrong(LocalEnvironment().from_collection([1]))
+
+
+def test_the_parts_by_themselves():
+    class Factory(TaskFactory):
+        def create_task(self, name, ctx):
+            QueueDescriptor.from_dict(made.to_dict()).put(name)
+            return BaseTask(ctx)
+
+    made, manager, env = QueueDescriptor("made"), JobManager(), LocalEnvironment()
+    env.task_factory = Factory(env)
+    env.from_source(lambda: None).sink(print)
+    manager.stop(job := manager.submit(env))
+    assert (manager.status(job)["status"], made.get(), made.clone().get()) == (
+        "stopped",
+        "print",
+        "source",
+    )
+
+
+@pytest.mark.long
+def test_the_example_gives_the_same_in_both(shell):
+    local, remote = (
+        shell(f"python {ROOT}/examples/stream/words.py {option}") for option in ("--local", "")
+    )
+    assert " return\n" in local == remote

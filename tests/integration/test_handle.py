@@ -1,0 +1,468 @@
+"""Jobs that programs start, drive and attach to: scripts, the REPL, a Jupyter kernel, on one host and on several."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from tests.integration.support.driving import PRELUDE
+from tests.integration.support.job import ROOT
+
+STARTS = "100" if os.environ.get("RUNTIME_TEST_LONG") else "12"
+
+
+@pytest.fixture
+def program(write, launch):
+    """Run a program, which makes its own assertions; nothing of it may be left."""
+
+    def program(text, wait=True):
+        write("mine.py", PRELUDE + dedent(text))
+        job = launch(program="mine", env={"STARTS": STARTS})
+        if wait:
+            assert job.wait(150) == 0, job.describe()
+            job.assert_nothing_left()
+        return job
+
+    return program
+
+
+def test_classes_of_the_program_are_roles_and_values(program):
+    job = program("""
+        @dataclass
+        class Sample:
+            n: int
+            def scaled(self):
+                return self.n * SCALE
+
+        class Bad(Exception): ...
+
+        def fail():
+            raise Bad("no")
+
+        SCALE = 1
+        with runtime.start(SERVICE) as run:
+            group = run.group("s")
+            found = group.call("do", lambda s: Sample(s.n + 1), Sample(1)).result()
+            assert found == [Sample(2)] * 2
+            SCALE = 10
+            assert found[0].scaled() == 20, "the class is the program's own still"
+            with raises(Bad):
+                group[0].call("do", fail).result()
+            group[1].call("do", print, "hello").result()
+            assert [w.pid for w in run.status().roles["s"]] == group.call("pid").result()
+        assert (run.status().exit_code, list(run.logs())) == (0, ["[s 1] hello"])
+        with raises(runtime.Closed):
+            run.group("s")
+    """)
+    assert (job.out, job.err) == ("[s 1] hello\n", "")
+
+
+def test_code_of_the_program_works_in_a_worker_as_at_home(program):
+    program("""
+        import functools, pickle, traceback
+
+        @functools.lru_cache(8)
+        def fib(n):
+            return n if n < 2 else fib(n - 1) + fib(n - 2)
+
+        class Config:
+            @functools.cached_property
+            def size(self):
+                return fib(10)
+
+        def work():
+            assert pickle.loads(pickle.dumps(work)) is work
+            return pickle.loads(pickle.dumps(Config())), traceback.extract_stack()[-1].filename, sys.path
+
+        sys.path += ["/last/z.zip/inside"]
+        with runtime.start(SERVICE) as run:
+            config, file, path = run.group("s")[0].call("do", work).result()
+            assert (config.size, file, path[-1]) == (55, __file__, "/last/z.zip/inside")
+    """)
+
+
+def test_the_end_of_a_job_is_not_the_end_of_a_queue_nor_a_cancellation(program):
+    program("""
+        async def read():
+            return [item async for item in DataQueue("nobody's")]
+
+        async def main():
+            run = await runtime.start_async(SERVICE)
+            waits = asyncio.gather(read(), anext(runtime.kv.watch_async("never")), return_exceptions=True)
+            await run.group("s").call("pid")
+            await run.stop_async(force=True)
+            assert all(isinstance(end, runtime.RuntimeFault) for end in await waits), await waits
+
+        asyncio.run(main())
+    """)
+
+
+def test_no_wait_hangs_in_a_fork_or_on_a_second_run_of_the_job(program):
+    program("""
+        run = runtime.start(JobBuilder().run(lambda: None).build())
+        if not (child := os.fork()):
+            raises(runtime.MisuseError, run.wait)
+            raises(runtime.MisuseError, run.stop)
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+        assert runtime.attach(run.job_id).wait(60) == 0
+        raises(runtime.MisuseError, runtime.attach)
+    """)
+
+
+def test_workers_call_the_program_and_read_its_queue(program):
+    program("""
+        def work(config):
+            runtime.barrier("all", role="*", timeout=30)
+            [item] = DataQueue("tasks").get()
+            RoleGroup("driver").call_rank0("done", item * config["by"]).result()
+
+        done, events = [], []
+        job = JobBuilder().config({"by": 10}).run(work).total(2).build()
+        with runtime.start(job, on_event=events.append) as run:
+            assert current_worker().actor_info.name == "driver-0"
+            runtime.export_rpc_method("done", done.append)
+            DataQueue("tasks", is_master=True).put(1, 2)
+            assert run.wait() == 0
+        assert sorted(done) == [10, 20]
+        assert [e.kind for e in events] == ["begun", "started", "started", "exited", "exited"]
+    """)
+
+
+def test_an_elastic_role_by_value_has_its_group_and_tensors_come_back(program):
+    program("""
+        import torch
+
+        @dataclass
+        class Sum:
+            value: object
+
+        def train():
+            value = torch.ones(1 << 19)
+            torch.distributed.all_reduce(value)
+            DataQueue("sums").put(Sum(value))
+
+        with runtime.start(JobBuilder().train(train).total(2).build()) as run:
+            sums = DataQueue("sums", is_master=True).get(2, min_size=2)
+            assert [float(each.value.mean()) for each in sums] == [2, 2]
+            assert run.wait() == 0
+    """)
+
+
+def test_a_job_stays_for_its_program_until_that_waits(program):
+    job = program("""
+        class Once(Service):
+            def run(self): ...
+
+        job = JobBuilder().run(lambda: runtime.kv.put("k", print("x") or 1)).actor(Once).not_driver().build()
+        with runtime.start(job, output=False) as run:
+            until(lambda: run.status().roles["default"][0].state == "exited")
+            assert (runtime.kv.get("k"), run.group("actor").call("do", int).result()) == (1, [0])
+            assert list(run.logs(follow=True)) == ["[default 0] x"]
+            assert run.wait() == 0
+        job = JobBuilder().run(Service).not_driver().build()
+        with raises(runtime.ConfigError, match="none of its roles"):
+            job.submit()
+        with runtime.start(job) as run:
+            with raises(runtime.Timeout):
+                run.wait(0.2)
+            with raises(runtime.MisuseError, match=run.job_id):
+                runtime.start(job)
+            assert run.stop() == run.stop() == run.wait() == 143
+    """)
+    assert job.out == ""
+
+
+def test_a_failure_ends_what_the_program_waits_for_and_is_raised_once(program):
+    job = program("""
+        def fail():
+            DataQueue("go").get()
+            raise ValueError("boom")
+
+        job = JobBuilder().run(fail).restart(max=0).build()
+        for waiting in (lambda: DataQueue("q", is_master=True), lambda: DataQueue("nobody's")):
+            with raises(runtime.WorkerFailureError, match="ValueError: boom") as raised, runtime.start(job):
+                queue = waiting()
+                DataQueue("go", is_master=True).put(1)
+                queue.get()
+            assert raised.value.failures[0][:2] == ("default", 0)
+        with runtime.start(SERVICE) as run:
+            os.kill(run.group("s")[1].call("pid").result(), signal.SIGKILL)
+            assert run.wait() == 137
+        with raises(KeyError), runtime.start(SERVICE):
+            raise KeyError
+    """)
+    assert "s rank 1 on localhost" in job.err
+
+
+def test_a_restart_gives_new_processes_and_uses_up_nothing(program):
+    program("""
+        job = JobBuilder().actor(Service).total(2).restart(max=1, policy="gang").critic(Service).build()
+        with runtime.start(job) as run:
+            pids = lambda role: set(run.group(role).call("pid").result())
+            actors, critic = pids("actor"), pids("critic")
+            run.restart("actor")
+            assert not pids("actor") & actors and pids("critic") == critic
+            run.restart()
+            assert pids("critic") != critic
+            os.kill(pids("actor").pop(), signal.SIGKILL)
+            until(lambda: run.status().roles["actor"][0].restart_count == 3)
+            with raises(runtime.MisuseError, match="did you mean actor"):
+                run.restart("actr")
+    """)
+
+
+def test_programs_attach_to_a_detached_job_and_leave_it_running(program):
+    program("""
+        import subprocess
+        job_id = SERVICE.submit("far", detach=True).job_id
+        dies = "import os, runtime; runtime.attach(); runtime.DataQueue('q', is_master=True); os.kill(os.getpid(), 9)"
+        assert subprocess.run([sys.executable, "-c", dies]).returncode == -9
+
+        @rpc
+        def hello():
+            return "hi"
+
+        for which in (None, "far", job_id):
+            with runtime.attach(which) as run:
+                me = current_worker().actor_info.rank
+                back = lambda: RoleGroup("driver")[me].call("hello").result()
+                assert run.group("s").call("do", back).result() == ["hi"] * 2
+                DataQueue("q", is_master=True).put(which)
+                assert run.group("s")[0].call("do", lambda: DataQueue("q").get()).result() == [which]
+            assert run.status().stage == "running"
+        assert runtime.attach().stop() == 143
+        assert runtime.attach(job_id).wait() == 143
+    """)
+
+
+def test_children_handlers_loop_and_threads_are_left_alone_even_when_the_agent_is_killed(program):
+    program("""
+        import gc, logging, random, subprocess
+        child, ended = subprocess.Popen(["sleep", "100"]), subprocess.Popen(["sh", "-c", "exit 7"])
+        signal.signal(signal.SIGTERM, lambda *_: None)
+
+        def state():
+            handlers = [signal.getsignal(number) for number in range(1, 32)]
+            loggers = [list(logging.getLogger(name).handlers) for name in ("", "runtime")]
+            return handlers, loggers, dict(os.environ), random.getstate(), gc.get_threshold(), sys.getswitchinterval()
+
+        async def main():
+            before = state()
+            async with await runtime.start_async(SERVICE) as run:
+                assert state()[:4] == before[:4]
+                await run.group("s").call("do", os.system, "setsid sleep 100 &")
+                other = JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build()
+                assert await asyncio.to_thread(other.submit) == 3
+                os.kill((await run.status_async()).hosts[0].pid, signal.SIGKILL)
+                assert await run.wait_async() == 69
+            with raises(TimeoutError):
+                await asyncio.wait_for(runtime.start_async(SERVICE), 0.01)
+            with runtime.start(SERVICE) as run:
+                await run.group("s")[0].call("do", print, "x")
+            assert [line async for line in run.logs_async()] == ["[s 0] x"]
+            assert state() == before
+
+        asyncio.run(main())
+        assert (child.poll(), ended.wait()) == (None, 7)
+        child.kill()
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        assert JobBuilder().run(lambda: sys.exit(3)).restart(max=0).build().submit() == 3
+    """)
+
+
+def test_many_starts_and_stops_leave_nothing(program):
+    job = program("""
+        import gc, psutil
+
+        def held():
+            gc.collect()
+            me = psutil.Process()
+            return me.num_fds(), me.num_threads(), len(me.children())
+
+        for turn in range(int(os.environ["STARTS"])):
+            with runtime.start(SERVICE) as run:
+                if turn % 2 == 0:
+                    assert run.group("s").call("do", len, bytearray(2 << 20)).result() == [2 << 20] * 2
+            if turn == 0:
+                first = held()
+        until(lambda: all(now <= then for now, then in zip(held(), first)))
+        assert held()[2] == 0
+    """)
+    assert job.err == "", job.err
+
+
+def test_what_cannot_start_says_why(program):
+    job = program("""
+        with raises(runtime.MisuseError, match="build"):
+            runtime.start(JobBuilder())
+        with raises(runtime.ConfigError, match="did you mean log_dir"):
+            runtime.start(SERVICE, logdir="x")
+        with raises(runtime.ConfigError, match="cannot make the log directory"):
+            runtime.start(SERVICE, log_dir="/dev/null/x")
+        with raises(runtime.ConfigError, match="no such file"):
+            JobBuilder.by_run_cmd("torchrun no.py").build().submit()
+        assert JobBuilder().run("os:nope").build().submit() == 2
+        assert JobBuilder().run(lambda: SERVICE.submit()).restart(max=0).build().submit() == 1
+        assert SERVICE.submit(hosts=["localhost:2"], timeout=0.5, env={"A": 1}, port_range=(20000, 20100)) == 124
+    """)
+    assert "would start a job itself" in job.err
+
+
+@pytest.mark.parametrize("end", ["pass", "os.kill(os.getpid(), 9)"])
+def test_a_job_ends_with_its_program_though_a_forked_child_lives(program, end):
+    job = program(
+        f"""
+        runtime.start(SERVICE).group("s").wait_ready()
+        if os.fork() == 0:
+            until(lambda: not os.listdir(os.environ["XDG_RUNTIME_DIR"]))
+            sys.exit("the job has gone")
+        {end}
+    """,
+        wait=False,
+    )
+    job.popen.wait(60)
+    job.assert_nothing_left(10)
+    job.wait()
+    assert job.err == "the job has gone\n"
+
+
+def test_ctrl_c_stops_a_submitted_job(program):
+    job = program(
+        """
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+        def work():
+            stop = current_worker().stop_event
+            print("runs")
+            print("saved", stop.wait())
+
+        JobBuilder().run(work).build().submit()
+    """,
+        wait=False,
+    )
+    job.wait_for_text("runs")
+    job.signal(signal.SIGINT)
+    assert (job.wait(), "saved True" in job.out) == (-signal.SIGINT, True), job.describe()
+    job.assert_nothing_left()
+
+
+def test_modules_beside_a_script_are_found_from_another_directory(program, write):
+    write("project/roles.py", "def run(args):\n    print(args.k1)")
+    job = program("""
+        from omegaconf import OmegaConf
+        sys.path.insert(0, "project")
+        builder = runtime.DLJobBuilder().dl_type("SFT").node_num(1).device_per_node(4)
+        assert builder.config(OmegaConf.create({"k1": "v1"})).trainer("roles", "run").build().submit() == 0
+    """)
+    assert job.out == "[trainer 0] v1\n"
+
+
+def test_the_repl_drives_a_job(program):
+    program("""
+        import subprocess
+        typed = [
+            "import runtime", "class A:", "  @runtime.rpc", "  def f(self): return 42", "",
+            "run = runtime.start(runtime.JobBuilder().actor(A).build())", "run.group('actor').call('f').result()",
+        ]
+        out = subprocess.check_output([sys.executable, "-i"], input=os.linesep.join([*typed, ""]), text=True)
+        assert out.strip() == "[42]"
+    """)
+
+
+def test_a_jupyter_kernel_drives_a_job_over_cells_and_an_interrupt(program):
+    program("""
+        from jupyter_client import KernelManager
+        from tests.integration.support.driving import PRELUDE
+        kernel, shown = KernelManager(), []
+        kernel.start_kernel()
+        client = kernel.client()
+        client.start_channels()
+        client.wait_for_ready(60)
+
+        def cell(*lines, error=None):
+            def take(message):
+                shown.append(message["content"].get("text", ""))
+                if "interrupt me" in shown[-1]:
+                    kernel.interrupt_kernel()
+
+            reply = client.execute_interactive(os.linesep.join(lines), output_hook=take, timeout=60, stop_on_error=False)
+            assert reply["content"].get("ename") == error, reply["content"]
+
+        cell(PRELUDE, "run = runtime.start(SERVICE)")
+        cell("run.group('s')[0].cast('do', lambda: time.sleep(1) or print('interrupt me'))", "run.wait()", error="KeyboardInterrupt")
+        for version in (1, 2):
+            cell("@rpc", f"def version(): return {version}")
+            cell(f"assert await run.group('s')[0].call('do', lambda: RoleGroup('driver').call('version').result()) == [{version}]")
+        cell("run = runtime.start(SERVICE)", error="MisuseError")
+        cell("runtime.attach().stop()", "run = runtime.start(SERVICE)", "run.group('s').wait_ready()")
+        kernel.shutdown_kernel()
+    """)
+
+
+def test_the_command_launches_and_lists(tmp_path):
+    (tmp_path / "t.py").write_text("raise SystemExit(3)")
+    command = Path(sys.executable).with_name("peer-runtime")
+    there = {"cwd": tmp_path, "env": os.environ | {"HOME": str(tmp_path)}, "capture_output": True}
+    assert subprocess.run([command, "launch", "t.py"], **there).returncode == 3
+    assert b" failed " in subprocess.run([command, "list"], **there).stdout
+
+
+@pytest.fixture
+def on(hosts, tmp_path):
+    def on(host, text):
+        env = {"HOME": str(tmp_path)}
+        done = hosts.python(
+            host, "-c", PRELUDE + dedent(text), env=env, cwd=tmp_path, check=False, timeout=120
+        )
+        assert done.returncode == 0, done.stderr
+
+    return on
+
+
+@pytest.mark.parametrize(
+    "names", [["host2", "host1"], ["host2", "host3"]], ids=["a host", "no host"]
+)
+def test_a_program_in_the_network_of_its_job_is_a_peer(hosts, on, names):
+    on(
+        "host1",
+        f"""
+        with runtime.start(SERVICE, hosts={names}, log_dir="/tmp/logs") as run:
+            DataQueue("q", is_master=True).put(1, 2)
+            assert sorted(run.group("s").call("do", lambda: DataQueue("q").get(1)).result()) == [[1], [2]]
+            run.restart()
+            run.group("s").call("do", print, "x").result()
+        assert sorted(run.logs()) == [f"[s {{n}} {{host}}] x" for n, host in enumerate({names})]
+    """,
+    )
+    hosts.assert_empty()
+
+
+def test_other_machines_attach_or_are_told_where_to(hosts, on):
+    on("host1", 'SERVICE.submit(hosts="host1,host2", detach=True, log_dir="logs")')
+    on("host2", 'assert runtime.attach().group("s").call("do", int).result() == [0, 0]')
+    on(
+        "host3",
+        """
+        run = runtime.attach()
+        with raises(runtime.MisuseError, match="run the program on host1"):
+            run.group("s")
+        assert (run.status().stage, run.stop()) == ("running", 143)
+    """,
+    )
+    hosts.assert_empty()
+
+
+def test_the_first_host_finds_a_job_without_a_shared_home(hosts, tmp_path):
+    text = PRELUDE + dedent("""
+        import subprocess
+        with runtime.start(SERVICE, hosts="host2", log_dir="/tmp/logs") as run:
+            code = f"import runtime; runtime.attach('{run.job_id}').group('s').wait_ready()"
+            subprocess.run(["ssh", "host2", sys.executable], input=code, text=True, check=True)
+    """)
+    hosts.python("host1", "-c", text, env={"HOME": str(tmp_path)}, cwd=ROOT, timeout=120)
+    hosts.assert_empty()

@@ -1,0 +1,67 @@
+"""What is known of an entry before the start: whether its file is there, and whether it uses torch."""
+
+import pytest
+
+from runtime.errors import ConfigError
+from runtime.job import JobSpec, RoleSpec, parse_entry
+from runtime.job_toml import job_from_table
+from runtime.plan.entries import looked_up
+
+
+def job(**entries):
+    return JobSpec("j", {n: RoleSpec(n, "simple", parse_entry(e)) for n, e in entries.items()})
+
+
+@pytest.mark.parametrize(
+    ("entry", "files", "preloads"),
+    [
+        ("t.py", {"t.py": "import os, torch.nn as nn"}, True),
+        ("t.py", {"t.py": "\ufeffimport os; import torch\r\n"}, True),
+        ("t.py", {"t.py": "def f():\n    from transformers import (\n  x)"}, True),
+        ("s/t.py", {"s/t.py": "import model", "s/model.py": "import torch"}, True),
+        ("p.a:f", {"p/a.py": "from . import b", "p/b.py": "from torch import nn"}, True),
+        ("-m p", {"p/__main__.py": "from p.q.b import *", "p/q/b.py": "import torch"}, True),
+        ("t.py", {"t.py": "# import torch\nimport runtime", "other.py": "import torch"}, False),
+        ("a:f", {"a.py": "import b\nraise SystemExit", "b.py": "import a"}, False),
+        ("t.py", {"t.py": "import os\nos.environ['A'] = '1'\nimport torch"}, False),
+        ("t.py", {"t.py": "import env, torch", "env.py": "os.environ.setdefault('A', '1')"}, False),
+        ("t.py", {"t.py": "def f():\n    import torch\nload_dotenv()\nf()"}, False),
+        ("t.py", {"t.py": "import torch\nos.environ['A'] = '1'"}, True),
+        ("t.py", {"t.py": "# os.environ['A'] = '1'\nos.environ['A'] == '1'\nimport torch"}, True),
+        ("os.path:exists", {}, False),
+    ],
+)
+def test_torch_is_preloaded_where_the_entry_leads_to_it(tmp_path, entry, files, preloads):
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert looked_up(job(r=entry), str(tmp_path)).roles["r"].preload == ("torch",) * preloads
+
+
+def test_all_that_is_missing_is_named_at_once(tmp_path):
+    with pytest.raises(ConfigError) as raised:
+        looked_up(job(a="no.py", b="nowhere.m:f", c="json.nope:f"), str(tmp_path))
+    assert [line.partition(f" in {tmp_path} ")[0] for line in str(raised.value).splitlines()] == [
+        "role a: script no.py: no such file",
+        "role b: module nowhere.m: no module of that name is found",
+        "role c: module json.nope: no module of that name is found",
+    ]
+
+
+@pytest.mark.parametrize(
+    "line", ["from p import (  # first\n    sets,\n)", "import p.q.up", "import elsewhere"]
+)
+def test_variables_are_seen_however_their_module_is_imported(tmp_path, monkeypatch, line):
+    sets = "import os\nos.environ['A'] = '1'"
+    files = {
+        "t.py": f"{line}\nimport torch",
+        "p/sets.py": sets,
+        "p/q/up.py": "from .. import sets",
+        "lib/elsewhere.py": sets,
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "lib"))
+    job = job_from_table({"roles": {"r": {"entry": "t.py"}}}, [])
+    assert looked_up(job, str(tmp_path)).roles["r"].preload == ()

@@ -1,0 +1,332 @@
+"""A simulated job: hosts that come, die and are cut off; agents that follow their wanted state; workers that use the
+plane, add and remove roles, and end in all sorts of ways. `verdicts.Umpire` compares the decisions with this truth.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.sim.referee import HEARTBEAT_TIMEOUT, Violation, demand
+from tests.sim.verdicts import Umpire
+from tests.sim.world import Client, World
+
+_EPOCH = 1000.0
+"""Wall clock at the start; another clock than the log's."""
+_FAULTS_S = 5.0
+
+
+def _node(name: str, **more: Any) -> dict[str, Any]:
+    return {"name": name, "devices": ["0", "1"], **more}
+
+
+class Job:
+    def __init__(self, seed: int) -> None:
+        self.world = world = World(seed)
+        self.random = random = world.random
+        self.processes: dict[str, Process] = {}
+        self.umpire = Umpire(world, self.processes)
+        self.fragile = random.choice([0.0, 0.1, 0.5])
+        hosts, spares = random.randint(1, 3), random.choice([0, 0, 1, 2])
+        nodes = [_node(f"h{n}", spare=n >= hosts) for n in range(hosts + spares)]
+        settings = {
+            "stop_timeout_s": random.uniform(0.5, 1.5),
+            "join_timeout_s": random.choice([0, 0, 3.0]),
+        }
+        settings["timeout_s"] = random.uniform(1, 8) if world.chance(0.05) else None
+        self.agents = [Agent(self, n) for n in range(len(nodes))]
+        self.agents[0].begin(
+            {"op": "begin", "nodes": nodes, "roles": self._roles(hosts), "settings": settings}
+        )
+        for agent in self.agents[1:]:
+            agent.begin({"op": "agent", "node": agent.node})
+        for _ in range(random.randint(1, 7)):
+            world.later(random.random() * _FAULTS_S, self._interfere)
+
+    def _roles(self, hosts: int) -> list[dict[str, Any]]:
+        random = self.random
+        nnodes = [random.randint(1, hosts), hosts + random.randint(0, 1)]
+        elastic = {
+            "kind": "elastic",
+            "nnodes": nnodes,
+            "nproc_per_node": 1,
+            "total": nnodes[1],
+            "per_group": 1,
+        }
+        elastic |= {
+            "driver": True,
+            "accelerator": 0.5,
+            "policy": random.choice(["gang"] * 9 + ["never"]),
+        }
+        roles = [
+            self.role("t") | elastic,
+            self.role("w") | {"accelerator": random.choice([0, 0.25])},
+        ]
+        if random.random() < 0.3:
+            roles[1] |= {"total": hosts, "per_group": 1, "collocation": "t+w"}
+            roles[0] |= {"collocation": "t+w"}
+        return roles
+
+    def role(self, name: str) -> dict[str, Any]:
+        random = self.random
+        total, per_group = random.choice([(1, 1), (2, 1), (2, 2), (3, 1)])
+        return {
+            "name": name, "total": total, "per_group": per_group, "accelerator": random.choice([0, 0.5, 1, 1.5]),
+            "policy": random.choice(["gang"] * 3 + ["one"] * 6 + ["never"]), "max": random.randint(0, 3),
+            "driver": random.random() < 0.2,
+        }  # fmt: skip
+
+    def change_of_roles(self) -> dict[str, Any]:
+        name = self.random.choice("xyw")
+        if self.random.random() < 0.35:
+            return {"op": "remove", "role": name}
+        return {
+            "op": "add",
+            "roles": [self.role(name)],
+            "program": b"",
+            "wait": self.random.random() < 0.6,
+        }
+
+    def _interfere(self) -> None:
+        random, first, kind = self.random, self.agents[0], self.random.random()
+        victim = random.choice(self.agents[1:] or [None])
+        if kind < 0.3 and victim:
+            victim.die()
+            if victim.node > 0 and (
+                random.random() < 0.6 or not victim.client.first
+            ):  # the launcher notices
+                first.ask({"op": "gone", "node": victim.node, "cause": "ssh ended"})
+        elif kind < 0.38 and victim:
+            self.world.cuts[victim.client.peer] = self.world.now + random.uniform(0.2, 4.0)
+        elif kind < 0.55:
+            self.agents.append(new := Agent(self, len(self.agents)))
+            new.node = -1
+            new.begin({"op": "agent", "joins": _node(f"h{random.randint(1, 5)}", record={"x": 1})})
+        elif kind < 0.8:
+            first.ask(self.change_of_roles())
+        elif kind < 0.85:
+            first.ask({"op": "restart", "role": random.choice("tw")})
+        elif kind < 0.88:
+            first.ask({"op": random.choice(["stop", "kill"]), "reason": "Ctrl-C", "code": 130})
+        else:
+            self.world.replace_master()
+
+    def run(self) -> None:
+        world = self.world
+        world.until(_FAULTS_S)
+        world.quiet = True
+        self._until(self._settled, "what runs is not what is wanted")
+        self.umpire.seen["went on"] += world.roster.stage == "running"
+        self._until(self._finish, "the job does not end on every host")
+        world.check_empty()
+
+    def _until(self, done: Any, complaint: str) -> None:
+        limit = self.world.now + 70
+        while not done():
+            demand(self.world.now < limit, complaint, self.world.roster)
+            self.world.until(self.world.now + 0.3)
+
+    def _settled(self) -> bool:
+        roster = self.world.roster
+        runs = {peer for peer, process in self.processes.items() if process.client.alive}
+        wanted = {actor.peer for actor in roster.actors() if actor.want == "run" or actor.due}
+        return (
+            roster.stage in ("running", "ended")
+            and runs == wanted
+            and not any(a.due for a in roster.actors())
+        )
+
+    def _finish(self) -> bool:
+        for role in self.world.roster.roles.values():
+            for actor in role.actors if role.driver else ():
+                if actor.peer in self.processes:
+                    self.processes[actor.peer].ends({})
+        return not any(agent.client.alive for agent in self.agents)
+
+
+class Agent:
+    """Does what `host.supervisor` and `host.command` do."""
+
+    def __init__(self, job: Job, number: int) -> None:
+        self.job, self.world, self.node = job, job.world, number
+        self.client = Client(job.world, f"agent-{number}")
+        self.done: dict[str, str] = {}
+        self.answered = 0.0
+
+    def ask(self, message: dict[str, Any], done: Any = lambda _: None) -> None:
+        self.client.ask("actors", message, done)
+
+    def begin(self, message: dict[str, Any]) -> None:
+        self.ask({**message, "address": "mem://x", "ip": self.client.peer}, self._begun)
+
+    def _begun(self, answer: Any) -> None:
+        if answer[0] == "error":
+            return self.die()
+        self.node, self.answered = answer[1] or 0, self.world.now
+        self.ask({"op": "wanted", "node": self.node, "since": 0}, self._want)
+        return self._beat()
+
+    def _beat(self) -> None:
+        if self.world.now - self.answered > HEARTBEAT_TIMEOUT:
+            self.die()
+        elif self.client.alive:
+            self.client.ask("master", {"op": "heartbeat"}, self._heard)
+            self.world.later(1.0, self._beat)
+
+    def _heard(self, answer: Any) -> None:
+        self.answered = self.world.now
+        if answer[0] == "error":
+            self.die()
+
+    def die(self) -> None:
+        self.client.alive = False
+        for peer in self.done.keys() & self.job.processes.keys():
+            self.job.processes[peer].client.alive = False
+        for process in self.job.processes.values():  # connections break before the host is missed
+            if (
+                process.name.startswith("t-")
+                and any(p.startswith("t-") for p in self.done)
+                and self.world.chance(0.3)
+            ):
+                process.raises("RuntimeError", "connection reset")
+
+    def _want(self, answer: Any) -> None:
+        kind, wanted = answer
+        if kind == "error" or wanted["end"]:
+            if kind == "value":
+                self.job.umpire.told_end(wanted["end"])
+            self.die()
+            return
+        for role in wanted["roles"].values():
+            for worker in role["workers"]:
+                self._obey(worker, role)
+        self.ask({"op": "wanted", "node": self.node, "since": wanted["version"]}, self._want)
+
+    def _obey(self, worker: dict[str, Any], role: dict[str, Any]) -> None:
+        peer, want = worker["peer"], worker["want"]
+        if want == "run" and role["master"] and not role["master"][1]:
+            want = "port"
+        if self.done.get(peer) == want:
+            return
+        self.done[peer] = want
+        if want == "port":
+            if worker["name"].endswith("-0"):
+                self.ask({"op": "port", "peer": peer, "port": self.job.random.randint(1, 60_000)})
+        elif want == "run":
+            demand(peer not in self.job.processes, peer, "is started twice")
+            self.job.umpire.told_master(peer, self.client.peer, role["master"])
+            self.job.processes[peer] = Process(self, worker["name"], peer)
+        elif peer in self.job.processes:
+            self.job.processes[peer].stop(role["grace_s"] if want == "stop" else 0.0)
+        else:
+            self.ask({"op": "exited", "peer": peer, "signal": 15, "stopped": True})
+
+
+class Process:
+    """One incarnation of an actor, doing what users do."""
+
+    def __init__(self, agent: Agent, name: str, peer: str) -> None:
+        self.agent, self.world, self.name = agent, agent.world, name
+        self.client = Client(self.world, peer)
+        self.asked = self.failed = False
+        """The stop has reached it; it has failed before that."""
+        self.client.ask("actors", {"op": "join", "address": "mem://x"}, self._act)
+        if self.world.chance(agent.job.fragile):
+            self.world.later(self.world.random.expovariate(0.8), self._lives)
+
+    def _lives(self) -> None:
+        if self.asked or self.failed or self.world.quiet:
+            return
+        how = self.world.random.choice([None, None, {"signal": 9}, {"signal": 15}, {"code": 3}, {}])
+        if how is None:
+            self.raises("ValueError", "bad")
+            return
+        if not how:
+            self.client.ask("actors", {"op": "leave"}, lambda _: None)
+        self.failed = bool(how)
+        self.ends(how)
+
+    def raises(self, kind: str, text: str) -> None:
+        """It writes its error down now, and exits a little later."""
+        if self.client.alive and not (self.asked or self.failed):
+            self.failed = True
+            how = {
+                "code": 1,
+                "at": _EPOCH + self.world.now,
+                "error": {"type": kind, "message": text},
+            }
+            self.world.later(self.world.random.random() * 0.2, self.ends, how)
+
+    def stop(self, grace_s: float) -> None:
+        self.asked, random = True, self.world.random
+        self.world.later(grace_s, self.ends, {"signal": 9})
+        if not self.failed and random.random() < 0.8:
+            self.world.later(
+                random.random() * 0.3, self.ends, random.choice([{"signal": 15}, {"code": 143}, {}])
+            )
+
+    def ends(self, how: dict[str, Any]) -> None:
+        if not self.client.alive:
+            return
+        self.client.alive = False
+        seen = {"seen": _EPOCH + self.world.now, "stopped": self.asked, "pid": 7, "cause": str(how)}
+        self.agent.ask({"op": "exited", "peer": self.client.peer, **how, **seen})
+        for other in self.agent.job.processes.values() if self.failed else ():
+            if self.world.chance(0.05):
+                other.raises("PeerLostError", f"{self.name} is gone")
+
+    def _act(self, _: Any = None) -> None:
+        if not self.client.alive or self.world.quiet:
+            return
+        random = self.world.random
+        timeout = random.random() * 3 if random.random() < 0.3 else None
+        number = self.client.ask(*self._question(), lambda _: None, timeout)
+        if random.random() < 0.15:
+            self.world.later(random.random(), self.client.give_up, number)
+        self.world.later(random.expovariate(0.7), self._act)
+
+    def _question(self) -> tuple[str, dict[str, Any]]:
+        random = self.world.random
+        kind = random.random()
+        if kind < 0.45:
+            scope = {"role": "*"} if random.random() < 0.2 else {}
+            return "barrier", {"op": "arrive", "name": random.choice("xy"), **scope}
+        key = random.choice("kl")
+        if kind < 0.55:
+            put = {"op": "put", "key": key, "value": random.randint(0, 99)}
+            if random.random() < 0.5:
+                put["if_version"] = random.choice([0, self.world.referee.version])
+            if random.random() < 0.3:
+                put["ttl_s"] = random.uniform(0.1, 3)
+            return "kv", put
+        if kind < 0.65:
+            return "kv", {"op": random.choice(["get", "delete"]), "key": key}
+        if kind < 0.72:
+            return "kv", {
+                "op": "watch",
+                "key": key,
+                "since": random.choice([0, self.world.referee.version]),
+            }
+        if kind < 0.8:
+            return "actors", {"op": "resolve", "name": random.choice(["t-0", "t-2", "w-1", "x-0"])}
+        if kind < 0.85:
+            fate = {"op": "fate", "peer": random.choice(list(self.agent.job.processes))}
+            news = {"op": "news", "since": self.world.roster.version, "wait": True}
+            return "actors", random.choice([fate, news, {"op": "removed", "role": "w"}])
+        if kind < 0.9:
+            return "actors", self.agent.job.change_of_roles()
+        return "directory", {
+            "op": random.choice(["register", "lookup"]),
+            "name": key,
+            "value": self.name,
+        }
+
+
+def play(seed: int) -> Job:
+    """One whole schedule; whatever it raises names its seed."""
+    job = Job(seed)
+    try:
+        job.run()
+    except (Violation, Exception) as error:
+        error.add_note(f"SIM_SEED={seed} at {job.world.now:.3f} s")
+        raise
+    return job

@@ -1,0 +1,163 @@
+"""The files that jobs are found by: who may have written them, which job is meant, how it ended."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from runtime.errors import ConfigError, MisuseError
+from runtime.status import jobs
+from runtime.status.outcome import keep
+from runtime.status.records import Ended, JobEndpoint, JobHost, Way
+from runtime.status.report import Outcome
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    return tmp_path / ".runtime" / "jobs"
+
+
+def endpoint(job_id: str = "j1", **more: object) -> JobEndpoint:
+    values: dict[str, object] = {
+        "name": "train",
+        "started": 100.0,
+        "hosts": (JobHost("h1", "/nowhere/logs"), JobHost("h2", "~/logs")),
+        "peer": "@agent-0.ab",
+    }
+    return JobEndpoint(job_id, **{**values, **more})  # type: ignore[arg-type]
+
+
+def test_a_registered_job_is_read_back_as_it_was(home: Path) -> None:
+    way = Way("/py", ("ssh", "--", "h2"))
+    host = JobHost("h2", "~/logs", (7, 99), (("t", 0), ("t", 1)), way)
+    written = endpoint(detached=True, shutdown_timeout_s=3.0, hosts=(host,))
+    jobs.register(written)
+    assert jobs.read("j1") == written
+    assert (home / "j1").stat().st_mode & 0o777 == 0o700
+    assert (home / "j1" / "endpoint.json").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o640, 0o602])
+def test_a_file_that_others_can_read_or_write_is_refused(home: Path, mode: int) -> None:
+    jobs.register(endpoint())
+    os.chmod(home / "j1" / "endpoint.json", mode)
+    with pytest.raises(ConfigError, match=f"mode is {mode:04o}"):
+        jobs.read("j1")
+    assert jobs.known()[0] == []
+    with pytest.raises(MisuseError, match="not believed"):
+        jobs.matching(None)
+
+
+def test_a_folder_that_others_can_look_into_is_refused(home: Path) -> None:
+    jobs.register(endpoint())
+    os.chmod(home / "j1", 0o755)
+    with pytest.raises(ConfigError, match="mode is 0755"):
+        jobs.matching("j1")
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize("what", ["", "endpoint.json"])
+def test_what_belongs_to_another_user_is_refused(home: Path, what: str) -> None:
+    jobs.register(endpoint())
+    os.chown(home / "j1" / what, 12345, 12345)
+    with pytest.raises(ConfigError, match="belongs to user 12345"):
+        jobs.read("j1")
+
+
+def test_a_link_is_not_followed(home: Path, tmp_path: Path) -> None:
+    for name in ("j1", "j2"):
+        jobs.register(endpoint(name))
+        (home / name).rename(tmp_path / name)
+    (home / "j1").symlink_to(tmp_path / "j1")
+    (home / "j2").mkdir(mode=0o700)
+    (home / "j2" / "endpoint.json").symlink_to(tmp_path / "j2" / "endpoint.json")
+    with pytest.raises(ConfigError, match="j1 is not believed: it is no regular file or folder"):
+        jobs.read("j1")
+    with pytest.raises(ConfigError, match="Too many levels of symbolic links"):
+        jobs.read("j2")
+
+
+def test_a_pipe_in_the_place_of_a_file_is_not_waited_for(home: Path) -> None:
+    jobs.register(endpoint())
+    (home / "j1" / "endpoint.json").unlink()
+    os.mkfifo(home / "j1" / "endpoint.json", 0o600)
+    with pytest.raises(ConfigError, match="it is no regular file"):
+        jobs.read("j1")
+
+
+def test_what_an_agent_says_before_it_has_a_log_is_for_this_user_only(
+    home: Path, tmp_path: Path
+) -> None:
+    jobs.open_log("j1").close()
+    assert (home / "j1" / "agent.log").stat().st_mode & 0o777 == 0o600
+    assert (home / "j1").stat().st_mode & 0o777 == 0o700
+    (home / "j1" / "agent.log").unlink()
+    (home / "j1" / "agent.log").symlink_to(tmp_path / "elsewhere")
+    with pytest.raises(OSError, match="symbolic"):
+        jobs.open_log("j1")
+    assert not (tmp_path / "elsewhere").exists()
+
+
+def test_a_file_that_was_put_into_the_folder_of_another_job_is_not_taken(home: Path) -> None:
+    jobs.register(endpoint())
+    (home / "j1").rename(home / "j2")
+    with pytest.raises(ConfigError, match="it is of job 'j1'"):
+        jobs.read("j2")
+
+
+@pytest.mark.parametrize("text", ["", "[]", "{}", '{"security": 3}', "{'a'", None])
+def test_a_file_that_is_no_endpoint_says_so(home: Path, text: str | None) -> None:
+    jobs.register(endpoint())
+    if text is None:
+        text = (home / "j1" / "endpoint.json").read_text().replace("100.0", '"yesterday"')
+    (home / "j1" / "endpoint.json").write_text(text)
+    with pytest.raises(ConfigError, match="is no endpoint file"):
+        jobs.read("j1")
+
+
+def test_jobs_are_found_by_id_by_prefix_and_by_name_the_newest_first() -> None:
+    for number, job_id in enumerate(("a", "ab", "cd")):
+        jobs.register(endpoint(job_id, started=number, name=f"n{number % 2}"))
+    found = [[job.job_id for job in jobs.matching(which)] for which in ("a", "c", "n0", None)]
+    assert found == [["a"], ["cd"], ["cd", "a"], ["cd", "ab", "a"]]
+
+
+def test_without_any_job_it_says_so() -> None:
+    with pytest.raises(MisuseError, match="no job was launched"):
+        jobs.matching(None)
+
+
+def test_how_a_job_ended_is_found_in_its_logs_or_beside_its_endpoint(
+    home: Path, tmp_path: Path
+) -> None:
+    job = endpoint(hosts=(JobHost("h1", str(tmp_path)),))
+    jobs.register(job)
+    assert jobs.outcome(job) is None
+    keep(Outcome(69, "lost a host", "j1", log_dir=str(home / "j1")), job.peer)
+    ended = jobs.outcome(job)
+    assert ended is not None
+    assert (ended.code, ended.stage) == (69, "failed")
+    keep(Outcome(0, "finished", "j1", log_dir=str(tmp_path)), job.peer)
+    ended = jobs.outcome(job)
+    assert ended is not None
+    assert (ended.code, ended.stage) == (0, "finished")
+    again = job._replace(peer="@agent-0.cd")
+    jobs.register(again)
+    assert jobs.outcome(again) is None, "that was an earlier job of the id"
+
+
+def test_what_a_host_told_of_the_end_is_remembered_with_its_time(home: Path) -> None:
+    job = endpoint()
+    jobs.register(job)
+    jobs.remember(job, Outcome(69, "lost a host", "j1", log_dir="/there"), 1234.5)
+    jobs.remember(job, Outcome(0, "finished"), 2345.0)
+    assert jobs.outcome(job) == Ended(Outcome(69, "lost a host", "j1", log_dir="/there"), 1234.5)
+
+
+def test_a_home_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+    (tmp_path / ".runtime").write_text("a file")
+    with pytest.raises(OSError, match="runtime/jobs"):
+        jobs.register(endpoint())

@@ -215,10 +215,8 @@ async def session(
             "endpoint",
             "ports",
         )
-        own, node = (
-            replace(own, **{key: getattr(common, key) for key in shared}),
-            plan.begin["nodes"][0],
-        )
+        own = replace(own, **{key: getattr(common, key) for key in shared})
+        node = plan.begin["nodes"][0] | {"has_launcher": False}  # the job can do without this one
     job = record([link], [own], ssh_settings(options, facts))
     own = replace(own, entry={**node, "record": job.hosts[0]._asdict()})
     await listener(

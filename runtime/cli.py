@@ -234,7 +234,7 @@ async def _stop(arguments: argparse.Namespace) -> int:
         else f"stopping job {job.job_id}, for at most {limit:g} s"
     )
     async with aio.background(_tell_who_is_left(job), "who is left"):
-        left = await queries.stop(job, _REASON, force=force)
+        left = await queries.stop(job, _REASON, force=force, silent=seen.stage == "unknown")
     if arguments.json:
         _print(json.dumps({"job_id": job.job_id, "left": left}))
     for host, words in left.items():

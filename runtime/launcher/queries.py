@@ -170,16 +170,19 @@ def stop_limit(job: JobEndpoint, force: bool) -> float:
     return _WAIT_S if force else job.shutdown_timeout_s + _STOP_MARGIN_S
 
 
-async def stop(job: JobEndpoint, reason: str, *, force: bool) -> dict[str, list[str]]:
+async def stop(
+    job: JobEndpoint, reason: str, *, force: bool, silent: bool = False
+) -> dict[str, list[str]]:
     """End the job. Gives by host, in words, what is left of it there or why that is not known.
 
     `force` kills the workers, and agents that do not end then. Without it, an agent that does not answer is a
-    `RuntimeFault`."""
+    `RuntimeFault`. `silent`: the job has just failed to answer, so it is not asked again."""
     told: dict[str, Any] = {}
-    with suppress(RuntimeFault) if force else nullcontext():
-        async with visit(await entrance(job)) as ask:
-            told = await ask("stop", reason=reason, force=force)
-            job = await _newest(job, ask)
+    if not silent:
+        with suppress(RuntimeFault) if force else nullcontext():
+            async with visit(await entrance(job)) as ask:
+                told = await ask("stop", reason=reason, force=force)
+                job = await _newest(job, ask)
     job = job._replace(
         hosts=tuple(
             host for n, host in enumerate(job.hosts) if not (host.lost or n in told.get("lost", ()))

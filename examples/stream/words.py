@@ -52,9 +52,8 @@ class Count:
 
 if __name__ == "__main__":
     env = (LocalEnvironment if "--local" in sys.argv else Environment)("words")
-    env.register_service("vocabulary", Vocabulary).options(
-        restarts=0
-    )  # a new one would number anew
+    # A restarted vocabulary would give the words other numbers.
+    env.register_service("vocabulary", Vocabulary).options(restarts=0)
     counts = (
         env.from_collection(sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
         .flat_map(docstrings, parallelism=2, on_error="dead_letter")
@@ -68,6 +67,5 @@ if __name__ == "__main__":
     result = env.submit()
     for count, word in sorted(counts, reverse=True)[:10]:
         print(f"{count:6} {word}")
-    print(
-        f"{result.counts['Count']['in']:,} words of {result.counts['docstrings']['in']} files; {len(result.dead_letters)} were unreadable"
-    )
+    words, files = result.counts["Count"]["in"], result.counts["docstrings"]["in"]
+    print(f"{words:,} words of {files} files; {len(result.dead_letters)} were unreadable")

@@ -25,10 +25,10 @@ class NoService(MisuseError):
     """A mistake in the program, which no error policy passes over."""
 
 
-class _Route(threading.local):
-    """Of the item that this thread works for."""
+class _Current(threading.local):
+    """The key and the strategy with which the results of this thread's item are sent on."""
 
-    of_item: tuple[Any, str | None] = None, None
+    route: tuple[Any, str | None] = None, None
 
 
 class ServiceCall(NamedTuple):
@@ -65,7 +65,7 @@ class ServiceContext:
         self.name, self.parallelism = wiring.node.name, wiring.node.parallelism
         self.logger = logging.getLogger(f"dataflow.{self.name}")
         self.input_qd, self.aborted = wiring.queues[parallel_index], threading.Event()
-        self.route = _Route()
+        self.current = _Current()
         self._threads = ThreadRunner("service calls", threads=_ASYNC_CALLS)
         self._room = threading.Semaphore(_ASYNC_CALLS)
         self._open: set[Future[None]] = set()
@@ -84,15 +84,14 @@ class ServiceContext:
         proceed: Callable[[ServiceCall], Any] = self._call
         for interceptor in reversed(self.wiring.interceptors):
             proceed = partial(_intercepted, interceptor, proceed)
-        return proceed(
-            ServiceCall(name, method, args, kwargs, seconds("timeout", timeout), self.name)
-        )
+        timeout = seconds("timeout", timeout)
+        return proceed(ServiceCall(name, method, args, kwargs, timeout, self.name))
 
     def call_service_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """The same, as a `concurrent.futures.Future`. It waits while 64 calls of this replica are open."""
-        self._service(name)
-        future, over, route = Future[Any](), Future[None](), self.route.of_item
-        args, kwargs = unpack(pack((args, kwargs)))
+        self._service(name)  # an unknown one is raised here, not by the future
+        future, over, route = Future[Any](), Future[None](), self.current.route
+        args, kwargs = unpack(pack((args, kwargs)))  # as they are now
 
         def answered(_: object) -> None:
             self._room.release()
@@ -100,7 +99,7 @@ class ServiceContext:
                 self.logger.warning("%s: %s has failed: %r", self.name, name, future.exception())
 
         def run() -> None:
-            self.route.of_item = route
+            self.current.route = route
             try:
                 with suppress(Aborted):
                     settle(future, partial(self.call_service, name, *args, **kwargs))
@@ -140,22 +139,20 @@ class TaskContext(ServiceContext):
 
     def __init__(self, wiring: Wiring, parallel_index: int = 0, restart_count: int = 0) -> None:
         super().__init__(wiring, parallel_index, restart_count)
-        self.router = Router(
-            f"{self.name}-{parallel_index}", wiring.edges, self.aborted, parallel_index
-        )
+        replica = f"{self.name}-{parallel_index}"
+        self.router = Router(replica, wiring.edges, self.aborted, first_turn=parallel_index)
 
     @property
     def key(self) -> Any:
         """Of the item at hand."""
-        return self.route.of_item[0]
+        return self.current.route[0]
 
     def send_packet(self, packet: Packet) -> None:
         """Send an item on, beside what `execute` returns; also in `close`. Without a key of its own it has that of the item at hand."""
-
         if not isinstance(packet, Packet):
             raise MisuseError(f"send_packet takes Packet(item), not {type(packet).__name__}")
         own = packet.partition_key
-        key, strategy = self.route.of_item if own is None else (own, "hash")
+        key, strategy = self.current.route if own is None else (own, "hash")
         self.router.send(packet.payload, key, packet.partition_strategy or strategy)
 
 
@@ -166,13 +163,12 @@ def _intercepted(
 
 
 def settle(future: Future[Any], work: Callable[[], Any]) -> None:
+    """Give the future what `work` returns or raises. An asyncio future can carry neither `SystemExit` nor `StopIteration`."""
     if future.set_running_or_notify_cancel():
         try:
             result = work()
-
         except BaseException as error:  # noqa: BLE001 - it is the answer
             is_plain = isinstance(error, Exception) and not isinstance(error, StopIteration)
             future.set_exception(error if is_plain else RuntimeError(f"it has raised {error!r}"))
-
         else:
             future.set_result(result)

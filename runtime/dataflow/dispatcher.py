@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from runtime.cluster import session
 from runtime.dataflow import remote
 from runtime.dataflow.contexts import Wiring, settle
-from runtime.dataflow.graph import SOURCES, ExecutionGraph, Node
+from runtime.dataflow.graph import IN_PROGRAM, SOURCES, ExecutionGraph, Node
 from runtime.dataflow.packets import StopSignal, unpack
 from runtime.dataflow.queues import Aborted, QueueDescriptor
 from runtime.dataflow.router import Edge
@@ -65,23 +65,19 @@ class Dispatcher:
             for n in range(node.parallelism)
         }
         self._counts: dict[tuple[str, int, int], Counter[str]] = {}
+        """By name, replica and attempt."""
         self._letters: list[DeadLetter] = []
         self._tasks: dict[str, list[BaseTask | BaseServiceTask]] = {}
         """Those that run in this program; the others have `_roles`."""
         self._roles: dict[str, str] = {}
-        self._unwanted: set[str] = set()
-        """Sources that are to end."""
-        self._queues = {
-            name: self._queues_of(number, node)
-            for number, (name, node) in enumerate(self._nodes.items())
-        }
+        self._sources_to_stop: set[str] = set()
+        self._queues = {name: self._queues_of(node) for name, node in self._nodes.items()}
         self._reports = QueueDescriptor(f"flow.{self._mark}", shared=self._is_remote)
         self._stopping, self._aborted = threading.Event(), threading.Event()
         self._done = Future[Result]()
         self._running_sources: list[str] = []
         self._members_at = self._begun = 0.0
-        self._waiters, self._is_left_alone = 0, False
-
+        self._waiters, self._program_has_ended = 0, False
         _known[self.id] = self
 
     def submit(self) -> None:
@@ -92,12 +88,8 @@ class Dispatcher:
         """Returns at once; again, it does nothing. The program does not exit before the pipeline has ended."""
         if self.status == "created":
             self.status, self._begun = "running", time.monotonic()
-            threading.Thread(
-                target=settle,
-                args=(self._done, self._run),
-                name=f"pipeline {self.id}",
-                daemon=False,
-            ).start()
+            run = partial(settle, self._done, self._run)
+            threading.Thread(target=run, name=f"pipeline {self.id}", daemon=False).start()
 
     def wait(self, timeout: float | None = None) -> Result:
         """Raises `DataflowError`, and `Timeout` while it goes on. Ctrl-C ends it."""
@@ -116,7 +108,6 @@ class Dispatcher:
 
     def stop(self, timeout: float | None = None) -> Result:
         """End the sources, and wait for what is under way; after `timeout` seconds that is dropped, and counts are not exact."""
-
         self._stopping.set()
         with suppress(Timeout):
             return self.wait(timeout)
@@ -139,7 +130,7 @@ class Dispatcher:
         elif name not in self._nodes or self._nodes[name].kind not in SOURCES:
             raise MisuseError(f"{self.id} has no source {name!r}")
         else:
-            self._unwanted.add(name)
+            self._sources_to_stop.add(name)
 
     def get_task_status(self) -> dict[str, dict[str, Any]]:
         """By operator and service: the states of its `replicas`, and its counts of a moment ago."""
@@ -155,28 +146,23 @@ class Dispatcher:
             sums[key[0]].update(counts)
         return {name: dict(counts) for name, counts in sums.items()}
 
-    def _queues_of(self, number: int, node: Node) -> list[QueueDescriptor]:
-        batches = node.queue_size // _batch_of(node)
+    def _queues_of(self, node: Node) -> list[QueueDescriptor]:
+        prefix, batches = f"flow.{self._role_of(node.name)}", node.queue_size // _batch_of(node)
         return [
-            QueueDescriptor(
-                f"flow.{remote.role_name(node.name, self._mark)}.{number}.{n}",
-                batches,
-                self._is_remote,
-            )
+            QueueDescriptor(f"{prefix}.{n}", batches, self._is_remote)
             for n in range(node.parallelism)
         ]
 
+    def _role_of(self, name: str) -> str:
+        """A name that no other node of any run has."""
+        return remote.role_name(name, f"{self._mark}{list(self._nodes).index(name)}")
+
     def _run(self) -> Result:
+        job = session.used(self.env.hosts, self.env.launch_options)
         try:
-            with (
-                session.used(self.env.hosts, self.env.launch_options)
-                if self._is_remote
-                else nullcontext()
-            ):
+            with job if self._is_remote else nullcontext(), suppress(Aborted):
                 try:
-                    with suppress(Aborted):
-                        self._prepare()
-                        self._conduct()
+                    self._run_nodes()
                 finally:
                     self._end()
         except Exception as error:
@@ -188,12 +174,10 @@ class Dispatcher:
         restarts = sum(attempt > 0 for *_, attempt in self._counts)
         return Result(self._summed(), self._letters, time.monotonic() - self._begun, restarts)
 
-    def _prepare(self) -> None:
+    def _run_nodes(self) -> None:
         by_value.use()
         for queue in (self._reports, *chain(*self._queues.values())):
             queue.create()
-
-    def _conduct(self) -> None:
         services: dict[str, Any] = {}
         for name in self.graph.service_nodes:  # each may call those before it
             self._launch(name, dict(services))
@@ -201,36 +185,29 @@ class Dispatcher:
                 services[name] = partial(remote.call, self._roles[name], self._nodes[name].restarts)
             else:
                 services[name] = cast(BaseServiceTask, self._tasks[name][0]).submit
-
-            self._until([name], "running")
+            self._wait_until([name], "running")
         sources = [name for name, node in self.graph.nodes.items() if node.kind in SOURCES]
-        for name in sorted(self.graph.nodes, key=sources.__contains__):
+        for name in sorted(self.graph.nodes, key=sources.__contains__):  # sources last
             self._launch(name, services)
         self._running_sources = sources
-        self._until(self.graph.nodes, "finished")
+        self._wait_until(self.graph.nodes, "finished")
         for name in reversed(services):
-            self._signal(name)
-            self._until([name], "finished")
+            self._send_stop(name)
+            self._wait_until([name], "finished")
 
     def _launch(self, name: str, services: dict[str, Any]) -> None:
         node = self._nodes[name]
         edges = [
             Edge(self._queues[other.name], number, _batch_of(other))
-            for other in self._nodes.values() for number, source in enumerate(other.inputs) if source == name
-        ]  # fmt: skip
+            for other in self._nodes.values()
+            for number, source in enumerate(other.inputs)
+            if source == name
+        ]
         producers = sum(self._nodes[source].parallelism for source in node.inputs)
-        wiring = Wiring(
-            node,
-            self._queues[name],
-            producers,
-            edges,
-            self._reports,
-            services,
-            self.env.interceptors,
-        )
-
-        if self._is_remote and node.kind not in ("collection", "collect"):
-            self._roles[name] = remote.role_name(name, f"{self._mark[:4]}{len(self._roles)}")
+        queues, interceptors = self._queues[name], self.env.interceptors
+        wiring = Wiring(node, queues, producers, edges, self._reports, services, interceptors)
+        if self._is_remote and node.kind not in IN_PROGRAM:
+            self._roles[name] = self._role_of(name)
             session.ask(**remote.request(self._roles[name], wiring, self.env.task_factory))
         else:
             self._tasks[name] = [
@@ -239,33 +216,34 @@ class Dispatcher:
             for task in self._tasks[name]:
                 task.start()
 
-    def _signal(self, name: str) -> None:
+    def _send_stop(self, name: str) -> None:
         for queue in self._queues[name]:
             queue.deliver(StopSignal(), self._aborted)
 
-    def _until(self, names: Iterable[str], state: str) -> None:
+    def _wait_until(self, names: Iterable[str], state: str) -> None:
         keys = [key for key in self._states if key[0] in names]
         while any(self._states[key] != state for key in keys):
-            self._obey()
+            self._follow_program()
             with suppress(Timeout):
                 self._take(self._reports.get(_LOOK_S))
             if self._roles and time.monotonic() > self._members_at:
                 self._members_at = time.monotonic() + _MEMBERS_S
                 self._look_for_deaths()
 
-    def _obey(self) -> None:
+    def _follow_program(self) -> None:
         """Do what the program has asked for, or what follows from its end."""
-        if not (self._is_left_alone or self._waiters or threading.main_thread().is_alive()):
-            self._is_left_alone = True
+        is_attended = self._waiters or threading.main_thread().is_alive()
+        if not is_attended and not self._program_has_ended:
+            self._program_has_ended = True
             if hasattr(sys, "last_value"):  # it has ended with a traceback
                 raise Aborted
             log.warning("the program has ended and waits for %s: call wait() or stop()", self.id)
         if self._aborted.is_set():
             raise Aborted
         for name in list(self._running_sources):
-            if self._stopping.is_set() or name in self._unwanted:
+            if self._stopping.is_set() or name in self._sources_to_stop:
                 self._running_sources.remove(name)
-                self._signal(name)
+                self._send_stop(name)
 
     def _take(self, report: Report) -> None:
         key, letter = (*report.task, report.attempt), report.letter
@@ -275,14 +253,14 @@ class Dispatcher:
         elif self._states[report.task] != "finished":
             self._states[report.task] = report.status
             if letter:
-                at = f" at {letter.packet.payload!r:.200}" if letter.packet else ""
-                words = (
-                    f"{letter.operator} (replica {letter.replica}) has failed{at}: {letter.error}"
-                )
-                cause = (
-                    codec.decode_error(*unpack(report.cause)) if self._is_remote else report.cause
-                )
-                raise DataflowError(words, *report.task, letter.packet) from cause
+                self._raise(letter, report.cause)
+
+    def _raise(self, letter: DeadLetter, cause: Any) -> None:
+        name, replica, packet, error, _ = letter
+        at = f" at {packet.payload!r:.200}" if packet else ""
+        cause = codec.decode_error(*unpack(cause)) if self._is_remote else cause
+        words = f"{name} (replica {replica}) has failed{at}: {error}"
+        raise DataflowError(words, name, replica, packet) from cause
 
     def _look_for_deaths(self) -> None:
         """Those after which the master starts no other process."""
@@ -301,10 +279,8 @@ class Dispatcher:
         with suppress(RuntimeFault):
             if self._is_remote:
                 self._reports.get_queue().close()
-        for names in (
-            list(self.graph.nodes),
-            *([name] for name in reversed(self.graph.service_nodes)),
-        ):
+        services = [[name] for name in reversed(self.graph.service_nodes)]
+        for names in (list(self.graph.nodes), *services):
             tasks = [task for name in names for task in self._tasks.get(name, ())]
             until = time.monotonic() + _END_S
             for task in tasks:
@@ -315,9 +291,9 @@ class Dispatcher:
             for task in tasks:
                 task.cleanup(max(0.1, until - time.monotonic()))
         self._reports.discard()
-        self._states |= {
-            key: "stopped" for key, state in self._states.items() if state == "running"
-        }
+        for key, state in self._states.items():
+            if state == "running":
+                self._states[key] = "stopped"
 
 
 def _batch_of(node: Node) -> int:
@@ -329,6 +305,7 @@ class JobManager:
 
     def __init__(self) -> None:
         self._own: list[Dispatcher] = []
+        """Kept, so that `status` finds them after their end."""
 
     def submit(self, env: LocalEnvironment) -> str:
         """Gives the id at once."""

@@ -37,9 +37,8 @@ class LocalEnvironment:
 
     def from_collection(self, items: Iterable[Any], name: str | None = None) -> Stream:
         """The items of a list, a file, a generator. This program reads them, as there is room."""
-        if isinstance(items, str | bytes) or not (
-            hasattr(items, "__iter__") or hasattr(items, "__getitem__")
-        ):
+        is_iterable = hasattr(items, "__iter__") or hasattr(items, "__getitem__")
+        if isinstance(items, str | bytes) or not is_iterable:
             raise MisuseError(
                 f"from_collection takes a list or another iterable, not {items!r:.60}"
             )
@@ -52,14 +51,8 @@ class LocalEnvironment:
         before the first operator and closed after the last, and may call the services that were registered before it."""
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(f"service {name}: arguments are for the constructor of a class")
-        node = Node(
-            "service",
-            service,
-            args,
-            kwargs,
-            name=self.graph.free(name),
-            concurrency=whole("concurrency", concurrency, 1),
-        )
+        node = Node("service", service, args, kwargs, name=self.graph.unused(name))
+        node.concurrency = whole("concurrency", concurrency, 1)
         self.graph.service_nodes[name] = node
         return Placed(self.graph, node)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import itertools
-import re
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -15,6 +14,9 @@ from runtime.errors import MisuseError, nearest
 from runtime.given import whole
 
 SOURCES = ("source", "batch", "collection")
+_SINKS = ("sink", "collect")
+IN_PROGRAM = ("collection", "collect")
+"""The kinds that run in the submitting program, in either environment."""
 _YIELDING = (*SOURCES, "flat_map", "join")
 _POLICIES = ("fail", "skip", "dead_letter")
 _OPTIONS = ("parallelism", "on_error", "queue_size", "name")
@@ -72,14 +74,7 @@ class ExecutionGraph:
         node.replay = kind == "join"
         if node.methods[0] and any(operator is other.operator for other in self.nodes.values()):
             node.operator = deepcopy(operator)  # each has its own `ctx`
-        own = getattr(operator, "__name__", "")
-        base = own if re.fullmatch(r"\w+", own) and kind not in ("collection", "collect") else kind
-        names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
-        node.name = (
-            self.free(node.name)
-            if node.name
-            else next(n for n in names if n not in self.nodes | self.service_nodes)
-        )
+        node.name = self.unused(node.name or self._name_for(node))
         node.parallelism = whole("parallelism", node.parallelism, 1)
         node.queue_size = whole("queue_size", node.queue_size, 1)
         _check(node, inputs)
@@ -87,36 +82,38 @@ class ExecutionGraph:
         self.nodes[node.name] = node
         return Stream(self, node)
 
-    def free(self, name: str) -> str:
+    def unused(self, name: str) -> str:
+        """The name; `MisuseError` if it is taken."""
         if not isinstance(name, str) or name in self.nodes | self.service_nodes:
-            raise MisuseError(
-                f"name={name!r}: must be a text that no other operator or service has"
-            )
+            raise MisuseError(f"name={name!r}: must be a text that no operator or service has yet")
         return name
 
+    def _name_for(self, node: Node) -> str:
+        """That of its function or class, else its kind; numbered from the second on."""
+        own = getattr(node.operator, "__name__", "")
+        base = own if own.isidentifier() and node.kind not in IN_PROGRAM else node.kind
+        names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
+        return next(name for name in names if name not in self.nodes | self.service_nodes)
+
     def check(self) -> None:
+        if not self.nodes:
+            raise MisuseError("the pipeline has no source")
         used = {name for node in self.nodes.values() for name in node.inputs}
-        loose = [
-            name
-            for name, node in self.nodes.items()
-            if name not in used and node.kind not in ("sink", "collect")
-        ]
-        if loose or not self.nodes:
-            raise MisuseError(
-                f"what {loose[0]} gives goes nowhere: end it with sink() or collect()"
-                if loose
-                else "the pipeline has no source"
-            )
+        for name, node in self.nodes.items():
+            if name not in used and node.kind not in _SINKS:
+                raise MisuseError(
+                    f"what {name} gives goes nowhere: end it with sink() or collect()"
+                )
 
 
 def _check(node: Node, inputs: Sequence[Node]) -> None:
     if node.on_error not in _POLICIES:
         raise MisuseError(f"on_error={node.on_error!r}: allowed are {', '.join(_POLICIES)}")
-    if ends := [one.name for one in inputs if one.kind in ("sink", "collect")]:
+    if ends := [one.name for one in inputs if one.kind in _SINKS]:
         raise MisuseError(f"nothing can follow the sink {ends[0]}")
     if node.kind == "join" and not all(one.strategy in ("hash", "broadcast") for one in inputs):
         raise MisuseError("each input of a join needs key_by()")
-    if node.kind in ("collection", "collect"):
+    if node.kind in IN_PROGRAM:
         return
     for method in (*node.methods, "open", "flush", "close"):
         function = getattr(node.operator, method, None) if method else node.operator
@@ -131,13 +128,15 @@ def _check(node: Node, inputs: Sequence[Node]) -> None:
         if inspect.isgeneratorfunction(function) and not may_yield:
             raise MisuseError(f"{what}: {method or 'it'} cannot yield; use flat_map for that")
     try:
-        inspect.signature(node.operator).bind_partial(**node.kwargs) if node.kwargs else None
+        if node.kwargs:  # they go to the constructor of a class, else to what gets the items
+            is_object = node.methods[0] and not inspect.isclass(node.operator)
+            taker = getattr(node.operator, node.methods[0]) if is_object else node.operator
+            inspect.signature(taker).bind_partial(**node.kwargs)
     except ValueError:
         pass  # a builtin without a signature
     except TypeError as error:
-        raise MisuseError(
-            f"{node.name}: {error}{''.join(nearest(key, _OPTIONS) for key in node.kwargs)}"
-        ) from None
+        hints = "".join(nearest(key, _OPTIONS) for key in node.kwargs)
+        raise MisuseError(f"{node.name}: {error}{hints}") from None
 
 
 class Placed:
@@ -151,12 +150,12 @@ class Placed:
     ) -> Self:
         """Of this operator's processes: the `gpus` of each, how many `restarts` after a kill (3), and whether a restarted
         one gets all its packets again (`replay`; so for joins). A `LocalEnvironment` ignores them."""
-        given = {
-            "gpus": gpus,
-            "restarts": restarts and whole("restarts", restarts, 0),
-            "replay": replay,
-        }
-        vars(self._node).update({key: value for key, value in given.items() if value is not None})
+        if gpus is not None:
+            self._node.gpus = gpus
+        if restarts is not None:
+            self._node.restarts = whole("restarts", restarts, 0)
+        if replay is not None:
+            self._node.replay = replay
         return self
 
 
@@ -181,9 +180,8 @@ class Stream(Placed):
 
     def key_by(self, operator: Any, /, *args: Any, strategy: str = "hash", **kwargs: Any) -> Stream:
         """From here on, items of one key go to one replica. "broadcast": to all replicas of the next operator; "round_robin": by turns."""
-        if strategy not in STRATEGIES or any(
-            isinstance(one, str) and one in STRATEGIES for one in args
-        ):
+        is_positional = any(isinstance(one, str) and one in STRATEGIES for one in args)
+        if strategy not in STRATEGIES or is_positional:
             raise MisuseError(f"key_by takes strategy= by name, and one of {', '.join(STRATEGIES)}")
         keyed = self._graph.add("key_by", operator, args, kwargs, [self._node])
         keyed._node.strategy = strategy
@@ -199,7 +197,8 @@ class Stream(Placed):
 
     def collect(self) -> list[Any]:
         """The end of a stream: a list in this program, which fills while the pipeline runs."""
-        self._graph.add("collect", (items := list[Any]()).append, (), {}, [self._node])
+        items: list[Any] = []
+        self._graph.add("collect", items.append, (), {}, [self._node])
         return items
 
 

@@ -13,6 +13,8 @@ from runtime.wire import codec
 
 STRATEGIES = ("round_robin", "hash", "broadcast")
 _AS_THEY_ARE = frozenset({int, float, bool, str, type(None)})
+_BY_CODEC = b"+"
+"""Ends what the codec has packed; a plain pickle ends with a dot."""
 
 
 class Packet(NamedTuple):
@@ -48,15 +50,14 @@ def pack(value: Any) -> Any:
     except NotImplementedError:
         pass
     body, buffers = codec.encode(value, what="the item")
-    return (
-        pickle.dumps((bytes(body), list(map(bytearray, buffers))), 5) + b"+"
-    )  # a pickle ends with "."
+    return pickle.dumps((bytes(body), list(map(bytearray, buffers))), 5) + _BY_CODEC
 
 
 def unpack(packed: Any) -> Any:
     if type(packed) is not bytes:
         return packed
-    return codec.decode(*pickle.loads(packed)) if packed.endswith(b"+") else pickle.loads(packed)
+    value = pickle.loads(packed)
+    return codec.decode(*value) if packed.endswith(_BY_CODEC) else value
 
 
 def key_hash(key: Any) -> int:

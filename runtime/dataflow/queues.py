@@ -43,9 +43,8 @@ class QueueDescriptor:
                 f"queue {self.queue_id!r} is in another process: make it with QueueDescriptor(..., shared=True).create()"
             )
         if (key := (self.queue_id, self.shared)) not in _queues:
-            _queues.setdefault(
-                key, DataQueue(self.queue_id) if self.shared else queue.Queue(self.maxsize)
-            )
+            made = DataQueue[Any](self.queue_id) if self.shared else queue.Queue[Any](self.maxsize)
+            _queues.setdefault(key, made)  # another thread may have been quicker
         return _queues[key]
 
     def put(self, item: Any, timeout: float | None = None) -> None:
@@ -58,13 +57,10 @@ class QueueDescriptor:
     def get(self, timeout: float | None = None) -> Any:
         """Waits for an item. Raises `Timeout`."""
         try:
-            return (
-                self.get_queue().get(1, timeout)[0]
-                if self.shared
-                else self.get_queue().get(timeout=timeout)
-            )
+            got = self.get_queue().get(timeout=timeout)
         except queue.Empty:
             raise Timeout(f"queue {self.queue_id!r} is still empty", timeout or 0.0) from None
+        return got[0] if self.shared else got
 
     def clone(self, queue_id: str | None = None) -> Self:
         """Of the same queue, or of another like it."""
@@ -100,9 +96,7 @@ class QueueDescriptor:
             try:
                 if not self.shared:
                     return self.get(_LOOK_S), lambda: None
-
                 (leased,) = self.get_queue().get(timeout=_ASK_AGAIN_S, lease=True)
-
                 return leased.value, leased.ack
             except Timeout:
                 continue

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
@@ -51,9 +51,8 @@ def make_task(
 
 def call(role: str, restarts: int, method: str, arguments: Any) -> Future[Any]:
     """A service that is restarted gets its open calls again, as an operator its packets."""
-    return (
-        RoleGroup(role)[0].options(retry=restarts, idempotent=True).call("serve", method, arguments)
-    )
+    service = RoleGroup(role)[0].options(retry=restarts, idempotent=True)
+    return service.call("serve", method, arguments)
 
 
 def role_name(node: str, mark: str) -> str:
@@ -74,7 +73,7 @@ def request(role: str, wiring: Wiring, factory: TaskFactory) -> dict[str, Any]:
         raise MisuseError(f"{node.name} {error}") from None
 
 
-def remove(roles: Iterable[str]) -> None:
+def remove(roles: Sequence[str]) -> None:
     """Returns when their processes are gone."""
     for op in ("remove", "removed"):
         for role in roles:

@@ -47,13 +47,11 @@ class Router:
                     f"{self._name} sends an item after its end; wait for your threads in close()"
                 )
             self.sent += 1
-
             self._bytes += len(packed) if isinstance(packed, bytes | str) else 0
             is_full = self._bytes >= _BATCH_BYTES
             for edge, batches in self._edges:
-                for batch in (
-                    batches if strategy == "broadcast" else (batches[number % len(batches)],)
-                ):
+                chosen = batches if strategy == "broadcast" else (batches[number % len(batches)],)
+                for batch in chosen:
                     batch.append(packet)
                     is_full = is_full or len(batch) >= edge.batch
         if is_full:
@@ -71,7 +69,6 @@ class Router:
 
     def send_stop_signal(self) -> None:
         self._has_ended = True
-
         self.flush()
         for edge, _ in self._edges:
             for queue in edge.queues:

@@ -2,7 +2,6 @@
 
 A batch is acknowledged when all that came of it is in the next queues. Stop signals are acknowledged only at the very
 end, so a replica that is restarted gets them again. A replica that is done closes its queue, and no restart does its work again.
-
 """
 
 from __future__ import annotations
@@ -30,9 +29,8 @@ from runtime.errors import MisuseError, NotExposedError, RuntimeFault
 from runtime.peer.threads import ThreadRunner
 from runtime.wire import codec
 
-_LINGER_S, _REPORT_S, _IDLE_S, _END_S = 0.02, 0.5, 0.005, 5.0
-_BLOCKED_S = 2.0
-_LOGGED, _SOURCE_ERRORS, _OVERDUE = 3, 100, 32
+_LINGER_S, _REPORT_S, _IDLE_S, _BLOCKED_S, _END_S = 0.02, 0.5, 0.005, 2.0, 5.0
+_ERRORS_LOGGED, _SOURCE_ERRORS_IN_A_ROW, _HANGING_CALLS = 3, 100, 32
 
 
 class DeadLetter(NamedTuple):
@@ -64,16 +62,14 @@ class _Task:
         self.operator: Any = None
         self._thread: threading.Thread | None = None
         self._taken = self._given = self._errors = 0
-        self._held: list[Callable[[], object]] = []
-        self._packet: Packet | None = None
-        """At which it has failed."""
+        self._late_acks: list[Callable[[], object]] = []
+        self._failed_at: Packet | None = None
         self._is_open = False
 
     def start(self) -> None:
         """Run it on a thread."""
-        self._thread = threading.Thread(
-            target=self.run, name=f"{self.ctx.name}-{self.ctx.parallel_index}", daemon=True
-        )
+        name = f"{self.ctx.name}-{self.ctx.parallel_index}"
+        self._thread = threading.Thread(target=self.run, name=name, daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -84,7 +80,6 @@ class _Task:
         """Wait for its thread."""
         if self._thread is not None:
             self._thread.join(timeout)
-
             if self._thread.is_alive():
                 self.ctx.logger.warning(
                     "%s does not return, and its thread is left behind", self._thread.name
@@ -101,8 +96,7 @@ class _Task:
             if queue.shared:
                 queue.get_queue().close()
             self._report("finished")
-
-            for acknowledge in self._held:
+            for acknowledge in self._late_acks:
                 with suppress(RuntimeFault):
                     acknowledge()
         except Aborted:
@@ -120,11 +114,8 @@ class _Task:
 
     def _open(self) -> None:
         node, self.operator = self._node, self._node.operator
-        if (
-            node.kind == "collection"
-            or inspect.isroutine(node.operator)
-            or (node.kind != "service" and not node.methods[0])
-        ):
+        has_methods = node.kind == "service" or node.methods[0]
+        if node.kind == "collection" or inspect.isroutine(node.operator) or not has_methods:
             return
         if inspect.isclass(node.operator):
             self.operator = node.operator(*node.args, **node.kwargs)
@@ -167,8 +158,7 @@ class _Task:
         trace = "".join(traceback.format_exception(error))
         words = "".join(traceback.format_exception_only(error)).strip()
         words = words.removeprefix(f"{type(error).__module__}.")
-
-        return DeadLetter(self.ctx.name, self.ctx.parallel_index, self._packet, words, trace)
+        return DeadLetter(self.ctx.name, self.ctx.parallel_index, self._failed_at, words, trace)
 
     def _beside(self, work: Callable[[], object]) -> None:
         def run() -> None:
@@ -186,23 +176,23 @@ class BaseTask(_Task):
 
     ctx: TaskContext
     _fetching_since = math.inf
+    """When a source was asked for the item that it has not given yet."""
 
     def _hook(self, name: str) -> None:
+        """What it yields is sent on."""
         if inspect.isgenerator(items := super()._hook(name)):
             for item in items:
                 if not self.ctx.aborted.is_set():
                     self.ctx.send_packet(item if isinstance(item, Packet) else Packet(item))
 
     def _work(self) -> None:
-        forgets = hasattr(self.operator, "close") and not (
-            self._node.replay or hasattr(self.operator, "flush")
-        )
+        is_safe = self._node.replay or hasattr(self.operator, "flush")
+        forgets = hasattr(self.operator, "close") and not is_safe
         if self.ctx.restart_count and forgets and self._node.inputs:
             self.ctx.logger.warning(
                 "%s has lost what it had in memory; flush() or .options(replay=True) prevents that",
                 self.ctx.name,
             )
-
         self._beside(self._flush_often)
         if self._node.kind in SOURCES:
             self._produce()
@@ -210,7 +200,7 @@ class BaseTask(_Task):
             self._consume()
         self.ctx.wait_for_calls()
         self._close()
-        self.ctx.wait_for_calls()
+        self.ctx.wait_for_calls()  # those that `close` has made
         self.ctx.router.send_stop_signal()
 
     def _report(self, status: str = "", **more: Any) -> None:
@@ -265,14 +255,16 @@ class BaseTask(_Task):
                 break
             except Exception as error:
                 # A generator that has raised is at its end, and a source that only raises would never be.
-                is_spent, failures = iterates and self._fetching_since < math.inf, failures + 1
-                if is_spent or failures >= _SOURCE_ERRORS or not self._tolerates(error, None):
+                failures += 1
+                is_spent = iterates and self._fetching_since < math.inf
+                is_hopeless = is_spent or failures >= _SOURCE_ERRORS_IN_A_ROW
+                if is_hopeless or not self._tolerates(error, None):
                     raise
         self._fetching_since = math.inf
 
     def _wait_for_stop(self, enough: threading.Event) -> None:
         """Ends the stream in the place of a source that waits for an item which may never come."""
-        self._held.append(self.ctx.input_qd.lease(self.ctx.aborted)[1])
+        self._late_acks.append(self.ctx.input_qd.lease(self.ctx.aborted)[1])
         enough.set()
         while not self.ctx.aborted.wait(_BLOCKED_S):
             if time.monotonic() - self._fetching_since >= _BLOCKED_S:
@@ -289,18 +281,19 @@ class BaseTask(_Task):
             batch, acknowledge = ctx.input_qd.lease(ctx.aborted)
             if isinstance(batch, StopSignal):
                 stopped.add(batch)
+                self._late_acks.append(acknowledge)
+                continue
+            number, packets = batch
+            self._take(functions[number], number, pickle.loads(packets))
+            ctx.router.flush()
+            if ctx.input_qd.shared and not self._node.replay:
+                ctx.wait_for_calls()  # their callbacks may send what has come of this batch
+            self._hook("flush")
+            ctx.router.flush()
+            if self._node.replay:
+                self._late_acks.append(acknowledge)
             else:
-                self._take(functions[batch[0]], batch[0], pickle.loads(batch[1]))
-                ctx.router.flush()
-            if isinstance(batch, StopSignal) or self._node.replay:
-                self._held.append(acknowledge)
-            elif ctx.input_qd.shared:
-                ctx.wait_for_calls()
-                self._hook("flush")
-                ctx.router.flush()
                 acknowledge()
-            else:
-                self._hook("flush")
 
     def _take(self, function: Callable[..., Any], number: int, packets: list[Any]) -> None:
         ctx, kind, send = self.ctx, self._node.kind, self.ctx.router.send
@@ -312,10 +305,8 @@ class BaseTask(_Task):
                     "a join got an item without a key: in close(), send Packet(item, partition_key=key)"
                 )
             self._taken += 1
-            ctx.route.of_item = key, onward = (
-                unpack(key),
-                None if strategy == "broadcast" else strategy,
-            )
+            key, onward = unpack(key), None if strategy == "broadcast" else strategy
+            ctx.current.route = key, onward
             try:
                 item = unpack(payload)
                 result = function(item, key, number) if kind == "join" else function(item)
@@ -332,18 +323,19 @@ class BaseTask(_Task):
                     payload = unpack(payload)
                 if not self._tolerates(error, Packet(payload, number, key, strategy)):
                     raise
-        ctx.route.of_item = None, None
+        ctx.current.route = None, None
 
     def _tolerates(self, error: Exception, packet: Packet | None) -> bool:
-        self._errors, self._packet, policy = self._errors + 1, packet, self._node.on_error
+        self._errors += 1
+        self._failed_at, policy = packet, self._node.on_error
         if policy == "fail" or isinstance(error, NoService):
             return False
-        if self._errors <= _LOGGED:
-            last = "; more are only counted" if self._errors == _LOGGED else ""
+        if self._errors <= _ERRORS_LOGGED:
+            last = "; more are only counted" if self._errors == _ERRORS_LOGGED else ""
             self.ctx.logger.warning("%s (on_error=%s): %r%s", self.ctx.name, policy, error, last)
         if policy == "dead_letter":
             self._report(letter=self._letter(error))
-        self._packet = None
+        self._failed_at = None
         return True
 
 
@@ -362,7 +354,7 @@ class BaseServiceTask(_Task):
     def __init__(self, ctx: ServiceContext) -> None:
         super().__init__(ctx)
         self._turns, self._ready = asyncio.Semaphore(self._node.concurrency), asyncio.Event()
-        self._threads = ThreadRunner(ctx.name, threads=self._node.concurrency + _OVERDUE)
+        self._threads = ThreadRunner(ctx.name, threads=self._node.concurrency + _HANGING_CALLS)
         self._loop = Aside(asyncio.Event().wait(), ctx.name)
 
     def submit(self, method: str, arguments: Any) -> Future[Any]:
@@ -373,26 +365,23 @@ class BaseServiceTask(_Task):
         await self._ready.wait()
         self._taken += 1
         try:
-            function = getattr(
-                self.operator, method, self.operator if method == "process" else None
-            )
+            itself = self.operator if method == "process" else None  # it may be a function
+            function = getattr(self.operator, method, itself)
             if not callable(function):
                 raise NotExposedError(
                     f"the service {self.ctx.name} has no method {method!r}; method= names another"
                 )
             args, kwargs = unpack(arguments)
             async with self._turns:
-                self._threads.submit(
-                    partial(settle, future := Future[Any](), partial(function, *args, **kwargs))
-                )
+                future, work = Future[Any](), partial(function, *args, **kwargs)
+                self._threads.submit(partial(settle, future, work))
                 result = await asyncio.wrap_future(future)
-                packed = pack(
-                    await _without_exit(result) if inspect.iscoroutine(result) else result
-                )
+                if inspect.iscoroutine(result):
+                    result = await _without_exit(result)
+                packed = pack(result)
         except BaseException:
             self._errors += 1
             raise
-
         self._given += 1
         return packed
 
@@ -402,7 +391,7 @@ class BaseServiceTask(_Task):
 
     def _work(self) -> None:
         self._loop.call(self._ready.set)
-        self._held.append(self.ctx.input_qd.lease(self.ctx.aborted)[1])
+        self._late_acks.append(self.ctx.input_qd.lease(self.ctx.aborted)[1])
         self.ctx.wait_for_calls()
         self._close()
 

@@ -14,6 +14,7 @@ import pytest
 import runtime
 from runtime import DataflowError, LocalEnvironment, MisuseError, Timeout
 from runtime.dataflow import BaseTask, JobManager, QueueDescriptor, TaskFactory
+from runtime.wire import values
 from tests.integration.support.job import ROOT
 
 HEAD = """
@@ -219,7 +220,6 @@ def a_source_that_waits_is_stopped(kind):
 
 
 def kills_lose_nothing(kind):
-
     def die(mark):
         if not Path(mark).exists():
             Path(mark).touch()
@@ -275,15 +275,11 @@ CASES = [
 @pytest.fixture(autouse=True)
 def in_its_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(
-        "runtime.wire.values.PICKLER", sys.modules["runtime.wire.values"].PICKLER
-    )  # a pipeline changes it
+    monkeypatch.setattr(values, "PICKLER", values.PICKLER)  # a pipeline changes it
     before = set(threading.enumerate())
     yield
-    for thread in (
-        set(threading.enumerate()) - before
-    ):  # those whose call or source has hung end a moment later
-        thread.join(30)
+    for thread in set(threading.enumerate()) - before:
+        thread.join(30)  # one whose call or source has hung ends a moment later
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -308,6 +304,52 @@ def test_in_processes(case, how, write, shell):
 def test_a_wrong_graph_is_refused(wrong):
     with pytest.raises(MisuseError):
         wrong(LocalEnvironment().from_collection([1]))
+
+
+@pytest.mark.parametrize("replay", [False, True])
+def test_an_object_gets_its_keywords_and_is_flushed(replay):
+    class Buffers(list):
+        def execute(self, n, factor):
+            self.append(n * factor)
+
+        def flush(self):
+            flushed.extend(self)
+            self.clear()
+
+    env, flushed = LocalEnvironment(), []
+    env.from_collection([1, 2]).sink(Buffers(), factor=3).options(replay=replay)
+    env.submit()
+    assert flushed == [3, 6]
+
+
+def test_one_source_is_stopped_and_the_other_goes_on():
+    env = LocalEnvironment()
+    env.from_source(lambda: None, name="idle").collect()
+    env.from_source(lambda: None, name="other").collect()
+    run = env.submit(blocking=False)
+    run.receive_stop_signal("idle")
+    while run.get_task_status()["idle"]["replicas"] != ["finished"]:
+        time.sleep(0.01)
+    assert run.status == "running"
+    run.stop()
+
+
+def test_keys_go_the_same_way_in_every_program(write, shell):
+    write(
+        "t.py",
+        """
+import runtime
+class Where:
+    def execute(self, key):
+        return self.ctx.parallel_index, repr(key)
+env = runtime.LocalEnvironment()
+keys = env.from_collection([0, "", False, None, "a", b"b", 0.5, (1, "a")]).key_by(lambda key: key)
+found = keys.map(Where, parallelism=7).collect()
+env.submit()
+print(sorted(found))
+""",
+    )
+    assert shell("PYTHONHASHSEED=1 python t.py") == shell("PYTHONHASHSEED=2 python t.py")
 
 
 def test_the_parts_by_themselves():

@@ -25,11 +25,10 @@ class Balancer:
         targets, parts = self._living(targets), []
         load = Counter({ranks[0]: len(self._caller.open[ranks[0]]) for ranks in targets})
         for item in items:
-            first = (
-                random.SystemRandom().getrandbits(32)
-                if self._strategy == "random"
-                else next(self._turn)
-            ) % len(targets)
+            if self._strategy == "random":  # not by the generator that the program has seeded
+                first = random.SystemRandom().randrange(len(targets))
+            else:
+                first = next(self._turn) % len(targets)
             ranks = targets[first]
             if self._strategy == "least_loaded":
                 ranks = min(targets[first:] + targets[:first], key=lambda ranks: load[ranks[0]])

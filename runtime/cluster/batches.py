@@ -17,6 +17,8 @@ from runtime.errors import MisuseError
 from runtime.given import whole
 
 _BUDGET, _LENGTHS = "max_tokens_per_microbatch", "input_lengths_key"
+_ROUND, _PAD = "sequence_length_round", "sequence_length_pad_multiple"
+_SETTINGS = (_BUDGET, _LENGTHS, _ROUND, _PAD, "input_key", "algorithm")
 _ALGORITHMS = (
     "concatenative",
     "first_fit_decreasing",
@@ -62,18 +64,12 @@ class BatchedDataDict(dict[str, Any]):
     ) -> Self:
         """The rows of all, in their order. Tensors and arrays are padded at the end, with 0 or the key's pad value."""
         some = [batch for batch in batches if len(batch)]
-        if odd := next(
-            (set(batch) ^ set(some[0]) for batch in some if set(batch) != set(some[0])), None
-        ):
-            raise MisuseError(f"only some of the batches have {sorted(odd)}")
-        return cls(
-            {
-                key: _joined(
-                    key, [batch[key] for batch in some], (pad_value_dict or {}).get(key, 0)
-                )
-                for key in chain(*some[:1])
-            }
-        )
+        keys, pads = some[0].keys() if some else (), pad_value_dict or {}
+        for batch in some:
+            if odd := set(batch) ^ set(keys):
+                raise MisuseError(f"only some of the batches have {sorted(odd)}")
+        columns = {key: [batch[key] for batch in some] for key in keys}
+        return cls({key: _joined(key, parts, pads.get(key, 0)) for key, parts in columns.items()})
 
     def get_dict(self) -> dict[str, Any]:
         """As a plain dict."""
@@ -90,10 +86,9 @@ class BatchedDataDict(dict[str, Any]):
 
     def select_indices(self, indices: Any) -> Self:
         """The rows of a list or tensor of numbers, or of a mask."""
+        indices = indices.tolist() if hasattr(indices, "tolist") else list(indices)
         try:
-            rows = np.arange(self.size)[
-                indices.tolist() if hasattr(indices, "tolist") else list(indices)
-            ].tolist()
+            rows = np.arange(self.size)[indices].tolist()
         except IndexError as error:
             raise MisuseError(f"select_indices: {error}") from None
         return type(self)(
@@ -114,13 +109,9 @@ class BatchedDataDict(dict[str, Any]):
     def repeat_interleave(self, repeats: int) -> Self:
         """Each row so many times. Items of lists are copied, so that each can be changed by itself."""
         made = self.select_indices(np.arange(self.size).repeat(whole("repeats", repeats, 0)))
-        made.update(
-            {
-                key: list(map(deepcopy, value))
-                for key, value in made.items()
-                if isinstance(value, list)
-            }
-        )
+        for key, value in made.items():
+            if isinstance(value, list):
+                made[key] = [deepcopy(item) for item in value]
         return made
 
     def reorder_data(self, indices: Any) -> Self:
@@ -148,7 +139,7 @@ class BatchedDataDict(dict[str, Any]):
         `max_tokens_per_microbatch`, `input_lengths_key` and `input_key`; the first `sequence_length_round`, the second
         `sequence_length_pad_multiple` and `algorithm`."""
         shards, total = whole("shards", shards, 1), self.size
-        size = total or shards if batch_size is None else whole("batch_size", batch_size, 1)
+        size = (total or shards) if batch_size is None else whole("batch_size", batch_size, 1)
         if (total % size or size % shards) and not allow_uneven_shards:
             raise MisuseError(
                 f"{total} rows in batches of {size} cannot be {shards} equal shards; allow_uneven_shards=True accepts that"
@@ -156,12 +147,10 @@ class BatchedDataDict(dict[str, Any]):
         batches = [range(start, min(total, start + size)) for start in range(0, total, size)]
         if dynamic_batching_args is not None and sequence_packing_args is not None:
             raise MisuseError("give dynamic_batching_args or sequence_packing_args, not both")
-        if (
-            settings := sequence_packing_args
-            if dynamic_batching_args is None
-            else dynamic_batching_args
-        ) is not None:
-            return self._by_tokens(batches, shards, settings, packs=dynamic_batching_args is None)
+        if dynamic_batching_args is not None:
+            return self._by_tokens(batches, shards, dynamic_batching_args, packs=False)
+        if sequence_packing_args is not None:
+            return self._by_tokens(batches, shards, sequence_packing_args, packs=True)
         parts = [np.array_split(rows, shards) for rows in batches]
         return [
             self.select_indices(chain(*(some[shard] for some in parts))) for shard in range(shards)
@@ -170,17 +159,17 @@ class BatchedDataDict(dict[str, Any]):
     def _by_tokens(
         self, batches: list[range], shards: int, settings: Mapping[str, Any], *, packs: bool
     ) -> tuple[list[Self], list[int]]:
-        lengths, budget, algorithm = _limits(self, settings, packs)
+        lengths, budget, in_order = _limits(self, settings, packs)
         plans = [
-            packing.packed(rows, lengths, shards, budget, in_order=algorithm == _ALGORITHMS[0])
+            packing.packed(rows, lengths, shards, budget, in_order=in_order)
             if packs
             else packing.padded(rows, lengths, shards, budget)
             for rows in batches
         ]
         found, order = [], list[int]()
         for own in ([plan[shard] for plan in plans] for shard in range(shards)):
-            order += (rows := list(chain(*chain(*own))))
-            found.append(made := self.select_indices(rows))
+            rows = [row for micro in own for some in micro for row in some]
+            made = self.select_indices(rows)
             made.micro_batch_indices = [
                 list(map(list, pairwise(accumulate(map(len, micro), initial=0)))) for micro in own
             ]
@@ -189,6 +178,8 @@ class BatchedDataDict(dict[str, Any]):
                 [sum(some) if packs else max(some) for some in micro] for micro in tokens
             ]
             made._input_key = settings.get("input_key", "")
+            found.append(made)
+            order += rows
         return found, order
 
     def get_batch(self, batch_idx: int, batch_size: int | None = None) -> Self:
@@ -204,10 +195,8 @@ class BatchedDataDict(dict[str, Any]):
             raise MisuseError(f"batch_idx={batch_idx}: there are {len(starts) - 1} batches")
         made = self.slice(starts[batch_idx], starts[batch_idx + 1])
         if self.micro_batch_indices and self.micro_batch_lengths:
-            made.micro_batch_indices, made._input_key = (
-                [self.micro_batch_indices[batch_idx]],
-                self._input_key,
-            )
+            made._input_key = self._input_key
+            made.micro_batch_indices = [self.micro_batch_indices[batch_idx]]
             made.micro_batch_lengths = [self.micro_batch_lengths[batch_idx]]
         return made
 
@@ -230,19 +219,15 @@ class BatchedDataDict(dict[str, Any]):
             if getattr(value, "ndim", 0) > sequence_dim
         }
         keys = [key for key, width in widths.items() if width == widths.get(self._input_key)]
-        for micro, length in zip(
-            self.make_microbatch_iterator_for_packable_sequences(), self._lengths(), strict=True
-        ):
-            micro.update(
-                BatchedDataDict({key: micro[key] for key in keys}).truncate_tensors(
-                    sequence_dim, length
-                )
-            )
+        whole_rows = self.make_microbatch_iterator_for_packable_sequences()
+        for micro, length in zip(whole_rows, self._lengths(), strict=True):
+            wide = BatchedDataDict({key: micro[key] for key in keys})
+            micro.update(wide.truncate_tensors(sequence_dim, length))
             yield micro
 
     def make_microbatch_iterator_for_packable_sequences(self) -> Iterator[Self]:
         """The micro-batches of sequence packing: rows, still padded, whose tokens fit into one sequence."""
-        self._lengths()
+        self._lengths()  # raises if there are none
         ends = accumulate(
             (end - start for start, end in chain(*self.micro_batch_indices or ())), initial=0
         )
@@ -265,24 +250,17 @@ class BatchedDataDict(dict[str, Any]):
 
     def truncate_tensors(self, dim: int, truncated_len: int) -> Self:
         """In place: cut all that have this dimension."""
-        cut = (
-            *[np.s_[:]] * whole("dim", dim, 0),
-            np.s_[: whole("truncated_len", truncated_len, 0)],
-        )
-        self.update(
-            {key: value[cut] for key, value in self.items() if getattr(value, "ndim", 0) > dim}
-        )
+        dim, length = whole("dim", dim, 0), whole("truncated_len", truncated_len, 0)
+        for key, value in self.items():
+            if getattr(value, "ndim", 0) > dim:
+                self[key] = value[*[np.s_[:]] * dim, :length]
         return self
 
     def to(self, device: Any) -> Self:
         """In place: move the tensors."""
-        self.update(
-            {
-                key: value.to(device)
-                for key, value in self.items()
-                if isinstance(value, torch.Tensor)
-            }
-        )
+        for key, value in self.items():
+            if isinstance(value, torch.Tensor):
+                self[key] = value.to(device)
         return self
 
     def to_device(self, device: Any) -> Self:
@@ -299,62 +277,43 @@ class BatchedDataDict(dict[str, Any]):
         }
         torch.distributed.all_gather_object(found, own, group)
         made = self.from_batches(found)
-        made.update(
-            {
-                key: made[key].to(value.device)
-                for key, value in self.items()
-                if isinstance(value, torch.Tensor)
-            }
-        )
+        for key, value in self.items():
+            if isinstance(value, torch.Tensor):
+                made[key] = made[key].to(value.device)
         return made
 
 
-def _refuse_slips(given: Iterable[str], known: list[str]) -> None:
+def _refuse_misspelt(given: Iterable[str]) -> None:
     """Other keys are allowed: settings often come from a larger config."""
     for key in given:
-        if key not in known and (near := get_close_matches(str(key), known, 1, 0.88)):
+        if key not in _SETTINGS and (near := get_close_matches(str(key), _SETTINGS, 1, 0.88)):
             raise MisuseError(f"{key!r}: did you mean {near[0]!r}?")
 
 
 def _limits(
     batch: BatchedDataDict, settings: Mapping[str, Any], packs: bool
-) -> tuple[list[int], int, str]:
-    """The rounded length of each row, the tokens of a micro-batch, and the algorithm."""
+) -> tuple[list[int], int, bool]:
+    """The rounded length of each row, the tokens of a micro-batch, and whether packing keeps the order of the rows."""
     needed = [_BUDGET, _LENGTHS] if packs else [_BUDGET, _LENGTHS, "input_key"]
-    _refuse_slips(
-        settings,
-        [
-            *needed,
-            "input_key",
-            "algorithm",
-            "sequence_length_round",
-            "sequence_length_pad_multiple",
-        ],
-    )
-    if any(key not in settings for key in needed) or {
-        settings[key] for key in settings if key.endswith("_key")
-    } - set(batch):
+    _refuse_misspelt(settings)
+    columns = {settings[key] for key in settings if key.endswith("_key")}
+    if any(key not in settings for key in needed) or not columns <= batch.keys():
         raise MisuseError(
             f"{settings}: needs {' and '.join(needed)}, and its keys must be among {list(batch)}"
         )
     if (algorithm := settings.get("algorithm", _ALGORITHMS[-1])) not in _ALGORITHMS:
         raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_ALGORITHMS)}")
-    key = "sequence_length_pad_multiple" if packs else "sequence_length_round"
-    unit, budget = (
-        whole(key, settings.get(key, 1), 1),
-        whole(_BUDGET, settings[_BUDGET], 1),
-    )
-    lengths = [
-        int(length + -length % unit)
-        for length in torch.as_tensor(batch[settings[_LENGTHS]]).flatten().tolist()
-    ]
+    key = _PAD if packs else _ROUND
+    unit, budget = whole(key, settings.get(key, 1), 1), whole(_BUDGET, settings[_BUDGET], 1)
+    exact = torch.as_tensor(batch[settings[_LENGTHS]]).flatten().tolist()
+    lengths = [int(length + -length % unit) for length in exact]
     if len(lengths) != batch.size:
         raise MisuseError(f"{settings[_LENGTHS]!r} must have one length for each row")
     if max(lengths, default=0) > budget:
         raise MisuseError(
             f"row {lengths.index(max(lengths))} has {max(lengths)} tokens; max_tokens_per_microbatch is {budget}"
         )
-    return lengths, budget, algorithm
+    return lengths, budget, algorithm == "concatenative"
 
 
 def _joined(key: str, parts: list[Any], pad: Any) -> Any:
@@ -365,22 +324,18 @@ def _joined(key: str, parts: list[Any], pad: Any) -> Any:
         ]
     parts = [part[None] if getattr(part, "ndim", 1) == 0 else part for part in parts]
     parts = [part for part in parts if not hasattr(part, "__len__") or len(part)] or parts[:1]
-    if (
-        len(kinds := {(isinstance(part, np.ndarray), getattr(part, "ndim", 0)) for part in parts})
-        > 1
-    ):
+    if len({(isinstance(part, np.ndarray), getattr(part, "ndim", 0)) for part in parts}) > 1:
         raise MisuseError(
             f"{key!r} differs between the batches in its type or its number of dimensions"
         )
-    if not hasattr(parts[0], "shape"):
+    if not hasattr(parts[0], "shape"):  # all tensors were empty
         return _joined(key, parts, pad)
     shape = [sum(map(len, parts)), *map(max, zip(*(part.shape[1:] for part in parts), strict=True))]
-    if kinds.pop()[0]:
+    if isinstance(parts[0], np.ndarray):
         made: Any = np.full(shape, pad, np.result_type(*parts))
     else:
-        made = parts[0].new_full(
-            shape, pad, dtype=reduce(torch.promote_types, (part.dtype for part in parts))
-        )
+        dtype = reduce(torch.promote_types, (part.dtype for part in parts))
+        made = parts[0].new_full(shape, pad, dtype=dtype)
     for part, start in zip(parts, accumulate(map(len, parts), initial=0), strict=False):
         made[start : start + len(part), *map(slice, part.shape[1:])] = part
     return made

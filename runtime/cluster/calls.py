@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from concurrent import futures
 from functools import partial
 from math import inf
@@ -40,29 +40,19 @@ class Caller:
 
     def send(self, method: str, parts: Sequence[Part]) -> list[tuple[int, Future[Any]]]:
         """Nothing leaves unless all can be serialized."""
-        endpoint, sent, starts = self._endpoint, [], []
-        names = [[actor_name(self._role, rank) for rank in part.ranks] for part in parts]
-        requests = [
-            gather.request(endpoint, tuple(to), method, tuple(p.args), dict(p.kwargs), DEFAULT)
-            for p, to in zip(parts, names, strict=True)
-        ]
-        for part, request in zip(parts, requests, strict=True):
-            for rank in part.ranks:
-                name, calls = actor_name(self._role, rank), list[Outgoing]()
-                future = gather.future_of(endpoint, method, name, calls)
-                self.open[rank][future] = time.monotonic()
-                future.add_done_callback(partial(self._forget, rank))
-                sent.append((rank, future))
-                starts.append(
-                    partial(
-                        gather.start,
-                        endpoint,
-                        name,
-                        request,
-                        partial(self._answered, method, rank, future),
-                        calls,
-                    )
-                )
+        endpoint, requests, sent, starts = self._endpoint, [], [], []
+        for ranks, args, kwargs in parts:
+            names = tuple(actor_name(self._role, rank) for rank in ranks)
+            request = gather.request(endpoint, names, method, tuple(args), dict(kwargs), DEFAULT)
+            requests += [(rank, name, request) for rank, name in zip(ranks, names, strict=True)]
+        for rank, name, request in requests:
+            calls: list[Outgoing] = []
+            future = gather.future_of(endpoint, method, name, calls)
+            self.open[rank][future] = time.monotonic()
+            future.add_done_callback(partial(self._forget, rank))
+            sent.append((rank, future))
+            waiter = partial(self._answered, method, rank, future)
+            starts.append(partial(gather.start, endpoint, name, request, waiter, calls))
         endpoint.mailbox.run(_run_all, starts)
         return sent
 
@@ -98,40 +88,27 @@ class Caller:
     ) -> None:
         """On the loop. Of a worker that has died, its agent is asked for the last lines."""
 
-        def fail(cause: str, asked: asyncio.Future[Any] | None = None) -> None:
-            lines = (
-                asked.result() if asked and not asked.cancelled() and not asked.exception() else ()
-            )
-            future.settle(
-                error=failed(
-                    method,
-                    [
-                        Failure(
-                            self._role, rank, self._agents[rank].host, cause, tuple(lines), error
-                        )
-                    ],
-                    {},
-                )
-            )
+        def fail(cause: str, lines: Sequence[str] = ()) -> None:
+            failure = Failure(self._role, rank, agent.host, cause, tuple(lines), error)
+            future.settle(error=failed(method, [failure]))
 
-        self._forget(rank, future)
+        def fail_with_lines(asked: asyncio.Future[Any]) -> None:
+            lines = () if asked.cancelled() or asked.exception() else asked.result()
+            fail(getattr(error, "cause", "") or str(error), lines)
+
+        agent = self._agents[rank]
+        self._forget(rank, future)  # before anybody sees the answer
         if error is None:
             future.settle(value)
+        elif isinstance(error, RemoteError):
+            fail(f"{error.type_name}: {error.message}")
         elif is_death(error) and self._endpoint.running:
             self.lost.add(rank)
-            asked = self._endpoint.call(
-                self._agents[rank],
-                "agent.last_lines",
-                (actor_name(self._role, rank),),
-                timeout=_LAST_LINES_S,
-            )
-            asked.add_done_callback(partial(fail, getattr(error, "cause", "") or str(error)))
+            name = actor_name(self._role, rank)
+            asked = self._endpoint.call(agent, "agent.last_lines", (name,), timeout=_LAST_LINES_S)
+            asked.add_done_callback(fail_with_lines)
         else:
-            fail(
-                f"{error.type_name}: {error.message}"
-                if isinstance(error, RemoteError)
-                else str(error)
-            )
+            fail(str(error))
 
 
 def _run_all(starts: list[partial[None]]) -> None:
@@ -143,21 +120,19 @@ def is_death(error: Exception | None) -> bool:
     return isinstance(error, PeerLostError) and not isinstance(error, RemoteError)
 
 
-def failed(
-    method: str, failures: list[Failure], results: dict[int, Any], more: str = ""
-) -> WorkerFailureError:
+def failed(method: str, failures: list[Failure], more: str = "") -> WorkerFailureError:
     """Its cause is the first failure, and a death comes before what others have raised."""
     failures = sorted(failures, key=lambda failure: not is_death(failure.error))
     what = "the constructor" if method == "group.create" else f"{method}()"
-    lines = [
-        f"{what} of {failures[0].role} failed in rank {', '.join(map(str, sorted({f.rank for f in failures})))}{more}"
-    ]
-    for failure in list({f.cause: f for f in reversed(failures)}.values())[::-1][:_SHOWN]:
-        lines += [
-            f"  rank {failure.rank} on {failure.host}: {failure.cause}",
-            *(f"    | {line}" for line in failure.last_lines[-10:]),
-        ]
-    error = WorkerFailureError("\n".join(lines), failures, results)
+    ranks = ", ".join(map(str, sorted({failure.rank for failure in failures})))
+    lines = [f"{what} of {failures[0].role} failed in rank {ranks}{more}"]
+    by_cause: dict[str, Failure] = {}
+    for failure in failures:
+        by_cause.setdefault(failure.cause, failure)
+    for failure in list(by_cause.values())[:_SHOWN]:
+        lines.append(f"  rank {failure.rank} on {failure.host}: {failure.cause}")
+        lines += [f"    | {line}" for line in failure.last_lines[-10:]]
+    error = WorkerFailureError("\n".join(lines), failures, {})
     error.__cause__ = failures[0].error
     return error
 
@@ -171,16 +146,18 @@ class MultiWorkerFuture(list[Future[Any]]):
         self,
         method: str,
         sent: list[tuple[int, Future[Any]]],
-        kept: Callable[[int], bool],
+        kept: Iterable[int],
         give_up: Callable[[list[int]], bool],
+        by_item: bool = False,
     ) -> None:
-        super().__init__(future for rank, future in sent if kept(rank))
-        self._method, self._sent, self._give_up, self._by_item = method, sent, give_up, False
-        self.called_workers, self.futures = (
-            [rank for rank, _ in sent],
-            [future for _, future in sent],
-        )
-        self.return_from_workers = list(filter(kept, self.called_workers))
+        """`kept`: the ranks whose results count. `give_up`: whether to wait no longer for these ranks, after another has
+        raised. `by_item`: the keys of an error's `partial` are places in this list, not ranks."""
+        kept = set(kept)
+        super().__init__(future for rank, future in sent if rank in kept)
+        self._method, self._sent, self._give_up, self._by_item = method, sent, give_up, by_item
+        self.futures = [future for _, future in sent]
+        self.called_workers = [rank for rank, _ in sent]
+        self.return_from_workers = [rank for rank, _ in sent if rank in kept]
 
     __hash__ = object.__hash__  # type: ignore[assignment]  # for asyncio.gather
 
@@ -194,15 +171,9 @@ class MultiWorkerFuture(list[Future[Any]]):
 
     def result(self, timeout: float | None = None) -> list[Any]:
         """Raises `Timeout` after so many seconds, and the calls go on."""
-        until, pending = (
-            None if timeout is None else time.monotonic() + timeout,
-            set[Any](self.futures),
-        )
-        while pending := {future for future in pending if not future.done()}:
-            failures, left = (
-                self._failures(),
-                inf if until is None else max(0.0, until - time.monotonic()),
-            )
+        until = inf if timeout is None else time.monotonic() + timeout
+        while pending := [future for future in self.futures if not future.done()]:
+            failures, left = self._failures(), max(0.0, until - time.monotonic())
             if any(is_death(failure.error) for failure in failures):
                 futures.wait(pending, min(left, _AFTER_DEATH_S))
                 break
@@ -257,15 +228,11 @@ class MultiWorkerFuture(list[Future[Any]]):
         ]
 
     def _error(self, failures: list[Failure]) -> WorkerFailureError:
-        error = failed(
-            self._method,
-            failures,
-            {},
-            f"; rank {silent} is still in the call" if (silent := self._silent()) else "",
-        )
+        silent = self._silent()
+        more = f"; rank {silent} is still in the call" if silent else ""
+        error = failed(self._method, failures, more)
         for key, future in enumerate(self) if self._by_item else self._sent:
-            keep = partial(_keep, error.partial, key)
-            keep(future) if future.done() else future.add_done_callback(keep)
+            future.add_done_callback(partial(_keep, error.partial, key))
         return error
 
 

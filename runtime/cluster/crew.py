@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
@@ -48,10 +48,8 @@ class WorkerBuilder:
     def __init__(self, worker_class: Any, /, *args: Any, **kwargs: Any) -> None:
         self.args, self.kwargs = args, kwargs
         if isinstance(worker_class, str) and re.fullmatch(r"[\w.]+[.:][\w.]+", worker_class):
-            self.entry = Entry(
-                "object",
-                worker_class if ":" in worker_class else ":".join(worker_class.rsplit(".", 1)),
-            )
+            target = worker_class if ":" in worker_class else ":".join(worker_class.rsplit(".", 1))
+            self.entry = Entry("object", target)
         elif callable(worker_class):
             try:
                 self.entry = shipping.entry_of(worker_class)
@@ -83,17 +81,20 @@ class Crew:
             for node, bundles in tied
             for b in bundles
         ]
+        """By rank: its node of the job, and its GPU, if it has one."""
         self.agents = [session.agent_of(cluster._nodes[node]) for node, _ in self.places]
         self.caller, self.methods = Caller(name, self.agents), set[str]()
-        self._lock, self._closed, self._master = threading.RLock(), False, ("", 0)
-        self._died = threading.Event()
+        self._lock, self._closed, self._died = threading.RLock(), False, threading.Event()
+        self._master = "", 0
+        """`MASTER_ADDR` and `MASTER_PORT`."""
         self._broken: set[int] = set()
         """Ranks that live, but whose constructor has failed."""
         self._stranded: list[Future[Any]] = []
         """Calls that were given up, since they may wait in a collective for a rank that has raised."""
 
-    def add(self, env: Mapping[str, str], memory_limit: int) -> None:
+    def add(self, memory_limit: int) -> None:
         """Start the processes."""
+        env = self._settings["env_vars"]
         resource = Resource(
             accelerator=len(self.places[0][1]),
             extra={"memory_limit": memory_limit} if memory_limit else {},
@@ -108,10 +109,8 @@ class Crew:
             resource=resource,
             restart=Restart("one", 0),
         )
-        preload = (
-            looked_up(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name].preload or ()
-        )
-        preload = ("torch",) if role.entry.code and "torch" in sys.modules else preload
+        found = looked_up(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name]
+        preload = ("torch",) if role.entry.code and "torch" in sys.modules else found.preload or ()
         role = replace(
             role,
             entry=Entry("object", f"{_HOST}:Host"),
@@ -129,36 +128,32 @@ class Crew:
             self._release_port()
             self._master = self._cluster.get_master_address_and_port(self._tied[0][0])
         builder, settings = self._builder, self._settings | {"workers": self._workers()}
-        part = Part(
-            ranks,
-            (builder.entry.code or builder.entry.target, (builder.args, builder.kwargs), settings),
-            {},
-        )
-        made = MultiWorkerFuture(
-            "group.create", self.caller.send("group.create", [part]), lambda _: True, lambda _: True
-        )
+        kind = builder.entry.code or builder.entry.target
+        part = Part(ranks, (kind, builder.args, builder.kwargs, settings), {})
+        sent = self.caller.send("group.create", [part])
+        made = MultiWorkerFuture("group.create", sent, ranks, give_up=lambda _: True)
         try:
             self.methods.update(*made.result())
         finally:
             made.cancel()
         self._broken.clear()
         self.caller.lost.difference_update(ranks)
-        for member in self.members() if self._restarts else ():
+        if self._restarts:
+            self._watch(ranks)
+
+    def _watch(self, ranks: Sequence[int]) -> None:
+        for member in self.members():
             if member["rank"] in ranks:
-                fate = self._node.control.ask(
-                    "actors", {"op": "fate", "peer": member["peer"], "quiet": True}
-                )
-                asyncio.run_coroutine_threadsafe(fate, self._node.loop).add_done_callback(
-                    self._on_death
-                )
+                question = {"op": "fate", "peer": member["peer"], "quiet": True}
+                asking = self._node.control.ask("actors", question)
+                fate = asyncio.run_coroutine_threadsafe(asking, self._node.loop)
+                fate.add_done_callback(self._on_death)
 
     def _workers(self) -> list[dict[str, Any]]:
-        """A worker sees its own GPU first, then those that it is tied to."""
+        """By rank: its variables, and the arguments of `configure_worker`. It sees its own GPU first, then those that it is tied to."""
         placed, workers = self._cluster.get_placement_groups(), []
-        sizes, before = (
-            Counter(node for node, bundles in self._tied for _ in bundles),
-            Counter[int](),
-        )
+        sizes = Counter(node for node, bundles in self._tied for _ in bundles)
+        before = Counter[int]()
         for node, bundles in self._tied:
             gpus = placed[node].gpu_ids
             for bundle in bundles:
@@ -166,18 +161,17 @@ class Crew:
                     "MASTER_ADDR": self._master[0],
                     "MASTER_PORT": self._master[1],
                     "NODE_RANK": list(sizes).index(node),
+                    "LOCAL_RANK": before[node],
+                    "LOCAL_WORLD_SIZE": sizes[node],
+                    MASK: ",".join(gpus[b] for b in dict.fromkeys([bundle, *bundles]) if gpus),
                 }
-                env |= {"LOCAL_RANK": before[node], "LOCAL_WORLD_SIZE": sizes[node]}
-                env[MASK] = ",".join(gpus[b] for b in dict.fromkeys([bundle, *bundles]) if gpus)
                 before[node] += 1
                 configure = {
                     "num_gpus": int(bool(gpus)),
                     "num_gpus_per_node": len(gpus),
                     "bundle_indices": (node, bundles) if bundle == bundles[0] else None,
                 }
-                own = {
-                    name: str(value) for name, value in (env | self._settings["env_vars"]).items()
-                }
+                own = {name: str(value) for name, value in env.items()} | self._settings["env_vars"]
                 workers.append({"env": own, "configure": configure})
         return workers
 
@@ -190,12 +184,8 @@ class Crew:
     def ask_all(self, method: str) -> list[Any]:
         """What each `Host` answers at once; None of one that does not."""
         self._refuse_closed()
-        answers = (
-            RoleGroup(self.name)
-            .options(timeout=_ANSWER_S, return_exceptions=True)
-            .call(f"group.{method}")
-            .result()
-        )
+        workers = RoleGroup(self.name).options(timeout=_ANSWER_S, return_exceptions=True)
+        answers = workers.call(f"group.{method}").result()
         return [None if isinstance(answer, Exception) else answer for answer in answers]
 
     def busy(self) -> dict[int, tuple[float, str]]:
@@ -205,10 +195,8 @@ class Crew:
             if found and found["busy_s"] is not None:
                 busy[rank] = found["busy_s"], found["stack"]
             elif not found and (sent := self.caller.open[rank].copy().values()):
-                busy[rank] = (
-                    time.monotonic() - min(sent),
-                    "without an answer: it is stopped, or C code holds its interpreter lock",
-                )
+                where = "without an answer: it is stopped, or C code holds its interpreter lock"
+                busy[rank] = time.monotonic() - min(sent), where
         return busy
 
     def give_up(self, ranks: list[int]) -> bool:
@@ -254,17 +242,12 @@ class Crew:
             try:
                 self.ready()
             except RuntimeFault as error:
-                log.log(
-                    logging.INFO if isinstance(error, Closed) else logging.ERROR,
-                    "%s is not restarted: %s",
-                    self.name,
-                    error,
-                )
+                level = logging.INFO if isinstance(error, Closed) else logging.ERROR
+                log.log(level, "%s is not restarted: %s", self.name, error)
 
-        if (
-            not (fate.cancelled() or fate.exception() or self._closed or self._died.is_set())
-            and threading.main_thread().is_alive()
-        ):
+        if fate.cancelled() or fate.exception() or self._closed or self._died.is_set():
+            return
+        if threading.main_thread().is_alive():
             self._died.set()
             threading.Thread(target=restart, name=f"restart of {self.name}", daemon=True).start()
 
@@ -272,30 +255,20 @@ class Crew:
         with self._lock:
             members = self.members()
             failed = {member["rank"] for member in members if member["state"] in _GONE}
-            whole, failed = (
-                len(self._broken) == len(members) or self._is_stranded,
-                failed | self._broken,
-            )
-            if not failed and not whole:
+            failed |= self._broken
+            together = len(self._broken) == len(members) or self._is_stranded
+            if not failed and not together:
                 return []
             self._refuse_lost_hosts()
-            sharing = [found["in_group"] for found in self.ask_all("inspect") if found]
-            whole = whole or any(sharing) or not sharing
-            ranks = list(range(len(members))) if whole else sorted(failed)
-            self._broken.update(ranks)
-            session.ask("restart", role=self.name, only_gone=not whole, grace_s=_RESTART_GRACE_S)
+            in_group = [found["in_group"] for found in self.ask_all("inspect") if found]
+            together = together or any(in_group) or not in_group
+            due = set(range(len(members))) if together else failed
+            self._broken |= due
+            session.ask("restart", role=self.name, only_gone=not together, grace_s=_RESTART_GRACE_S)
             while any(member["due"] for member in self.members()):
                 time.sleep(0.02)
-            ranks = sorted(
-                {
-                    *ranks,
-                    *(
-                        now["rank"]
-                        for now, old in zip(self.members(), members, strict=True)
-                        if now["peer"] != old["peer"]
-                    ),
-                }
-            )
+            pairs = zip(self.members(), members, strict=True)  # more may have died meanwhile
+            ranks = sorted(due | {now["rank"] for now, old in pairs if now["peer"] != old["peer"]})
             self.create(ranks)
             return ranks
 
@@ -322,16 +295,13 @@ class Crew:
 
     def _refuse_lost_hosts(self) -> None:
         nodes = session.ask("status")["nodes"]
-        if lost := [
-            nodes[node]["name"] for node, _ in self.places if nodes[node]["state"] == "lost"
-        ]:
+        if lost := [nodes[n]["name"] for n, _ in self.places if nodes[n]["state"] == "lost"]:
             raise ResourceInsufficientError(
                 f"host {lost[0]} is lost, with bundles of {self.name}: make a new cluster on the others"
             )
 
     def _refuse_closed(self) -> None:
-        if self._closed or context.installed() is not self._node:
-            raise Closed(
-                f"the group {self.name} is shut down"
-                + ", since its job has ended" * (not self._closed)
-            )
+        if self._closed:
+            raise Closed(f"the group {self.name} is shut down")
+        if context.installed() is not self._node:
+            raise Closed(f"the group {self.name} is shut down, since its job has ended")

@@ -28,14 +28,8 @@ from runtime.status.records import WorkerStatus
 
 log = logging.getLogger(__name__)
 
-
-_COMPRESSIONS: dict[bool | str, str] = {
-    False: "",
-    True: "bf16",
-    "bf16": "bf16",
-    "fp16": "fp16",
-    "powersgd": "powersgd",
-}
+_COMPRESSIONS = (False, True, "bf16", "fp16", "powersgd")
+_NO_LIMIT_S = 1e6
 
 
 class ResourceUsage(NamedTuple):
@@ -77,37 +71,32 @@ class WorkerGroup:
         enable_gradient_compression: bool | str = False,
         async_communication: bool = False,
     ) -> None:
-        cluster, self.sharding_annotations = virtual_cluster, sharding_annotations
-        if not isinstance(cluster, VirtualCluster):
+        if not isinstance(cluster := virtual_cluster, VirtualCluster):
             raise MisuseError(f"a WorkerGroup takes a VirtualCluster first, not {cluster!r:.60}")
+        self.cluster, self.sharding_annotations = cluster, sharding_annotations
+        self._balances, self._async = enable_load_balancing, async_communication
         builder = (
             worker_class if isinstance(worker_class, WorkerBuilder) else WorkerBuilder(worker_class)
         )
         strategy = _one_of("load_balancing_strategy", load_balancing_strategy, STRATEGIES)
-        self.cluster = cluster
-        self._balances, self._async = enable_load_balancing, async_communication
-        env, limit = (
-            {name: str(value) for name, value in (env_vars or {}).items()},
-            _bytes(memory_limit),
-        )
-        restarts = whole("max_restarts", max_restarts, 0) * bool(restart_on_failure)
+        kind = _one_of("enable_gradient_compression", enable_gradient_compression, _COMPRESSIONS)
+        restarts = whole("max_restarts", max_restarts, 0) if restart_on_failure else 0
+        limit = _bytes(memory_limit)
         settings = {
             "backend": cluster.communication_backend,
             "monitor_memory": cluster.monitor_memory,
-            "env_vars": env,
+            "env_vars": {name: str(value) for name, value in (env_vars or {}).items()},
+            "compression": {True: "bf16"}.get(kind, kind),
         }
-        settings["compression"] = _COMPRESSIONS[
-            _one_of("enable_gradient_compression", enable_gradient_compression, list(_COMPRESSIONS))
-        ]
         with session.lock:
             cluster.get_placement_groups()
             self.name = _free_name(name_prefix or re.split(r"[.:]", builder.entry.target)[-1])
             tied = cluster._take(self, workers_per_node, bundle_indices_list)
             self._crew = Crew(self.name, cluster, tied, builder, settings, restarts)
         self._balancer = Balancer(self._crew.caller, strategy)
-        self._start(tied, env, limit)
+        self._start(tied, limit)
 
-    def _start(self, tied: list[Tied], env: dict[str, str], memory_limit: int) -> None:
+    def _start(self, tied: list[Tied], memory_limit: int) -> None:
         ranks, sharding = itertools.count(), self.sharding_annotations
         self._tied = [[next(ranks) for _ in bundles] for _, bundles in tied]
         self.world_size, self.dp_size = next(ranks), len(tied)
@@ -116,7 +105,7 @@ class WorkerGroup:
                 raise MisuseError(
                     f"sharding_annotations must have the group's ranks, 0 to {self.world_size - 1}: {sharding}"
                 )
-            self._crew.add(env, memory_limit)
+            self._crew.add(memory_limit)
             self._crew.create(range(self.world_size))
         except BaseException:
             self.shutdown(force=True)
@@ -178,22 +167,16 @@ class WorkerGroup:
             raise MisuseError(
                 f"{self.name} has no axes: make it with sharding_annotations=NamedSharding(...)"
             )
-        axes, given = (
-            (in_sharded_axes, replicate_on_axes, output_is_replicated),
-            Part(range(self.world_size), args, kwargs),
-        )
-        return self._send(
-            method_name,
-            *spreading.sharded(sharding, given, axes, make_dummy_calls_to_free_axes, common_kwargs),
-        )
+        axes = in_sharded_axes, replicate_on_axes, output_is_replicated
+        given, dummies = Part(range(self.world_size), args, kwargs), make_dummy_calls_to_free_axes
+        parts, kept = spreading.sharded(sharding, given, axes, dummies, common_kwargs)
+        return self._send(method_name, parts, kept)
 
     def get_all_worker_results(self, future_bundle: list[Any]) -> list[Any]:
         """As `future_bundle.result()`; results stay as they are."""
-        return (
-            future_bundle.result()
-            if isinstance(future_bundle, MultiWorkerFuture)
-            else future_bundle
-        )
+        if isinstance(future_bundle, MultiWorkerFuture):
+            return future_bundle.result()
+        return future_bundle
 
     def run_single_worker_single_data(
         self, method_name: str, worker_idx: int, *args: Any, **kwargs: Any
@@ -219,21 +202,16 @@ class WorkerGroup:
 
     def submit(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call the worker, or the tied group, that `load_balancing_strategy` chooses: "round_robin", "least_loaded", "random"."""
-        sent = self._send(
-            method_name, self._balancer.spread([Part((), args, kwargs)], self._tied), ()
-        ).futures
-        return self._crew.caller.joined(method_name, sent) if sent[1:] else sent[0]
+        parts = self._balancer.spread([Part((), args, kwargs)], self._tied)
+        sent = self._send(method_name, parts, ()).futures
+        return self._crew.caller.joined(method_name, sent) if len(sent) > 1 else sent[0]
 
     def get_worker_status(self) -> list[WorkerStatus]:
         """By rank. `stuck_s`: how long its current call has run."""
-        busy, status = (
-            self._crew.busy(),
-            session.ask_agent(context.current().control.address, "status"),
-        )
-        return [
-            one._replace(stuck_s=busy.get(one.rank, (None,))[0])
-            for one in workers_by_role(status)[self.name]
-        ]
+        busy = {rank: seconds for rank, (seconds, _) in self._crew.busy().items()}
+        status = session.ask_agent(context.current().control.address, "status")
+        workers = workers_by_role(status)[self.name]
+        return [one._replace(stuck_s=busy.get(one.rank)) for one in workers]
 
     def get_resource_usage(self) -> list[ResourceUsage]:
         """By rank."""
@@ -274,9 +252,8 @@ class WorkerGroup:
         except RuntimeFault as error:
             log.warning("%s", error)
             clean = False
-        clean &= self._crew.remove(
-            0 if force else 1e6 if timeout is None else timeout - (time.monotonic() - begun)
-        )
+        left = _NO_LIMIT_S if timeout is None else timeout - (time.monotonic() - begun)
+        clean &= self._crew.remove(0 if force else left)
         with session.lock:
             self.cluster._groups.pop(self, None)
         return clean
@@ -297,12 +274,8 @@ class WorkerGroup:
     def _send(self, method: str, parts: list[Part], kept: Sequence[int]) -> MultiWorkerFuture:
         self._check(method)
         self._crew.ready()
-        return MultiWorkerFuture(
-            method,
-            self._crew.caller.send(method, parts),
-            set(kept).__contains__,
-            self._crew.give_up,
-        )
+        sent = self._crew.caller.send(method, parts)
+        return MultiWorkerFuture(method, sent, kept, self._crew.give_up)
 
     def _multiple(
         self, method: str, data_list: Any, kwargs: dict[str, Any], *, waits: bool
@@ -310,37 +283,29 @@ class WorkerGroup:
         axes, common = kwargs.pop("run_rank_0_only_axes", None), kwargs.pop("common_kwargs", None)
         items, targets = spreading.items(data_list, kwargs, common), self._tied
         if axes or (len(items) == self.world_size and not self._balances):
-            targets = [
-                [rank]
-                for rank in spreading.leading(self.sharding_annotations, self.world_size, axes)
-            ]
+            ranks = spreading.leading(self.sharding_annotations, self.world_size, axes)
+            targets = [[rank] for rank in ranks]
         leaders = [ranks[0] for ranks in targets]
-        if not self._balances:
-            if len(items) != len(targets):
-                raise MisuseError(
-                    f"{len(items)} items for {len(targets)} workers of {self.name}; enable_load_balancing=True takes any number"
-                )
-            return self._send(
-                method,
-                [item._replace(ranks=ranks) for item, ranks in zip(items, targets, strict=True)],
-                leaders,
+        if self._balances:
+            self._check(method)
+            self._crew.ready()
+            sent = self._balancer.send(method, items, targets, waits=waits)
+            return MultiWorkerFuture(method, sent, leaders, self._crew.give_up, by_item=True)
+        if len(items) != len(targets):
+            raise MisuseError(
+                f"{len(items)} items for {len(targets)} workers of {self.name}; enable_load_balancing=True takes any number"
             )
-        self._check(method)
-        self._crew.ready()
-        sent = self._balancer.send(method, items, targets, waits=waits)
-        result = MultiWorkerFuture(method, sent, set(leaders).__contains__, self._crew.give_up)
-        result._by_item = True
-        return result
+        parts = [item._replace(ranks=to) for item, to in zip(items, targets, strict=True)]
+        return self._send(method, parts, leaders)
 
 
 def _free_name(wished: str) -> str:
-    taken = {member["role"] for member in session.ask("members")} | {
-        group.name for one in session.clusters for group in one._groups
-    }
+    """Made into a name that a role may have; numbered from the second on."""
+    taken = {member["role"] for member in session.ask("members")}
+    taken |= {group.name for cluster in session.clusters for group in cluster._groups}
     base = re.sub(r"[^A-Za-z0-9_.-]|^(?=[^A-Za-z_])|-(?=\d+$)", "_", wished[:50])
-    return next(
-        name for n in itertools.count(1) if (name := f"{base}_{n}" if n > 1 else base) not in taken
-    )
+    names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
+    return next(name for name in names if name not in taken)
 
 
 def _one_of(name: str, given: Any, allowed: Sequence[Any]) -> Any:
@@ -354,9 +319,7 @@ def _bytes(limit: str | int | None) -> int:
     if limit is None:
         return 0
     found = re.fullmatch(r"(\d+\.?\d*) *(?:([KMGT])I?)?B?", str(limit).strip().upper())
-    if (
-        not found
-        or (size := int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " "))) < 1 << 20
-    ):
+    size = int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else 0
+    if size < 1 << 20:
         raise MisuseError(f"memory_limit={limit!r}: write it as '8GB' or '512MiB'")
     return size

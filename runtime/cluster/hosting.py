@@ -33,26 +33,17 @@ class Host:
 
     @rpc("group.create")
     def create(
-        self, kind: str | bytes, arguments: tuple[Any, Any], settings: Mapping[str, Any]
+        self, kind: str | bytes, args: Any, kwargs: Any, settings: Mapping[str, Any]
     ) -> list[str]:
         """Gives the names of the methods."""
         own = settings["workers"][int(os.environ["RANK"])]
         _settings.update(settings)
         os.environ.update(own["env"])
         make = resolve_name(kind) if isinstance(kind, str) else pickle.loads(kind)
-        self._worker = worker = make(*arguments[0], **arguments[1] | _configured(make, own))
+        self._worker = worker = make(*args, **kwargs | _configured(make, own))
         if settings["backend"]:
             _join_process_group()
-        found = {
-            name: inspect.getattr_static(worker, name, None)
-            for name in dir(worker)
-            if not name.startswith("_")
-        }
-        names = [
-            name
-            for name, raw in found.items()
-            if callable(raw) or isinstance(raw, classmethod | functools.partialmethod)
-        ]
+        names = [name for name in dir(worker) if _is_public_method(worker, name)]
         for name in names:
             export_rpc_method(name, self._watched(name, getattr(worker, name)))
         return names
@@ -61,38 +52,27 @@ class Host:
     async def inspect(self) -> dict[str, Any]:
         """Answers beside a plain method that runs."""
         since, method, thread = min(self._busy.copy().values(), default=(0.0, "", 0))
-        frame, dist = sys._current_frames().get(thread), sys.modules.get("torch.distributed")
+        frame = sys._current_frames().get(thread)
         frames = traceback.extract_stack(frame) if frame and thread != threading.get_ident() else []
-        ours = max(
-            (number for number, one in enumerate(frames) if one.filename == __file__), default=-1
-        )
+        ours = max((n for n, one in enumerate(frames) if one.filename == __file__), default=-1)
+        is_joining = any(one.name == "init_process_group" for one in frames)
         return {
             "busy_s": time.monotonic() - since if method else None,
             "stack": f"in {method}()\n{''.join(traceback.format_list(frames[ours + 1 :]))}",
-            "in_group": getattr(dist, "is_initialized", bool)()
-            or any(one.name == "init_process_group" for one in frames),
+            "in_group": is_joining or _is_initialized("torch.distributed"),
         }
 
     @rpc("group.usage")
     async def usage(self) -> list[Any]:
+        """The fields of `ResourceUsage` after the rank."""
         import resource
 
         import psutil
 
         (then, used), self._cpu = self._cpu, (time.monotonic(), time.process_time())
-        cuda: Any = sys.modules.get("torch.cuda")
-        on_gpu = (
-            (cuda.memory_reserved(), cuda.max_memory_reserved())
-            if getattr(cuda, "is_initialized", bool)()
-            else (0, 0)
-        )
+        percent = 100 * (self._cpu[1] - used) / (self._cpu[0] - then)
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
-        return [
-            100 * (self._cpu[1] - used) / (self._cpu[0] - then),
-            psutil.Process().memory_info().rss,
-            peak,
-            *on_gpu,
-        ]
+        return [percent, psutil.Process().memory_info().rss, peak, *_gpu_bytes()]
 
     def _watched(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         if not inspect.isroutine(method):  # a model, say
@@ -123,17 +103,32 @@ class Host:
                 _report_memory()
 
 
+def _is_public_method(worker: Any, name: str) -> bool:
+    """Without running a property."""
+    raw = None if name.startswith("_") else inspect.getattr_static(worker, name, None)
+    return callable(raw) or isinstance(raw, classmethod | functools.partialmethod)
+
+
+def _is_initialized(module: str) -> bool:
+    """Without importing torch."""
+    ask = getattr(sys.modules.get(module), "is_initialized", None)
+    return bool(ask and ask())
+
+
+def _gpu_bytes() -> tuple[int, int]:
+    """What torch has reserved: now, and at most."""
+    if not _is_initialized("torch.cuda"):
+        return 0, 0
+    cuda = sys.modules["torch.cuda"]
+    return cuda.memory_reserved(), cuda.max_memory_reserved()
+
+
 def _report_memory() -> None:
     import psutil
 
     from runtime.worker import current_worker
 
-    cuda: Any = sys.modules.get("torch.cuda")
-    on_gpu = (
-        {"gpu_gib": cuda.memory_reserved() / 2**30}
-        if getattr(cuda, "is_initialized", bool)()
-        else {}
-    )
+    on_gpu = {"gpu_gib": _gpu_bytes()[0] / 2**30} if _is_initialized("torch.cuda") else {}
     current_worker().report(None, memory_gib=psutil.Process().memory_info().rss / 2**30, **on_gpu)
 
 
@@ -151,9 +146,8 @@ def _configured(kind: Any, own: Mapping[str, Any]) -> dict[str, Any]:
             "configure_worker must return (resources, env_vars, init_kwargs, runtime_env), each a dict or None"
         )
     _, env, arguments, runtime_env = (dict(part or {}) for part in [*answer, None][:4])
-    os.environ.update(
-        {name: str(value) for name, value in (runtime_env.pop("env_vars", {}) | env).items()}
-    )
+    env = runtime_env.pop("env_vars", {}) | env
+    os.environ.update({name: str(value) for name, value in env.items()})
     if runtime_env:
         raise MisuseError(
             f"configure_worker: of a runtime_env only env_vars is taken, not {', '.join(runtime_env)}"

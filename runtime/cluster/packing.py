@@ -13,11 +13,8 @@ Micro = list[list[int]]
 
 def padded(rows: Sequence[int], lengths: Sequence[int], shards: int, budget: int) -> list[Micro]:
     """A micro-batch costs its rows times its longest one, so rows of like length go together."""
-    ranked, found = (
-        sorted(rows, key=lengths.__getitem__),
-        [list[list[int]]() for _ in range(shards)],
-    )
-    for number, row in enumerate(ranked):
+    found: list[Micro] = [[] for _ in range(shards)]
+    for number, row in enumerate(sorted(rows, key=lengths.__getitem__)):
         own = found[number % shards]
         if not own or (len(own[-1]) + 1) * lengths[row] > budget:
             own.append([])
@@ -29,13 +26,16 @@ def packed(
     rows: Sequence[int], lengths: Sequence[int], shards: int, budget: int, *, in_order: bool
 ) -> list[Micro]:
     """A micro-batch costs the sum of its rows. The longest row goes first, to where it leaves least room."""
-    bins, rooms = list[list[int]](), list[tuple[int, int]]()
+    bins: Micro = []
+    rooms: list[tuple[int, int]] = []  # sorted: the tokens left in a bin, and its number
     for row in rows if in_order else sorted(rows, key=lambda row: -lengths[row]):
         if (at := bisect.bisect(rooms, (lengths[row], -1))) < len(rooms):
             room, number = rooms.pop(at)
         else:
-            room, number, rooms = budget, len(bins), [] if in_order else rooms
+            room, number = budget, len(bins)
             bins.append([])
+            if in_order:  # earlier bins take no more
+                rooms.clear()
         bins[number].append(row)
         bisect.insort(rooms, (room - lengths[row], number))
     bins = _split(bins, len(bins) + -len(bins) % shards)
@@ -45,6 +45,7 @@ def packed(
 
 
 def _split(batches: Micro, count: int) -> Micro:
+    """Halve the fullest until there are so many."""
     while len(batches) < count:
         if len(fullest := max(batches, key=len, default=[])) < 2:
             raise MisuseError(

@@ -18,11 +18,8 @@ class NamedSharding:
             self.layout = np.array(layout.tolist() if hasattr(layout, "tolist") else layout)
         except ValueError:
             raise MisuseError("the rows of a layout must have one length") from None
-        self.names, self.ndim, self.size = (
-            [names] if isinstance(names, str) else list(names),
-            self.layout.ndim,
-            self.layout.size,
-        )
+        self.names = [names] if isinstance(names, str) else list(names)
+        self.ndim, self.size = self.layout.ndim, self.layout.size
         if (
             self.layout.dtype.kind not in "iu"
             or len(set(self.layout.flat)) < self.size
@@ -77,10 +74,9 @@ class NamedSharding:
         return self.layout[tuple(coords.get(name, slice(None)) for name in self.names)]
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, NamedSharding) and (self.names, self._coords) == (
-            other.names,
-            other._coords,
-        )
+        if not isinstance(other, NamedSharding):
+            return False
+        return self.names == other.names and self._coords == other._coords
 
     def __repr__(self) -> str:
         return f"NamedSharding({self.shape})"

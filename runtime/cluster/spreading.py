@@ -71,16 +71,14 @@ def sharded(
         raise MisuseError(
             f"an axis is either sharded or replicated, and once: in_sharded_axes={cut}, replicate_on_axes={copied}"
         )
-    common, free = (
-        _common(common, given.kwargs),
-        [name for name in sharding.names if name not in cut + copied],
-    )
+    common = _common(common, given.kwargs)
+    free = [name for name in sharding.names if name not in cut + copied]
+    # By an item's place on the sharded axes; None for the ranks that get no item.
     ranks: dict[tuple[int, ...] | None, list[int]] = {}
     for rank in given.ranks:
         at = sharding.get_worker_coords(rank)
-        ranks.setdefault(
-            None if any(at[name] for name in free) else tuple(at[name] for name in cut), []
-        ).append(rank)
+        place = None if any(at[name] for name in free) else tuple(at[name] for name in cut)
+        ranks.setdefault(place, []).append(rank)
 
     def own(name: str, value: Any, place: tuple[int, ...] | None) -> Any:
         for axis, index in zip(cut, place or (), strict=False):

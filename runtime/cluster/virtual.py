@@ -60,6 +60,7 @@ class VirtualCluster:
         self._counts = [whole("a node's bundles", count, 0) for count in bundle_ct_per_node_list]
         self._wished, self._use_gpus = _by_node(gpu_ids, self._counts), use_gpus
         self._most = None if enable_colocation else 1
+        """Groups on one bundle."""
         if max_colocated_worker_groups is not None:
             self._most = whole("max_colocated_worker_groups", max_colocated_worker_groups, 1)
         self.communication_backend = communication_backend and communication_backend.lower()
@@ -71,15 +72,10 @@ class VirtualCluster:
             raise MisuseError(
                 f"port_range={port_range!r}: write (low, high), of which high is excluded"
             )
-        self.name, self.monitor_memory, self._ports = (
-            name or f"VirtualCluster({self._counts})",
-            monitor_memory,
-            port_range or (0, 1),
-        )
-        self._hosts, self._options = (
-            hosts if hosts is None or isinstance(hosts, str) else ",".join(hosts),
-            launch_options or {},
-        )
+        self.name = name or f"VirtualCluster({self._counts})"
+        self.monitor_memory, self._ports = monitor_memory, port_range or (0, 1)
+        self._hosts = hosts if hosts is None or isinstance(hosts, str) else ",".join(hosts)
+        self._options = launch_options or {}
         self._placed: list[PlacementGroup] = []
         self._nodes: list[dict[str, Any]] = []
         """The job's."""
@@ -108,9 +104,9 @@ class VirtualCluster:
     def get_master_address_and_port(self, node: int = 0) -> tuple[str, int]:
         """A new port each time. A host's last 256 stay reserved; a server can listen there with `SO_REUSEADDR`, as torch's does."""
         number = self.get_placement_groups()[node].node_rank
-        return self._nodes[number]["ip"] or "127.0.0.1", session.ask_agent(
-            session.agent_of(self._nodes[number]), "reserve", *self._ports
-        )
+        host = self._nodes[number]
+        port = session.ask_agent(session.agent_of(host), "reserve", *self._ports)
+        return host["ip"] or "127.0.0.1", port
 
     def shutdown(self) -> bool:
         """End its groups and give its bundles back. The program's last cluster ends the job."""
@@ -132,6 +128,7 @@ class VirtualCluster:
         self._end(error)
 
     def _place(self, status: Mapping[str, Any]) -> list[PlacementGroup]:
+        """Each node goes to a host that has its GPUs free: to the one with the fewest nodes of this cluster, then of others."""
         nodes = self._nodes = status["nodes"]
         usable = self._usable()
         on_gpus = (
@@ -146,20 +143,15 @@ class VirtualCluster:
         }
         others = [(cluster.name, one) for cluster in session.clusters for one in cluster._placed]
         holders |= {(one.node_rank, device): name for name, one in others for device in one.gpu_ids}
-        crowd, own, placed = (
-            Counter(one.node_rank for _, one in others if not self._hosts),
-            Counter[int](),
-            [],
-        )
+        crowd = Counter(one.node_rank for _, one in others if not self._hosts)
+        own, placed = Counter[int](), []
         for number, count in enumerate(self._counts):
             wished = self._wished and self._wished[number]
             for n in sorted(usable, key=lambda n: (own[n], crowd[n])):
                 there = nodes[n]["devices"] if on_gpus else []
-                free = [
-                    d
-                    for d in ([there[i] for i in wished if i < len(there)] if wished else there)
-                    if (n, d) not in holders
-                ][:count]
+                if wished:
+                    there = [there[i] for i in wished if i < len(there)]
+                free = [device for device in there if (n, device) not in holders][:count]
                 if len(free) == count or not on_gpus:
                     break
             else:
@@ -175,7 +167,8 @@ class VirtualCluster:
                 )
             own[n] += 1
             holders |= {(n, device): f"its node {number}" for device in free}
-            placed += [PlacementGroup(nodes[n]["name"], count, tuple(free), n)] * bool(count)
+            if count:
+                placed.append(PlacementGroup(nodes[n]["name"], count, tuple(free), n))
         return placed
 
     def _usable(self) -> list[int]:
@@ -184,11 +177,9 @@ class VirtualCluster:
             for n, node in enumerate(self._nodes)
             if node["state"] == "up" and not node["spare"]
         }
-        names = (
-            [host.name for host in parse_hosts(self._hosts, "hosts")]
-            if self._hosts
-            else list(numbers)
-        )
+        if not self._hosts:
+            return list(numbers.values())
+        names = [host.name for host in parse_hosts(self._hosts, "hosts")]
         if unknown := [name for name in names if name not in numbers]:
             raise ResourceInsufficientError(
                 f"{self.name}: the job has {listed(list(numbers), 8)}, not {listed(unknown, 8)}. Its hosts are those of the "
@@ -223,9 +214,8 @@ class VirtualCluster:
                 for node, count in enumerate(wanted or (free if any(free) else counts))
                 for b in sorted(ranked[node][:count])
             ]
-        if (on_gpus or most > 1) and any(
-            load[node, bundle] >= most for node, bundles in tied for bundle in bundles
-        ):
+        is_full = any(load[node, bundle] >= most for node, bundles in tied for bundle in bundles)
+        if is_full and (on_gpus or most > 1):  # else the groups share CPUs
             advice = (
                 "enable_colocation=True lets groups share them"
                 if most == 1

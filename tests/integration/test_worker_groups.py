@@ -74,6 +74,11 @@ def test_the_forms_of_a_call(run):
     assert pool.run_all_workers_multiple_data("echo", range(5)) == [(1, n) for n in range(5)]
     until(lambda: pool.detect_stuck_workers(0.1) == [0])
     assert "time.sleep(999)" in pool.stuck_report(0)[0]
+    later = WorkerGroup(cluster, W, workers_per_node=1, async_communication=True, enable_load_balancing=True, load_balancing_strategy="random")
+    assert [future.result() for future in later.run_all_workers_single_data("echo")] == [(0,), (1,)]
+    assert [n for _, n in later.run_all_workers_multiple_data("echo", range(9)).result()] == list(range(9))
+    error = raises(WorkerFailureError, later.run_all_workers_multiple_data("do", [id, lambda _: "ok", len, lambda _: "ok"]).result).value
+    assert (sorted(error.partial), error.partial[3]) == ([0, 1, 3], "ok")
     assert not pool.shutdown("echo", timeout=0.1) and g.shutdown("echo")
     raises(Closed, single, "echo")
     """)
@@ -96,6 +101,7 @@ def test_gpus_and_ports(run, how):
         raises(OSError, socket.socket().bind, address)
         assert socket.create_server(address) and address != one.get_master_address_and_port()
     assert env(WorkerGroup(VirtualCluster([1]), W)) == ["4"]
+    assert [node.gpu_ids for node in VirtualCluster([1, 2], gpu_ids=[[2], [3, 1]]).get_placement_groups()] == [("6",), ("7", "5")]
     """,
         f"CUDA_VISIBLE_DEVICES=4,5,6,7 {how}",
     )

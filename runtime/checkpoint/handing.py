@@ -202,12 +202,12 @@ class Handing:
             **settings,
             "begin": begin | {"rank": me.rank if me.agent else 0},
             "blobs": snapshot.blobs,
-            "under_way": under_way(self._path),
             "env": dict(os.environ),
         }
         staged, durable = futures.Future[None](), futures.Future[None]()
         with self._lock, ExitStack() as held:
             self.wait()
+            request["under_way"] = under_way(self._path)
             try:
                 if self._memory is not None and len(self._memory.view) < snapshot.size:
                     self._memory = None

@@ -97,6 +97,22 @@ def test_training_goes_on_after_a_killed_writer_and_a_step_of_one_rank(write, sh
     assert {path.name.partition(".")[0] for path in tmp_path.glob("c/*")} == {"", "checkpoint-4"}
 
 
+def test_a_save_clears_away_after_the_one_that_it_had_to_wait_for(write, shell, tmp_path):
+    write(
+        "t.py",
+        HEAD
+        + dedent("""
+    import threading
+    writer = save_held(1)
+    os.mkdir("c/checkpoint-1.0123456789ab.parts")
+    threading.Timer(0.2, writer.kill).start()
+    manager.save(2, 2).committed.result()
+    """),
+    )
+    shell("python t.py")
+    assert {path.name.partition(".")[0] for path in tmp_path.glob("c/*")} == {"checkpoint-2"}
+
+
 def test_a_writer_that_hangs_keeps_the_job_for_the_drain_timeout_only(write, launch):
     job = launch("--drain-timeout=1.1", write("t.py", HEAD + "save_held(1)\nos._exit(3)"))
     assert job.wait() == 3

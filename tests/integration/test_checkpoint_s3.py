@@ -117,6 +117,7 @@ def test_a_missing_bucket_is_not_a_first_run(s3):
         manager.load_sync,
         manager.list_checkpoints_sync,
         lambda: manager.save_sync(b"", 1),
+        lambda: manager.save({}, 1).committed.result(),
     ):
         with pytest.raises(CheckpointError, match="NoSuchBucket"):
             call()

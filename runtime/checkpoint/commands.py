@@ -31,12 +31,9 @@ def run(arguments: Namespace) -> int:
     )
     shelf = Shelf(Series(store_at(address)), address.path)
     if not shelf.steps() and not getattr(arguments, "json", False):
-        with shelf.store("list checkpoints") as store:
-            below = [name for name in store.folders() if not layout.PARTS.fullmatch(name)][:8]
-        raise CheckpointError(
-            f"there is no checkpoint in {address.path}"
-            + f"; it has the folders {', '.join(below)}" * bool(below)
-        )
+        below = ", ".join(shelf.other_folders()[:8])
+        hint = f"; it has the folders {below}" if below else ""
+        raise CheckpointError(f"there is no checkpoint in {address.path}{hint}")
     try:
         return {"ls": _ls, "verify": _verify, "export": _export, "rm": _rm}[arguments.verb](
             shelf, arguments

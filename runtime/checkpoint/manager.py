@@ -22,7 +22,7 @@ from runtime import config
 from runtime.aio import first_done
 from runtime.checkpoint import compress, unseen
 from runtime.checkpoint.backends import StorageBackend
-from runtime.checkpoint.files import Files, SystemFiles
+from runtime.checkpoint.files import Files
 from runtime.checkpoint.handing import Handing, SaveHandle, own_place, settle
 from runtime.checkpoint.lane import Lane
 from runtime.checkpoint.paths import address_of, series_at, store_at
@@ -78,7 +78,7 @@ class CheckpointManager:
     `CheckpointError` for what the storage says.
     """
 
-    _files: ClassVar[Files] = SystemFiles()
+    _files: ClassVar[Files] = Files()
 
     def __init__(
         self,

@@ -40,7 +40,7 @@ class Series:
 
     `keep_last_n`: how many commits stay; None: all. `writer`: the role that saves, and all of its job, where there
     are any. Errors: `CheckpointError` with step and file for what the file system says, `CheckpointCorrupt`,
-    `FileNotFoundError` naming the newest step there is.
+    `FileNotFoundError` for a step that is not there.
     """
 
     def __init__(
@@ -142,9 +142,7 @@ class Series:
         return max(found, key=lambda piece: (piece.rank, self._committed_at(piece)))
 
     def _missing(self, step: int) -> FileNotFoundError:
-        steps = self.steps()
-        newest = f"the newest is step {steps[-1]}" if steps else "there is no checkpoint at all"
-        return FileNotFoundError(f"no checkpoint of step {step} in {self._folder.path}: {newest}")
+        return FileNotFoundError(f"no checkpoint of step {step} in {self._folder.path}")
 
     def _committed_at(self, piece: Piece) -> float:
         try:

@@ -40,6 +40,11 @@ class Shelf:
         with self.store("list checkpoints") as store:
             return manifests.steps(store)
 
+    def other_folders(self) -> list[str]:
+        """Those that may hold the series that the user meant."""
+        with self.store("list checkpoints") as store:
+            return [name for name in store.folders() if not PARTS.fullmatch(name)]
+
     def steps(self) -> list[int]:
         return sorted({*self.series.steps(), *self.states()})
 
@@ -73,11 +78,9 @@ class Shelf:
         if step is not None:
             return read(step)
         # Only a rank that is alone may fall back: the others might not see the damage.
-        return (
-            _newest(self.states(), read)
-            if world == 1 and self.states()
-            else read(self.newest_state())
-        )
+        if world == 1 and (states := self.states()):
+            return _newest(states, read)
+        return read(self.newest_state())
 
     def newest_state(self) -> int:
         if not (states := self.states()):
@@ -86,12 +89,10 @@ class Shelf:
                     raise CheckpointError(
                         f"{self.path} has torch's own format: read it with torch.distributed.checkpoint.load, and save it again"
                     )
-                if below := [name for name in store.folders() if not PARTS.fullmatch(name)][:4]:
-                    log.warning(
-                        "%s has no state, but the folders %s; name= chooses one",
-                        self.path,
-                        ", ".join(below),
-                    )
+            if below := ", ".join(self.other_folders()[:4]):
+                log.warning(
+                    "%s has no state, but the folders %s; name= chooses one", self.path, below
+                )
             raise self._no_state(None)
         return states[-1]
 
@@ -101,15 +102,12 @@ class Shelf:
         raise self._no_state(step)
 
     def verify(self, step: int) -> bool:
-        return (
-            self._both(
-                step,
-                "verify",
-                lambda store: Blobs(store, self.manifest(step)).verify(),
-                self.series.verify,
-            )
-            is not False
-        )
+        """False only for bytes that have no digest: a state always has its own."""
+
+        def of_state(store: Store) -> None:
+            Blobs(store, self.manifest(step)).verify()
+
+        return self._both(step, "verify", of_state, self.series.verify) is not False
 
     def delete(self, step: int) -> None:
         self._both(step, "delete", lambda store: manifests.delete(store, step), self.series.delete)
@@ -117,6 +115,7 @@ class Shelf:
     def _both(
         self, step: int, verb: str, of_state: Callable[[Store], None], of_bytes: Callable[[int], T]
     ) -> T | None:
+        """A step may be there as a state, as bytes, or as both. Gives what `of_bytes` gave, if any."""
         if is_state := step in self.states():
             with self.store(f"{verb} step {step}") as store:
                 of_state(store)
@@ -131,15 +130,13 @@ class Shelf:
 
     def _missing(self, step: int | None, others: list[int], kind: str) -> Exception:
         """`others`: the steps of the other `kind`."""
-        if (meant := max(others, default=None) if step is None else step) in others:
+        meant = max(others, default=None) if step is None else step
+        if meant in others:
             return CheckpointError(f"step {meant} in {self.path} was saved as {kind}", meant)
         if step is None:
             return FileNotFoundError(f"there is no checkpoint in {self.path}")
-        newest = (
-            f"the newest is step {steps[-1]}"
-            if (steps := self.steps())
-            else "there is no checkpoint at all"
-        )
+        steps = self.steps()
+        newest = f"the newest is step {steps[-1]}" if steps else "there is no checkpoint at all"
         return FileNotFoundError(f"no checkpoint of step {step} in {self.path}: {newest}")
 
 

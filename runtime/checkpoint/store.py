@@ -22,7 +22,7 @@ from stat import S_ISREG
 from typing import Any, NamedTuple, Protocol
 
 from runtime.checkpoint.compress import PIECE_BYTES
-from runtime.checkpoint.files import Files, SystemFiles
+from runtime.checkpoint.files import Files
 from runtime.errors import CheckpointError
 
 log = logging.getLogger(__name__)
@@ -126,7 +126,7 @@ class Folder:
 
     def __init__(self, path: str | os.PathLike[str], files: Files | None = None) -> None:
         self.path = os.fspath(path)
-        self._files: Files = files or SystemFiles()
+        self._files = files or Files()
 
     def names(self) -> list[str]:
         """Every file in the folder but our temporary ones; empty when there is no such folder."""

@@ -6,14 +6,14 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from runtime.checkpoint.files import SystemFiles
+from runtime.checkpoint.files import Files
 
 
 class Died(BaseException):
     """The process was killed: nothing that it would still have done happens."""
 
 
-class RecordingFiles(SystemFiles):
+class RecordingFiles(Files):
     """Remembers what was done, as (operation, name), in `done`."""
 
     def __init__(self) -> None:

@@ -126,9 +126,12 @@ async def test_without_a_checkpoint_the_error_says_so(manager: CheckpointManager
     for call in (manager.load(), manager.load_latest()):
         with pytest.raises(FileNotFoundError, match="there is no checkpoint in"):
             await call
+    with pytest.raises(FileNotFoundError, match=r"no checkpoint of step 3 in .* at all"):
+        await manager.load(3)
     await manager.save_async(b"x", 4)
-    with pytest.raises(FileNotFoundError, match="the newest is step 4"):
-        await manager.load(0)
+    for method in (manager.load, manager.verify, manager.delete):
+        with pytest.raises(FileNotFoundError, match=r"step 0 in .*: the newest is step 4"):
+            await method(0)
 
 
 @pytest.mark.may_block

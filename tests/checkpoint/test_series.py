@@ -82,16 +82,6 @@ def test_a_step_saved_with_another_compression_replaces_the_first(tmp_path: Path
     assert _series(tmp_path).fetch(1) == b"squeezed"
 
 
-def test_a_step_that_is_not_there_is_named_with_the_newest(tmp_path: Path) -> None:
-    series = _series(tmp_path)
-    with pytest.raises(FileNotFoundError, match=r"no checkpoint of step 3 in .* at all"):
-        series.fetch(3)
-    _save(series, 5, b"x")
-    for call in (series.fetch, series.verify, series.delete):
-        with pytest.raises(FileNotFoundError, match=r"step 3 in .*: the newest is step 5"):
-            call(3)
-
-
 def test_delete_removes_a_step_and_its_digests(tmp_path: Path) -> None:
     _save(_series(tmp_path), 1, b"a")
     _save(_series(tmp_path, rank=2), 1, b"b")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from runtime.checkpoint.backends import LocalBackend
-from runtime.checkpoint.files import SystemFiles
+from runtime.checkpoint.files import Files
 from runtime.checkpoint.store import Folder, host_mark, put
 from runtime.errors import CheckpointError, MisuseError
 from tests.checkpoint.faults import FailingFiles, RecordingFiles, SlowDisk
@@ -75,7 +75,7 @@ def test_what_only_looks_like_a_leftover_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_a_file_that_was_swept_before_its_writer_had_locked_it_is_made_anew(tmp_path: Path) -> None:
-    class Swept(SystemFiles):
+    class Swept(Files):
         first = True
 
         def create(self, path: str) -> int:
@@ -151,10 +151,10 @@ def test_syncing_a_directory_may_be_unknown_to_the_file_system(
         monkeypatch.setattr(os, "fsync", fsync)
 
     refuse(errno.EINVAL)
-    SystemFiles().sync_directory(str(tmp_path))
+    Files().sync_directory(str(tmp_path))
     refuse(errno.EIO)
     with pytest.raises(OSError, match="Input/output error"):
-        SystemFiles().sync_directory(str(tmp_path))
+        Files().sync_directory(str(tmp_path))
 
 
 # The public back-end

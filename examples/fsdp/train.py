@@ -2,7 +2,6 @@
 
 import argparse
 import hashlib
-import os
 from contextlib import suppress
 
 import torch
@@ -48,9 +47,8 @@ def main() -> None:
         loss.backward()
         optimizer.step()
         state["step"] = step
-        dist.all_reduce(
-            stop := torch.tensor(int(worker.should_stop))
-        )  # all ranks must save the same step
+        stop = torch.tensor(int(worker.should_stop))
+        dist.all_reduce(stop)  # all ranks must save the same step
         if step % 25 == 0 or step == options.steps or stop:
             checkpoints.save(state, step, metadata={"loss": loss})
             say(f"step {step}: loss {loss:.3f}")
@@ -65,17 +63,14 @@ def fingerprint(optimizer: torch.optim.Optimizer) -> str:
     """Of all weights and moments, however they are sharded."""
     digest = hashlib.sha256()
     for parameter in optimizer.param_groups[0]["params"]:
-        for tensor in (
-            parameter,
-            optimizer.state[parameter]["exp_avg"],
-            optimizer.state[parameter]["exp_avg_sq"],
-        ):
+        moments = optimizer.state[parameter]
+        for tensor in (parameter, moments["exp_avg"], moments["exp_avg_sq"]):
             digest.update(tensor.detach().full_tensor().numpy().tobytes())
     return digest.hexdigest()[:16]
 
 
 def say(text: str) -> None:
-    if os.environ["RANK"] == "0":
+    if dist.get_rank() == 0:
         print(text, flush=True)
 
 

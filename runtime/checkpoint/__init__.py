@@ -1,7 +1,9 @@
-"""Checkpoints. `manager` is the public call, and `shelf` lists and reads both kinds:
+"""Checkpoints, of bytes and of states. `manager` is what users call; `shelf` lists and reads both kinds.
 
-    bytes    series, compress
-    states   snapshot -> handing -> writer -> manifests; read by restoring; both through blobs
+    bytes            `series` writes and reads them, through `compress`
+    saving a state   `snapshot` lays it out, `handing` copies it into shared memory, the process
+                     `writer` stores it as `blobs`, and `manifests` makes the step count
+    restoring it     `restoring`, with `objects` for modules and optimizers
 
-Below them are the stores, `store` for folders and `s3`. `lane` has the threads.
+Below them are the stores, `store` for folders and `s3`. `layout` has the names of the files, `lane` the threads.
 """

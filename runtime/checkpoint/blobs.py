@@ -80,7 +80,7 @@ class Blobs:
     def verify(self) -> None:
         sizes = ((blob, self.size(blob)) for blob in self._extents)
         self.fetch(
-            Wanted(blob, at, min(size, at + SPAN), len)
+            Wanted(blob, at, min(size, at + SPAN), lambda data: None)
             for blob, size in sizes
             for at in range(0, size, SPAN)
         )
@@ -110,7 +110,7 @@ class Blobs:
                 raise self._error(name, "is missing") from None
             if len(pieces[-1]) < length:
                 raise self._error(name, "is too short")
-        return bytearray().join(pieces)
+        return bytearray().join(pieces)  # torch.frombuffer warns of bytes that cannot be changed
 
     def _places(self, blob: str, start: int, end: int) -> Iterator[tuple[str, int, int]]:
         for rank, at, length in self._extents[blob]:

@@ -49,10 +49,8 @@ def _ls(shelf: Shelf, arguments: Namespace) -> int:
         return 0
     _say(f"{'step':>8}  {'kind':7}  ranks  {'MiB':>10}  {'saved':19}  metadata")
     for row in rows:
-        when, metadata = (
-            datetime.fromtimestamp(int(row["saved"])),
-            json.dumps(row["metadata"], ensure_ascii=False) if row["metadata"] else "",
-        )
+        when = datetime.fromtimestamp(int(row["saved"]))
+        metadata = json.dumps(row["metadata"], ensure_ascii=False) if row["metadata"] else ""
         _say(
             f"{row['step']:8}  {row['kind']:7}  {row['ranks']:5}  {row['size'] / 2**20:10,.2f}  {when}  {metadata:.100}".rstrip()
         )
@@ -113,11 +111,8 @@ def _rm(shelf: Shelf, arguments: Namespace) -> int:
 
 
 def _export(shelf: Shelf, arguments: Namespace) -> int:
-    step, key, out = (
-        shelf.steps()[-1] if arguments.step is None else arguments.step,
-        arguments.key,
-        arguments.out,
-    )
+    step = shelf.steps()[-1] if arguments.step is None else arguments.step
+    key, out = arguments.key, arguments.out
     if "://" in out:
         raise MisuseError(f"{out}: export writes a local file")
     is_state, as_tensors = step in shelf.states(), out.lower().endswith(".safetensors")
@@ -131,9 +126,8 @@ def _export(shelf: Shelf, arguments: Namespace) -> int:
             if is_state:
                 import torch
 
-                (_write_safetensors if as_tensors else torch.save)(
-                    value[key] if key else value, file
-                )
+                write = _write_safetensors if as_tensors else torch.save
+                write(value[key] if key else value, file)
             else:
                 file.write(value)
         os.replace(f"{out}.part", out)
@@ -160,8 +154,9 @@ def _write_safetensors(state: Any, file: IO[bytes]) -> None:
         header[name] = {
             "dtype": dtype,
             "shape": tensor.shape,
-            "data_offsets": [at, at := at + tensor.nbytes],
+            "data_offsets": [at, at + tensor.nbytes],
         }
+        at += tensor.nbytes
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
     file.write(len(text).to_bytes(8, "little") + text)

@@ -26,7 +26,7 @@ from torch.futures import Future
 
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal, stored_size
-from runtime.checkpoint.handing import by_torch, under_way
+from runtime.checkpoint.handing import dcp_writers, under_way
 from runtime.checkpoint.layout import part_name, parts_folder
 from runtime.checkpoint.paths import role_folder, store_at
 from runtime.checkpoint.restoring import DICTS, Restoring, opened
@@ -60,13 +60,12 @@ class Writer(_Placed, StorageWriter):
         keep_last_n: int | None,
         roles: tuple[str, Sequence[str]] | None,
     ) -> None:
-        self._address, self._step, self._keep_last_n, self._roles = (
-            address,
-            step,
-            keep_last_n,
-            roles,
-        )
-        self._folder, by_torch[self] = "", (address.path, step)
+        self._address = address
+        self._step = step
+        self._keep_last_n = keep_last_n
+        self._roles = roles
+        self._folder = ""
+        dcp_writers[self] = address.path, step
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         if not kwargs.get("use_collectives", True):
@@ -83,7 +82,8 @@ class Writer(_Placed, StorageWriter):
         return [replace(plan, storage_data=(self._folder, rank)) for rank, plan in enumerate(plans)]
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
-        (self._folder, rank), values = plan.storage_data, []
+        self._folder, rank = plan.storage_data
+        values = []
         for item in plan.items:
             data, box = planner.resolve_data(item), item.tensor_data
             if isinstance(data, io.BytesIO):  # which this process has just pickled
@@ -101,35 +101,28 @@ class Writer(_Placed, StorageWriter):
             for name, (at, size) in snapshot.blobs.items()
             if not name.endswith(INDEX)
         }
-        return _done(
-            [
-                WriteResult(
-                    about.MetadataIndex(""),
-                    snapshot.size,
-                    (snapshot.tree, self._write(rank, views)),
-                )
-            ]
-        )
+        for_finish = snapshot.tree, self._write(rank, views)
+        return _done([WriteResult(about.MetadataIndex(""), snapshot.size, for_finish)])
 
     def finish(self, metadata: about.Metadata, results: list[list[WriteResult]]) -> None:
         nodes, written = dict[str, Any](), dict[str, Any]()
         for (result,) in results:
-            written |= result.storage_data[1]
-            for name, node in (item["dict"][0] for item in result.storage_data[0]):
+            tree, of_rank = result.storage_data
+            written |= of_rank
+            for name, node in (item["dict"][0] for item in tree):
                 if nodes.setdefault(name, node) is not node:
                     nodes[name]["tensor"]["chunks"] += node["tensor"]["chunks"]
         paths = metadata.planner_data or {name: (name,) for name in nodes}
         index = json.dumps(_nested({paths[name]: nodes[name] for name in paths})).encode()
-        written |= self._write(
-            len(results), {INDEX: memoryview(bytearray(index.ljust(stored_size(len(index)))))}
-        )
-        ranks, blobs = [{name: blob for name, (blob, _) in written.items()}], dict(written.values())
+        with_room_for_table = bytearray(index.ljust(stored_size(len(index))))
+        # The index has a file of its own, as if one more rank had written it.
+        written |= self._write(len(results), {INDEX: memoryview(with_room_for_table)})
         manifest = {
             "step": self._step,
             "folder": self._folder,
             "metadata": {},
-            "ranks": ranks,
-            "blobs": blobs,
+            "ranks": [{name: blob for name, (blob, _) in written.items()}],
+            "blobs": dict(written.values()),
         }
         manifests.commit(self._store(), manifest, self._keep_last_n)
 
@@ -137,7 +130,8 @@ class Writer(_Placed, StorageWriter):
         """Gives id and extents by name."""
         written, at, parts = {}, 0, self._store().below(self._folder)
         for name, view in views.items():
-            written[name], at = (seal(view), [[rank, at, len(view)]]), at + len(view)
+            written[name] = seal(view), [[rank, at, len(view)]]
+            at += len(view)
         if views:
             parts.create()
             put(parts, part_name(rank), views.values())

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _SLACK = 1 << 20
+"""Spare bytes, so that a state which grows a little does not need new memory."""
 _SAY_EVERY_S, _SETTLE_S = 30.0, 1800.0
 
 
@@ -90,30 +91,23 @@ def own_place() -> Place:
     spec = context.identity()
     if spec is None:
         return Place("", "", config.own_rank(), config.own_world_size(), "")
-    if (
-        me := spec.info
-    ).role not in spec.job.roles:  # a program that drives the job, and may outlive it
+    me = spec.info
+    if me.role not in spec.job.roles:  # a program that drives the job, and may outlive it
         return Place("", "", 0, 1, "")
-    return Place(
-        me.name,
-        me.role,
-        me.rank,
-        me.world_size,
-        saves_socket(os.path.dirname(spec.address.removeprefix("ipc://"))),
-    )
+    job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
+    return Place(me.name, me.role, me.rank, me.world_size, saves_socket(job_dir))
 
 
-def settle(path: str) -> None:
+def wait_for_earlier_saves(path: str) -> None:
     """Wait for saves that trainers began before they died: else ranks could go on from different steps."""
     me = own_place()
-    with (
-        socket.socket(socket.AF_UNIX) as link,
-        suppress(ConnectionError, FileNotFoundError),
-    ):  # the agent has ended
-        if me.agent:
+    if me.agent:
+        # The agent answers by closing the link. One that has ended has no saves.
+        with socket.socket(socket.AF_UNIX) as link, suppress(ConnectionError, FileNotFoundError):
             link.connect(me.agent)
             link.sendall(json.dumps({"settled": {"path": path, "role": me.role}}).encode() + b"\n")
-            (closed := select.poll()).register(link, select.POLLIN)
+            closed = select.poll()
+            closed.register(link, select.POLLIN)
             _wait_while(lambda: not closed.poll(1000), path)
     _wait_while(lambda: has_orphan(path), path)  # of no job, or of torchrun's attempt before
 
@@ -160,6 +154,7 @@ class Handing:
         self._memory: _Memory | None = None
         """None while a writer may read it."""
         self._last: tuple[int, futures.Future[None]] | None = None
+        """The step of the last save, and the future that is done when that is over."""
         self._lock = threading.RLock()
 
     @staticmethod
@@ -169,9 +164,9 @@ class Handing:
     def wait(self) -> None:
         """Until the last save is over, well or not."""
         while self._last and not futures.wait([self._last[1]], _SAY_EVERY_S).done:
-            advice = f": the storage is slow, or a rank is missing ({EVERY_RANK})" * (
-                own_place().world > 1
-            )
+            advice = ""
+            if own_place().world > 1:
+                advice = f": the storage is slow, or a rank is missing ({EVERY_RANK})"
             log.warning(
                 "%s: still waiting for step %d to be saved%s", self._path, self._last[0], advice
             )
@@ -197,10 +192,11 @@ class Handing:
             "step": step,
             "role": me.role,
             "world": me.world,
+            "rank": me.rank if me.agent else 0,
         }
         request = {
             **settings,
-            "begin": begin | {"rank": me.rank if me.agent else 0},
+            "begin": begin,
             "blobs": snapshot.blobs,
             "env": dict(os.environ),
         }
@@ -209,9 +205,7 @@ class Handing:
             self.wait()
             request["under_way"] = under_way(self._path)
             try:
-                if self._memory is not None and len(self._memory.view) < snapshot.size:
-                    self._memory = None
-                memory, self._memory = self._memory or _Memory(snapshot.size + _SLACK), None
+                memory = self._take_memory(snapshot.size)
                 snapshot.copy_into(memory.view, memory.fd if memory.is_new else None)
                 heard = self._hand_over(request, me, memory, held)
             except OSError as error:
@@ -220,9 +214,16 @@ class Handing:
             save = in_background(lambda: self._follow(step, heard, link, memory, durable))
             self._last = step, save
         staged.set_result(None)
-        return SaveHandle(
-            step, Stage(staged, save), Stage(durable, save), Stage(futures.Future(), save)
-        )
+        committed = Stage(futures.Future(), save)  # only the end of the save reaches it
+        return SaveHandle(step, Stage(staged, save), Stage(durable, save), committed)
+
+    def _take_memory(self, size: int) -> _Memory:
+        """That of the save before, if it is large enough. `_follow` gives it back."""
+        memory, self._memory = self._memory, None
+        if memory is not None and len(memory.view) >= size:
+            return memory
+        del memory  # or the old and the new would have to fit side by side
+        return _Memory(size + _SLACK)
 
     def _hand_over(
         self, request: dict[str, Any], me: Place, memory: _Memory, held: ExitStack
@@ -262,6 +263,7 @@ class Handing:
         memory: _Memory,
         durable: futures.Future[None],
     ) -> tuple[int, int]:
+        """Listen to the writer up to its last message, whose "error" is "" when the step counts."""
         written = 0
         with link:
             while "error" not in (said := heard()):
@@ -281,18 +283,18 @@ class Handing:
 
 
 _by_path = weakref.WeakValueDictionary[tuple[int, str], Handing]()
+"""By process id and path: the child of a fork must not use its parent's memory."""
 
-
-by_torch = weakref.WeakKeyDictionary[object, tuple[str, int]]()
+dcp_writers = weakref.WeakKeyDictionary[object, tuple[str, int]]()
 """Path and step of the writers that `torch.distributed.checkpoint` may be using."""
 
 
 def under_way(path: str) -> list[int]:
     """The steps that this process may be saving there."""
-    last = Handing.of(path)._last
-    return [step for at, step in by_torch.copy().values() if at == path] + (
-        [last[0]] if last and not last[1].done() else []
-    )
+    steps = [step for at, step in dcp_writers.copy().values() if at == path]
+    if (last := Handing.of(path)._last) is not None and not last[1].done():
+        steps.append(last[0])
+    return steps
 
 
 def _reap(pid: int) -> None:

@@ -23,7 +23,7 @@ from runtime.aio import first_done
 from runtime.checkpoint import compress, unseen
 from runtime.checkpoint.backends import StorageBackend
 from runtime.checkpoint.files import Files
-from runtime.checkpoint.handing import Handing, SaveHandle, own_place, settle
+from runtime.checkpoint.handing import Handing, SaveHandle, own_place, wait_for_earlier_saves
 from runtime.checkpoint.lane import Lane
 from runtime.checkpoint.paths import address_of, series_at, store_at
 from runtime.checkpoint.series import Series
@@ -96,28 +96,25 @@ class CheckpointManager:
         keep = settings.checkpoint.keep_last_n if keep_last_n == "config" else keep_last_n
         self._keep = None if keep is None else whole("keep_last_n", keep, 1)
         compression = settings.checkpoint.compression if compression is None else compression
-        compress.check(compression := None if compression == "none" else compression)
+        compression = None if compression == "none" else compression
+        compress.check(compression)
         if not isinstance(storage_path, StorageBackend):
             storage_path = StorageBackend(
                 address_of(storage_path, backend, settings.storage, region, endpoint_url)
             )
-        self._backend, self._address = storage_path, series_at(storage_path.address, name)
-        self._path, self._rank = (
-            self._address.path,
-            None if rank is None else whole("rank", rank, 0),
-        )
-        store, rank = (
-            store_at(self._address, self._files),
-            config.own_rank() if self._rank is None else self._rank,
-        )
+        self._backend = storage_path
+        self._address = series_at(storage_path.address, name)
+        self._path = self._address.path
+        self._rank = None if rank is None else whole("rank", rank, 0)
         self._series = Series(
-            store,
-            rank=rank,
+            store_at(self._address, self._files),
+            rank=config.own_rank() if self._rank is None else self._rank,
             compression=compression,
             keep_last_n=self._keep,
             writer=config.own_role(),
         )
-        self._shelf, self._handing = Shelf(self._series, self._path), Handing.of(self._path)
+        self._shelf = Shelf(self._series, self._path)
+        self._handing = Handing.of(self._path)  # its shared memory lasts while a manager holds it
         self._lane = Lane(f"checkpoints in {self._path}")
         self._counted = CheckpointStatistics()
 
@@ -158,8 +155,8 @@ class CheckpointManager:
         objects get `load_state_dict()`, and other values are replaced."""
         if isinstance(state, int):
             raise MisuseError(f"restore() takes the state first: write restore(step={state})")
-        self._settle()
-        state = self._shelf.restore(state, _step_or_none(step), *self._reader())
+        self._wait_for_states()
+        state = self._shelf.restore(state, _step_or_none(step), *self._rank_and_world())
         self._count(loads=1)
         return state
 
@@ -167,18 +164,18 @@ class CheckpointManager:
         """A `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`."""
         from runtime.checkpoint.dcp import Writer
 
-        self._settle()
+        self._wait_for_states()
         return Writer(self._address, whole("step", step, 0), self._keep, config.own_role())
 
     def dcp_reader(self, step: int | None = None) -> Any:
         """A `storage_reader` for `torch.distributed.checkpoint.load`. None: of the newest step."""
         from runtime.checkpoint.dcp import Reader
 
-        self._settle()
+        self._wait_for_states()
         return Reader(
             self._shelf,
             self._shelf.newest_state() if step is None else whole("step", step, 0),
-            *self._reader(),
+            *self._rank_and_world(),
         )
 
     async def save_async(self, data: Bytes, step: int) -> None:
@@ -311,14 +308,15 @@ class CheckpointManager:
         return data
 
     def _steps(self) -> list[int]:
-        settle(self._path)
+        wait_for_earlier_saves(self._path)
         return self._shelf.steps()
 
-    def _settle(self) -> None:
+    def _wait_for_states(self) -> None:
+        """Until this process's last `save` is over, and those that dead trainers have left."""
         Handing.of(self._path).wait()
-        settle(self._path)
+        wait_for_earlier_saves(self._path)
 
-    def _reader(self) -> tuple[int, int]:
+    def _rank_and_world(self) -> tuple[int, int]:
         me = own_place()
         return me.rank if self._rank is None else self._rank, me.world
 

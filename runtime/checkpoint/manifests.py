@@ -64,6 +64,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
 
     After a `CheckpointError` there is no manifest; after an `OSError` that is not known."""
     step, parts, sizes = manifest["step"], store.below(manifest["folder"]), part_sizes(manifest)
+    text = _wrapped(json.dumps({"format": FORMAT, **manifest}).encode())
 
     def check(name: str) -> None:
         with suppress(FileNotFoundError):
@@ -76,11 +77,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
 
     with store.locked():
         list(side_by_side(check, sizes, 16))
-        put(
-            store,
-            manifest_name(step),
-            [_wrapped(json.dumps({"format": FORMAT, **manifest}).encode())],
-        )
+        put(store, manifest_name(step), [text])
     try:  # where there are no locks, another job may have cleared the parts away just now
         list(side_by_side(check, sizes, 16))
     except CheckpointError:
@@ -88,16 +85,18 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
         raise
     expired: list[int] = []
     with only_tidying(store):
-        if (highest := max(steps(store), default=step)) > step:
+        committed = steps(store)
+        highest = max(committed, default=step)
+        if highest > step:
             log.warning(
                 f"step {step} is saved, but restore() takes the highest: `peer-runtime ckpt rm {store.path} {highest}` removes that"
             )
         if keep_last_n is not None:
             by_time = sorted(
-                steps(store),
+                committed,
                 key=lambda known: (known == step, store.stat(manifest_name(known)).modified_s),
             )
-            expired = [known for known in by_time[:-keep_last_n] if known != max(by_time)]
+            expired = [known for known in by_time[:-keep_last_n] if known != highest]
         for known in expired:
             store.remove(manifest_name(known))
     clear_away(store, lambda other: other in (step, *expired))
@@ -106,7 +105,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
 
 def delete(store: Store, step: int) -> None:
     store.remove(manifest_name(step))
-    clear_away(store, step.__eq__)
+    clear_away(store, lambda other: other == step)
 
 
 def clear_away(store: Store, is_over: Callable[[int], bool]) -> None:
@@ -117,6 +116,7 @@ def clear_away(store: Store, is_over: Callable[[int], bool]) -> None:
                 name: int(found[1]) for name in store.folders() if (found := PARTS.fullmatch(name))
             }
             counts, committed = Counter(folders.values()), set(steps(store))
+            # The only folder of a committed step is the one that its manifest names.
             doubtful = (
                 name for name, step in folders.items() if counts[step] > 1 or step not in committed
             )

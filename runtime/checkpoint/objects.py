@@ -14,6 +14,8 @@ from runtime.control.messages import listed
 
 Way = tuple[Any, Callable[[Any], object]]
 
+_MOMENTS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
+
 
 class Like(NamedTuple):
     """Stands for an optimizer's state of a parameter, which a new optimizer does not have yet. `same_shape`: the entries
@@ -35,9 +37,8 @@ def of_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]
     own._metadata = {
         name: versions.get(uncompiled(f"{name}."), about) for name, about in now.items()
     }
-    if own._metadata == now and (
-        odd := sorted(names.keys() ^ keys.keys())
-    ):  # else it converts what an older version saved
+    odd = sorted(names.keys() ^ keys.keys())
+    if odd and own._metadata == now:  # a module converts what an older version of it has saved
         raise LookupError(f"and what was saved have different entries: {listed(odd, 5)}")
 
     def is_fixed(name: str) -> bool:
@@ -53,9 +54,10 @@ def of_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]
         own.update({names.get(uncompiled(key), key): value for key, value in state.items()})
         module.load_state_dict(own)
 
-    return {
+    in_place = {
         keys[plain]: own[name] for plain, name in names.items() if plain in keys and is_fixed(name)
-    }, load
+    }
+    return in_place, load
 
 
 def of_optimizer(optimizer: Any, groups: list[Mapping[str, Any]], keys: list[Any]) -> Way:
@@ -63,33 +65,23 @@ def of_optimizer(optimizer: Any, groups: list[Mapping[str, Any]], keys: list[Any
     sizes = [[len(group["params"]) for group in some] for some in (optimizer.param_groups, groups)]
     if sizes[0] != sizes[1]:
         raise LookupError(f"has groups of {sizes[0]} parameters, but was saved with {sizes[1]}")
-    found: dict[str, tuple[Any, Any]] = {}
+    numbers, parameters = dict[str, Any](), dict[str, Any]()
     for own, saved in zip(optimizer.param_groups, groups, strict=True):
         names = own.get("param_names", []), saved.get("param_names", [])
         if names[0] != names[1] and sorted(names[0]) == sorted(names[1]):
             raise LookupError("has its parameters in another order than when it was saved")
-        found |= {
-            str(key): (key, parameter)
-            for key, parameter in zip(saved["params"], own["params"], strict=True)
-        }
-    moments = ("exp_avg", "exp_avg_sq", "momentum_buffer") * type(optimizer).__module__.startswith(
-        "torch.optim"
-    )
+        for key, parameter in zip(saved["params"], own["params"], strict=True):
+            numbers[str(key)], parameters[str(key)] = key, parameter
+    moments = _MOMENTS if type(optimizer).__module__.startswith("torch.optim") else ()
 
     def load(state: dict[str, Any]) -> None:
-        optimizer.load_state_dict(
-            state
-            | {
-                "state": {
-                    found.get(str(key), (key,))[0]: value
-                    for key, value in state.get("state", {}).items()
-                }
-            }
-        )
+        by_number = {
+            numbers.get(str(key), key): value for key, value in state.get("state", {}).items()
+        }
+        optimizer.load_state_dict(state | {"state": by_number})
 
-    return {
-        "state": {key: Like(found[str(key)][1], moments) for key in keys if str(key) in found}
-    }, load
+    likes = {key: Like(parameters[str(key)], moments) for key in keys if str(key) in parameters}
+    return {"state": likes}, load
 
 
 def of_other(thing: Any) -> Way:

@@ -91,12 +91,16 @@ class Restoring:
             set(range(count)) - {self._own},
             key=lambda n: abs((n + 0.5) / count - (rank + 0.5) / world),
         )
+        """The other ranks that saved; first those whose shards lay where this rank's lie."""
         self._indexes: dict[str, dict[Path, Any]] = {}
         self._wanted: list[Wanted] = []
         self._used: dict[str, Path] = {}
+        """By name, the blobs that are read, each with the path of one tensor in it."""
         self._filled: dict[Any, tuple[Path, Any]] = {}
+        """By a target's memory, the path and the saved tensor that go into it."""
         self._has_shards = False
         self._made_whole: Path = ()
+        """Of a sharded tensor that had no target."""
         self.tree = json.loads(self._blobs.whole(self._ranks[self._own][INDEX]))
 
     def into(self, target: Any) -> Any:
@@ -117,13 +121,16 @@ class Restoring:
             log.warning(
                 f"{where(self._made_whole)} was sharded, and is a whole plain tensor now; for an optimizer, pass the object"
             )
-        if self._world != len(self._ranks) and (
-            more := self._index(-1).keys() - self._index(self._own).keys()
-        ):
+        if self._world != len(self._ranks):
+            self._warn_of_sharding_by_hand()
+
+    def _warn_of_sharding_by_hand(self) -> None:
+        """On another number of ranks, what the ranks held apart as plain tensors is lost."""
+        if more := self._index(-1).keys() - self._index(self._own).keys():
             log.warning(
                 f"step {self._step}: only rank {self._own}'s entries are read; others have also {min(map(where, more))}"
             )
-        for name, path in self._used.items() if self._world != len(self._ranks) else ():
+        for name, path in self._used.items():
             if name.endswith("large") and len({blobs.get(name) for blobs in self._ranks}) > 1:
                 log.warning(
                     f"step {self._step}: plain tensors in {where(path[:1])} differ between the {len(self._ranks)} ranks "
@@ -200,7 +207,6 @@ class Restoring:
         def finish() -> Any:
             values = {key: part() for key, part in parts.items()}
             into = target if isinstance(target, MutableMapping) else DICTS[kind]()
-
             for key, value in values.items():
                 into[key] = value
             return into
@@ -224,14 +230,12 @@ class Restoring:
             import torch
 
             dtype = getattr(torch, leaf["dtype"])
-            if (
-                isinstance(target, Like)
-                and (fits := list(target.parameter.shape) == shape)
-                and is_sharded(target.parameter)
-            ):
-                target = torch.empty_like(target.parameter, dtype=dtype, requires_grad=False)
-            elif isinstance(target, Like) and not fits and path[-1] in target.same_shape:
-                target = target.parameter  # which is refused below
+            if isinstance(target, Like):
+                fits = list(target.parameter.shape) == shape
+                if fits and is_sharded(target.parameter):
+                    target = torch.empty_like(target.parameter, dtype=dtype, requires_grad=False)
+                elif not fits and path[-1] in target.same_shape:
+                    target = target.parameter  # which is refused below
             into: Any = (
                 target if is_tensor(target) else torch.empty(shape, dtype=dtype, device="cpu")
             )
@@ -305,8 +309,10 @@ class Restoring:
         into = into[tuple(ours)]
         dtype = np.dtype(dtype) if isinstance(into, np.ndarray) else _FROM_TEXT["dtype"](dtype)
         row = prod(shape[1:]) * dtype.itemsize
-        for first in range(0, len(into), count := max(1, SPAN // row)):
-            rows, start = into[first : first + count], chunk["at"] + (theirs[0].start + first) * row
+        count = max(1, SPAN // row)
+        for first in range(0, len(into), count):
+            rows = into[first : first + count]
+            start = chunk["at"] + (theirs[0].start + first) * row
             self._wanted.append(
                 Wanted(
                     blob,

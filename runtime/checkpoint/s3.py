@@ -135,10 +135,9 @@ class Bucket:
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         """Ranges of a large object come side by side, all of the same version."""
+        at_first = 2 * PART_BYTES if size is None else min(size, 2 * PART_BYTES)
         try:
-            first, about = self._get(
-                name, start, start + max(1, min(2 * PART_BYTES, size or 2 * PART_BYTES))
-            )
+            first, about = self._get(name, start, start + max(1, at_first))  # no range is empty
         except OSError as error:
             if error.errno == errno.ERANGE:
                 return b""
@@ -149,12 +148,8 @@ class Bucket:
         def more(at: int) -> bytes:
             return self._get(name, at, min(end, at + PART_BYTES), IfMatch=about["ETag"])[0]
 
-        return b"".join(
-            [
-                first[:size],
-                *side_by_side(more, range(start + len(first), end, PART_BYTES), _AT_ONCE),
-            ]
-        )
+        rest = side_by_side(more, range(start + len(first), end, PART_BYTES), _AT_ONCE)
+        return b"".join([first[:size], *rest])
 
     def _get(self, name: str, start: int, end: int, **condition: str) -> tuple[bytes, Any]:
         from botocore.exceptions import BotoCoreError

@@ -106,7 +106,9 @@ class Snapshot:
     def __init__(self, state: Any, prefix: str = "") -> None:
         self._sizes = Counter[str]()
         self._sources: list[tuple[str, int, Any]] = []
+        """What is to be copied: blob, place in it, tensor or array."""
         self._known: dict[tuple[Any, ...], dict[str, Any]] = {}
+        """The places of those, by what tells the same memory again."""
         self._prefix, self._by_key = prefix, isinstance(state, Mapping) and len(state) <= _GROUPS
         try:
             self.tree = self._encode(state, ())
@@ -139,9 +141,8 @@ class Snapshot:
                 sys.modules["torch"].frombuffer(memory[start:end], dtype=source.dtype).view(
                     source.shape
                 ).copy_(source)
-            memory[end : _aligned(end)] = bytes(
-                -end % _ALIGN
-            )  # what an earlier save left would make equal blobs differ
+            # What an earlier save left in the padding would make equal blobs differ.
+            memory[end : _aligned(end)] = bytes(-end % _ALIGN)
 
     def _encode(self, value: Any, path: Path) -> Any:
         if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
@@ -168,19 +169,11 @@ class Snapshot:
             )
             return node | _versions(own)
         if isinstance(value, Mapping):
-            kind = (
-                "counter"
-                if isinstance(value, Counter)
-                else "ordered"
-                if isinstance(value, OrderedDict)
-                else "dict"
-            )
-            return {
-                kind: [
-                    [self._key(key, path), self._encode(item, (*path, key))]
-                    for key, item in value.items()
-                ]
-            } | _versions(value)
+            pairs = [
+                [self._key(key, path), self._encode(item, (*path, key))]
+                for key, item in value.items()
+            ]
+            return {_dict_kind(value): pairs} | _versions(value)
         if isinstance(value, set | frozenset):
             return {"set": sorted((self._key(item, path) for item in value), key=repr)}
         if isinstance(value, Sequence):
@@ -210,13 +203,10 @@ class Snapshot:
     def _leaf(self, kind: str, dtype: str, shard: Shard, path: Path) -> dict[str, Any]:
         local, chunks = shard.local, []
         if local.nbytes:
-            sort = (
-                "shards"
-                if list(local.shape) != shard.shape
-                else "large"
-                if local.nbytes >= LARGE
-                else "small"
-            )
+            if list(local.shape) != shard.shape:
+                sort = "shards"
+            else:
+                sort = "large" if local.nbytes >= LARGE else "small"
             same: tuple[Any, ...] = (id(local),)
             if kind == "tensor":  # tied weights are stored once
                 same = (
@@ -229,9 +219,8 @@ class Snapshot:
                     local.is_neg(),
                 )
             if same not in self._known:
-                self._known[same] = self._place(
-                    f"{self._prefix}{ascii(path[0]) if self._by_key else ''} {sort}".strip(), local
-                )
+                group = ascii(path[0]) if self._by_key else ""
+                self._known[same] = self._place(f"{self._prefix}{group} {sort}".strip(), local)
             chunks.append({**self._known[same], "offset": shard.offset, "shape": list(local.shape)})
         return {kind: {"dtype": dtype, "shape": shard.shape, "chunks": chunks}}
 
@@ -240,6 +229,12 @@ class Snapshot:
         self._sizes[name] = at + source.nbytes
         self._sources.append((name, at, source))
         return {"blob": name, "at": at}
+
+
+def _dict_kind(value: Mapping[Any, Any]) -> str:
+    if isinstance(value, Counter):
+        return "counter"
+    return "ordered" if isinstance(value, OrderedDict) else "dict"
 
 
 def _versions(state: Any) -> dict[str, Any]:

@@ -91,11 +91,10 @@ class Writing:
             outcome = self._write(say)
         except (OSError, CheckpointError) as error:
             why = str((isinstance(error, OSError) and error.strerror) or error)
-            who = f"rank {self._rank} on {socket.gethostname()}: " * (
-                self._request["begin"]["world"] > 1
-            )
+            if self._request["begin"]["world"] > 1:
+                why = f"rank {self._rank} on {socket.gethostname()}: {why}"
             # After an OSError of the commit, the manifest may be there all the same.
-            outcome = self._ask("failed", error=who + why, discard=not isinstance(error, OSError))
+            outcome = self._ask("failed", error=why, discard=not isinstance(error, OSError))
         if outcome.get("discard") and self._has_written:
             with suppress(OSError):  # the next save clears it away
                 self._store.below(self._folder).remove_all()
@@ -106,13 +105,10 @@ class Writing:
         self._store.create()
         self._store = store = role_folder(self._store, request["roles"], claim=True)
         if self._rank == 0:  # before anybody writes: what a crash has left may fill the disk
-            manifests.steps(store)  # a store that does not answer is not asked again and again
-            manifests.clear_away(
-                store,
-                lambda step: (
-                    step not in [*request["under_way"], *self._ask("others").get("steps", [step])]
-                ),
-            )
+            manifests.steps(
+                store
+            )  # fails the save now if the store does not answer; tidying would not
+            manifests.clear_away(store, self._is_over)
         views = {
             name: self._memory[at : at + size] for name, (at, size) in request["blobs"].items()
         }
@@ -125,10 +121,10 @@ class Writing:
         if "error" in (answer := self._ask("share")):
             return answer
         by_id = {ids[name]: view for name, view in views.items()}
-        if share := [
-            by_id[blob][start : start + length] for blob, start, length in answer["share"]
-        ]:
-            self._has_written, parts = True, store.below(self._folder)
+        share = [by_id[blob][start : start + length] for blob, start, length in answer["share"]]
+        if share:
+            self._has_written = True
+            parts = store.below(self._folder)
             parts.create()
             put(parts, part_name(self._rank), share)
         say(durable=sum(map(len, share)))
@@ -137,6 +133,10 @@ class Writing:
         manifest |= {"folder": self._folder, "metadata": json.loads(manifest["metadata"])}
         expired = manifests.commit(store, manifest, request["keep_last_n"])
         size = manifests.part_sizes(manifest).total()
-        return self._ask("committed", path=store.path, size=size, name=request["name"]) | {
-            "expired": expired
-        }
+        outcome = self._ask("committed", path=store.path, size=size, name=request["name"])
+        return outcome | {"expired": expired}
+
+    def _is_over(self, step: int) -> bool:
+        """Whether nobody else is saving that step. False where the master cannot say."""
+        others = self._ask("others").get("steps")
+        return others is not None and step not in [*others, *self._request["under_way"]]

@@ -30,7 +30,8 @@ _OUTCOMES_KEPT = 4096
 
 @dataclass(slots=True)
 class _Save:
-    """One step of one role. The dicts are by rank."""
+    """One step of one role. `agents` has the ranks that have begun, `unwritten` the shares that are not durable yet,
+    and `extents` is by blob. `committer` is the rank that got the manifest to write."""
 
     path: str
     role: str
@@ -59,9 +60,8 @@ def divide(offers: Mapping[int, Mapping[str, Any]]) -> tuple[dict[str, Any], dic
     load, extents = dict.fromkeys(offers, 0), defaultdict[str, Any](list)
     shares: dict[int, Any] = {rank: [] for rank in offers}
     for blob, size in sorted(owners, key=lambda key: (len(owners[key]), -key[1], key)):
-        ranks = sorted(owners[blob, size], key=lambda rank: (load[rank], rank))[
-            : size // _SMALLEST_EXTENT or 1
-        ]
+        least_loaded = sorted(owners[blob, size], key=lambda rank: (load[rank], rank))
+        ranks = least_loaded[: max(1, size // _SMALLEST_EXTENT)]
         for number, rank in enumerate(ranks):
             start, end = (size * n // len(ranks) for n in (number, number + 1))
             extents[blob].append([rank, load[rank], end - start])
@@ -174,13 +174,10 @@ class Commits:
             if save.step == new.step:
                 save.agents[rank] = agent
                 return token
-        self._open[own], new.agents[rank] = new, agent
-        for (
-            token,
-            save,
-        ) in (
-            awaiting.items()
-        ):  # a rank has one save at a time, so one of the two cannot be completed
+        new.agents[rank] = agent
+        self._open[own] = new
+        # A rank has one save at a time, so of two different steps one cannot be completed.
+        for token, save in awaiting.items():
             if token in self._open:
                 steps = f"rank {min(save.agents)} saves step {save.step} and rank {rank} step {new.step}"
                 self._end(token if save.step < new.step else own, f"{steps}; {EVERY_RANK}")
@@ -202,7 +199,8 @@ class Commits:
                 }
             case "offer":
                 save.offers[rank] = mapping(message, "blobs")
-                save.metadata = save.metadata if rank else message["metadata"]
+                if rank == 0:
+                    save.metadata = message["metadata"]
                 if len(save.offers) == save.world:
                     save.extents, save.unwritten = divide(save.offers)
                     self._out.append(Changed(f"save {token}"))
@@ -211,8 +209,10 @@ class Commits:
                 return {"share": save.unwritten[rank]}
             case "written":
                 del save.unwritten[rank]
-                save.committer = None if save.unwritten else rank
-                return {} if save.unwritten else {"manifest": _manifest(save)}
+                if save.unwritten:
+                    return {}
+                save.committer = rank
+                return {"manifest": _manifest(save)}
             case "committed":
                 self._notify(
                     {**message, "step": save.step, "metadata": save.metadata}, message["name"]
@@ -227,11 +227,8 @@ class Commits:
     def _settled(self, message: Message) -> Later | None:
         """Waits for the saves that need no worker any more: those of a `role` on a `path`, or all."""
         for token, save in self._open.items():
-            meant = (message.get("path", save.path), message.get("role", save.role)) == (
-                save.path,
-                save.role,
-            )
-            if meant and len(save.agents) == save.world:
+            path, role = message.get("path", save.path), message.get("role", save.role)
+            if (path, role) == (save.path, save.role) and len(save.agents) == save.world:
                 return Later(
                     f"save {token}", f"waiting for step {save.step} to be written to {save.path}"
                 )
@@ -257,11 +254,11 @@ class Commits:
                 del self._down[role]
 
     def _end_if_deserted(self, token: str, save: _Save) -> None:
-        for rank, cause in (
-            self._down.get(save.role, {}).items() if len(save.agents) < save.world else ()
-        ):
+        if len(save.agents) == save.world:
+            return
+        for rank, cause in self._down.get(save.role, {}).items():
             if rank not in save.agents:
-                advice = f"; {EVERY_RANK}" * (cause in ("left", "exit 0"))
+                advice = f"; {EVERY_RANK}" if cause in ("left", "exit 0") else ""
                 self._end(token, f"rank {rank} has ended without saving it ({cause}){advice}")
                 return
 

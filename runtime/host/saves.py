@@ -44,22 +44,19 @@ class Saves(aio.Service):
                 await self._commits({"op": "settled"})
 
         ends = {self.spawn(finish(), "drain"), self.spawn(self._abandoned.wait(), "abandoned")}
-        for seconds, event, text in (
-            (
-                min(_QUIET_S, limit_s),
-                "draining",
-                f"a checkpoint is still being written: waiting up to {limit_s:g} s",
-            ),
-            (
-                limit_s - _QUIET_S,
-                "message",
-                f"a checkpoint was not written within {limit_s:g} s (--drain-timeout) and is given up",
-            ),
-        ):
-            if (await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
-                return
-            if of_all:
-                self._notify({"event": event, "text": text})
+
+        async def ended_within(seconds: float) -> bool:
+            done, _ = await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            return bool(done)
+
+        if await ended_within(min(_QUIET_S, limit_s)):
+            return
+        if of_all:
+            text = f"a checkpoint is still being written: waiting up to {limit_s:g} s"
+            self._notify({"event": "draining", "text": text})
+        if not await ended_within(limit_s - _QUIET_S) and of_all:
+            text = f"a checkpoint was not written within {limit_s:g} s (--drain-timeout) and is given up"
+            self._notify({"event": "message", "text": text})
 
     def abandon(self) -> None:
         """`drain` waits for nothing."""
@@ -86,12 +83,8 @@ class Saves(aio.Service):
                 _say(worker, outcome := await self._save(request, worker))
                 if outcome["error"] and reader.at_eof():  # nobody else will tell
                     step = request["begin"]["step"]
-                    self._notify(
-                        {
-                            "event": "message",
-                            "text": f"step {step} of {request['name']} is not saved: {outcome['error']}",
-                        }
-                    )
+                    text = f"step {step} of {request['name']} is not saved: {outcome['error']}"
+                    self._notify({"event": "message", "text": text})
             except (OSError, ValueError, RuntimeFault) as error:
                 _say(worker, {"error": str(error)})
 
@@ -110,13 +103,8 @@ class Saves(aio.Service):
             who = {"token": begin["token"], "rank": begin["rank"]}
             outcome = await self._relay(request, who, link, worker)
         if outcome is None:
-            await self._commits(
-                {
-                    "op": "failed",
-                    **who,
-                    "error": f"the writer of {request['name']} (process {pid}) has died",
-                }
-            )
+            error = f"the writer of {request['name']} (process {pid}) has died"
+            await self._commits({"op": "failed", **who, "error": error})
             outcome = await self._commits({"op": "outcome", **who})
         with suppress(ChildProcessError):
             while not os.waitpid(pid, os.WNOHANG)[0]:  # noqa: ASYNC110, ASYNC222 - it has closed its files

@@ -1,4 +1,4 @@
-"""`peer-runtime status|logs|stop|list|join|ckpt`: look at this user's jobs and checkpoints, end a job, add a host.
+"""The commands of `peer-runtime` other than `launch`: status, logs, stop, list, join, ckpt and coordinator.
 
 Exit codes: 0 done, 1 no such job, or it cannot be reached (a line says which), 2 usage, 130 Ctrl-C.
 """
@@ -29,8 +29,8 @@ from runtime.status.report import own_command
 _TOLD_EVERY_S = 2.0
 _REASON = "stopped by `python -m runtime stop`"
 _KEPT_S = 14 * 86400.0
-_KEPT_UNKNOWN = 4
-"""A job that may still run is kept so many times as long."""
+_KEPT_UNKNOWN_S = 4 * _KEPT_S
+"""For a job that cannot be asked: it may still run."""
 _SHOWN_ENDED = 20
 
 
@@ -263,7 +263,7 @@ async def _list(arguments: argparse.Namespace) -> int:
     for job, seen in zip(endpoints, await queries.look_at_all(endpoints), strict=True):
         if isinstance(seen, JobStatus):
             listed.append(screens.Listed(job, "running"))
-        elif job.started < now - _KEPT_S * (_KEPT_UNKNOWN if seen.stage == "unknown" else 1):
+        elif _is_old(job, seen, now):
             jobs.forget(job.job_id)
         elif arguments.json or (ended := ended + 1) <= _SHOWN_ENDED:
             listed.append(
@@ -280,6 +280,12 @@ async def _list(arguments: argparse.Namespace) -> int:
     if any(item.stage == "unknown" for item in listed):
         _tell("unknown: it cannot be asked; `status JOB` says why")
     return 0
+
+
+def _is_old(job: JobEndpoint, seen: Ended | Missing, now: float) -> bool:
+    """Counted from its end, or from its start where the end is not known."""
+    since = seen.at if isinstance(seen, Ended) else job.started
+    return now - since > (_KEPT_UNKNOWN_S if seen.stage == "unknown" else _KEPT_S)
 
 
 async def _join(arguments: argparse.Namespace) -> int:

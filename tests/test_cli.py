@@ -143,13 +143,24 @@ def test_a_job_whose_hosts_cannot_be_asked_is_unknown(
 
 
 def test_old_jobs_are_forgotten_and_those_that_may_run_later(tmp_path: Path) -> None:
-    ended(tmp_path, Outcome(), "old")
+    ended(tmp_path, None, "old")
+    jobs.remember(jobs.read("old"), Outcome(), at=jobs.read("old").started - 15 * 86400)
     ended(tmp_path, None, "far", JobHost("h", "/nowhere"))
     for job in jobs.known()[0]:
         jobs.register(job._replace(started=job.started - 15 * 86400))
     ended(tmp_path, Outcome(), "new")
     assert main(["list"]) == 0
     assert [job.job_id for job in jobs.known()[0]] == ["new", "far"]
+
+
+def test_a_job_that_ran_for_weeks_is_listed_after_its_end(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ended(tmp_path, Outcome())
+    job = jobs.read("j1")
+    jobs.register(job._replace(started=job.started - 15 * 86400))
+    assert main(["list"]) == main(["status", "j1"]) == 0
+    assert "j1   train  finished" in capsys.readouterr().out
 
 
 def test_the_files_of_format_1_are_read(capsys: pytest.CaptureFixture[str]) -> None:

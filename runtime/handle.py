@@ -388,7 +388,7 @@ async def _unless_cancelled(make: Callable[[], Run]) -> Run:
     making = asyncio.get_running_loop().run_in_executor(None, make)
     try:
         return await asyncio.shield(making)
-    except asyncio.CancelledError:
+    except asyncio.CancelledError as error:
         with suppress(RuntimeFault):
-            await (await making).__aexit__(None, None, None)
+            await (await making).__aexit__(type(error), error, None)
         raise

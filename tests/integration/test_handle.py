@@ -261,7 +261,8 @@ def test_children_handlers_loop_and_threads_are_left_alone_even_when_the_agent_i
                 os.kill((await run.status_async()).hosts[0].pid, signal.SIGKILL)
                 assert await run.wait_async() == 69
             with raises(TimeoutError):
-                await asyncio.wait_for(runtime.start_async(SERVICE), 0.01)
+                await asyncio.wait_for(runtime.start_async(SERVICE, name="cancelled"), 0.01)
+            assert runtime.attach("cancelled").wait() == 143
             with runtime.start(SERVICE) as run:
                 await run.group("s")[0].call("do", print, "x")
             assert [line async for line in run.logs_async()] == ["[s 0] x"]

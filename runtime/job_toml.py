@@ -330,8 +330,13 @@ def role_table(role: RoleSpec) -> dict[str, Any]:
     if role.nnodes:
         values["nnodes"] = f"{role.nnodes[0]}:{role.nnodes[1]}"
     amounts = {key: amount for key in _RESOURCE_KEYS if (amount := getattr(role.resource, key))}
-    if amounts or role.resource.no_device:
-        values["resource"] = ({"accelerator": 0} if role.resource.no_device else {}) | amounts
+    if role.resource.implied:  # written down, it would be a demand that can be refused
+        del amounts["accelerator"]
+    if role.resource.no_device:
+        amounts["accelerator"] = 0
+    values.pop("resource", None)
+    if amounts:
+        values["resource"] = amounts
     return values
 
 

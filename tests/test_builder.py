@@ -112,6 +112,12 @@ def test_devices_that_the_nodes_do_not_have_are_refused():
     assert "ask for 4 devices" in mistakes(builder.with_collocation_all())[0]
 
 
+def test_collocated_roles_that_fit_their_host_do_so_from_a_file_too():
+    job = JobBuilder().actor("m:f").total(4).rollout("m:f").total(4).with_collocation_all().build()
+    for same in (job, job_from_toml(job.to_toml())):
+        assert len(make_plan(same, [Host("h")], Facts("j", gpu_count=1)).launches) == 8
+
+
 @dataclass
 class Settings:
     layers: list

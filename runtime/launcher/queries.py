@@ -226,7 +226,7 @@ async def logs(
 
     async def show_once(host: JobHost, piece: Piece) -> None:
         if readers.setdefault(piece[:4], host) is host:
-            await show(job.host_of(piece.role, piece.rank, piece.attempt), piece)
+            await show(job.host_of(piece.role, piece.rank, piece.attempt) or host.name, piece)
 
     async def read(host: JobHost) -> None:
         try:

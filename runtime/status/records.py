@@ -57,14 +57,14 @@ class JobEndpoint(NamedTuple):
     def roles(self) -> set[str]:
         return {role for host in self.hosts for role, _ in host.ranks}
 
-    def host_of(self, role: str, rank: int, attempt: int) -> str:
-        """Where that attempt of a worker has run."""
+    def host_of(self, role: str, rank: int, attempt: int) -> str | None:
+        """Where that attempt of a worker has run. None: it began after this record was made."""
         stays = [
             (h.since.get(f"{role}-{rank}", 0), h.name)
             for h in self.hosts
             if (role, rank) in h.ranks
         ]
-        return max((stay for stay in stays if stay[0] <= attempt), default=stays[0])[1]
+        return max((stay for stay in stays if stay[0] <= attempt), default=(0, None))[1]
 
     @property
     def log_dir(self) -> str:

@@ -161,3 +161,11 @@ def test_a_home_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     (tmp_path / ".runtime").write_text("a file")
     with pytest.raises(OSError, match="runtime/jobs"):
         jobs.register(endpoint())
+
+
+def test_output_belongs_to_the_host_of_its_attempt_once_the_record_knows_the_worker() -> None:
+    first = JobHost("h1", "", ranks=(("t", 0),))
+    later = JobHost("h2", "", ranks=(("t", 0),), since={"t-0": 2})
+    job = JobEndpoint("j", "train", 0.0, (first, later), "")
+    assert [job.host_of("t", 0, attempt) for attempt in range(4)] == ["h1", "h1", "h2", "h2"]
+    assert job.host_of("t", 1, 0) is None

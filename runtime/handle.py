@@ -107,7 +107,7 @@ async def attach_async(job_id: str | None = None) -> Run:
 
 def submit(job: JobSpec, name: str | None, blocking: bool, **options: Any) -> int | Run:
     """See `JobSpec.submit`."""
-    launch = Launching(job, options.pop("job_name", name), options, driven=False)
+    launch = Launching(job, name, options, driven=False)
     run = Run(launch.run.job, None if launch.run.options.detach else launch)
     if not blocking:
         return run

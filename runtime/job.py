@@ -292,11 +292,11 @@ _POLICIES: dict[str, tuple[Policy, ...]] = {
 }
 
 
-def validate(job: JobSpec, source: str = "") -> JobSpec:
+def validate(job: JobSpec) -> JobSpec:
     """The job, if nothing is wrong with it; else one `ConfigError` that names every mistake."""
     problems = [line for role in job.roles.values() for line in role_problems(role)]
     problems += job_problems(job)
-    raise_together(problems, source)
+    raise_together(problems)
     return job
 
 
@@ -348,9 +348,7 @@ def _check_shape(role: RoleSpec, check: Callable[[bool, str, object, str], None]
     allowed = f"must be a multiple of per_group = {role.per_group}"
     check(role.total % role.per_group == 0, "total", role.total, allowed)
     nodes, nproc = (role.nnodes or (1, 1))[1], role.nproc_per_node
-    if role.kind == "simple":
-        return
-    if nproc is not None:
+    if role.kind == "elastic" and nproc is not None:
         allowed = f"must be nnodes * nproc_per_node = {nodes} * {nproc} = {nodes * nproc}"
         check(role.total == nodes * nproc, "total", role.total, allowed)
         allowed = f"must be a multiple of per_group = {role.per_group}: groups share a host"

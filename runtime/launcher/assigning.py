@@ -44,7 +44,12 @@ def assign(
     """What each host is told. `chosen` None: the job has only this machine, and needs neither keys nor TCP."""
     # Only workers open it: it may hold objects of the user's own classes.
     config = plan.job.config if options.job else pickle.dumps(plan.job.config, protocol=5)
-    common = replace(_common(options, plan, settings), job=replace(plan.job, config=config))
+    common = replace(
+        _common(options, plan, settings),
+        job=replace(plan.job, config=config),
+        hello=links[0].hello._asdict() if links[0].hello else {},
+        slots=plan.begin["nodes"][0]["slots"],
+    )
     if chosen is not None:
         from runtime.transport.sockets import mint  # the first import of zmq
 
@@ -68,10 +73,6 @@ def assign(
         assignments.append(replace(own, job_dir=link.hello.job_dir) if link.hello else own)
     with_key = options.rdzv_endpoint and facts.env.get(byhand.KEY) and is_open(options, plan)
     endpoint = byhand.endpoint(options) if with_key or byhand.is_meant(options, facts.env) else None
-    hello = links[0].hello._asdict() if links[0].hello else {}
-    assignments = [
-        replace(own, hello=hello, slots=plan.begin["nodes"][0]["slots"]) for own in assignments
-    ]
     assignments[0] = replace(assignments[0], entry=plan.begin, endpoint=endpoint)
     return assignments
 
@@ -90,7 +91,7 @@ def record(
     settings: DialSettings,
     launches: Sequence[Launch] = (),
 ) -> JobEndpoint:
-    """All but what the first agent says when it listens."""
+    """The record by which the job is found. The session adds `peer` and the rest when the first agent listens."""
     hosts, placed = [], defaultdict[str, list[tuple[str, int]]](list)
     for launch in launches:
         placed[launch.info.host].append((launch.info.role, launch.info.rank))
@@ -102,16 +103,16 @@ def record(
             Host(machine) if link.local and is_local(own.host, ()) else link.host, settings
         )
         hosts.append(JobHost(own.host, own.log_folder, process, ranks, way, machine, own.job_dir))
-    first, now = assignments[0], datetime.now(UTC).timestamp()
+    first = assignments[0]
     return JobEndpoint(
-        first.job_id,
-        first.job.name,
-        now,
-        tuple(hosts),
-        "",
-        first.detached,
-        first.shutdown_timeout_s,
-        ", ".join(str(role.entry) for role in first.job.roles.values()),
+        job_id=first.job_id,
+        name=first.job.name,
+        started=datetime.now(UTC).timestamp(),
+        hosts=tuple(hosts),
+        peer="",
+        detached=first.detached,
+        shutdown_timeout_s=first.shutdown_timeout_s,
+        command=", ".join(str(role.entry) for role in first.job.roles.values()),
     )
 
 

@@ -11,7 +11,6 @@ import math
 import os
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any
 
 from runtime.config import Config
@@ -39,6 +38,7 @@ def needed_files(options: LaunchOptions) -> tuple[str, ...]:
 
 
 def _given(options: LaunchOptions, facts: Facts) -> JobSpec:
+    """The job of `--job`, or the one that a program has built."""
     assert options.job_file is not None
     job = options.job or job_from_toml(facts.files[options.job_file], options.job_file)
     if not options.driven and not any(role.driver for role in job.roles.values()):
@@ -54,11 +54,12 @@ def prepare(options: LaunchOptions, facts: Facts) -> Plan:
     byhand.check(options, _given(options, facts) if options.job_file else None, facts)
     everyone = hosts_from_options(options, facts)
     hosts = tuple(host for host in everyone if not host.spare)
-    counts = [0] * len(hosts)
+    workers: dict[str, int] = {}  # by host; those of a job file are placed by its roles
     if options.job_file is None:
         counts = _counts(options, hosts, facts)
+        workers = {host.name: count for host, count in zip(hosts, counts, strict=True)}
         hosts = tuple(
-            replace(h, slots=h.slots or n) for h, n in zip(hosts, counts, strict=True) if n
+            replace(h, slots=h.slots or workers[h.name]) for h in hosts if workers[h.name]
         )
     facts = replace(facts, job_id=options.job_id or facts.job_id)
     job = job_from_options(options, hosts, facts)
@@ -74,15 +75,11 @@ def prepare(options: LaunchOptions, facts: Facts) -> Plan:
     hosts = (*plan.hosts, *(host for host in everyone if host.spare))
     given = {host.name: host.slots for host in _named_hosts(options, facts)}
     rooms = rooms_of(job, [replace(h, slots=given.get(h.name)) for h in hosts], facts)
+    attached = not options.detach and sum(host.local for host in hosts) == 1
     nodes = [
-        node_of(room, count)
-        | {
-            "spare": bool(host.spare),
-            "has_launcher": host.local and not options.detach and sum(h.local for h in hosts) == 1,
-        }
-        for room, host, count in zip(
-            rooms, hosts, chain(filter(None, counts), repeat(0)), strict=False
-        )
+        node_of(room, workers.get(host.name, 0))
+        | {"spare": bool(host.spare), "has_launcher": host.local and attached}
+        for room, host in zip(rooms, hosts, strict=True)
     ]
     if byhand.is_meant(options, facts.env):
         nodes[0]["order"] = byhand.node_rank(options)
@@ -199,22 +196,21 @@ def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
 
 def _used(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> tuple[Host, ...]:
     """Of the hosts, those that the one role of a command line uses; their slots filled in."""
-    low, high = options.nnodes or (1, len(hosts))
+    low = options.nnodes[0] if options.nnodes else 1
     if low > len(hosts) and not (options.join_timeout or byhand.is_meant(options, facts.env)):
         names = ", ".join(host.name for host in hosts) + ", beside --spares" * bool(options.spares)
         raise ConfigError(
             f"--nnodes {low}: found {len(hosts)} host{'s' if len(hosts) > 1 else ''} ({names}); name "
             "them with --hosts or --hostfile, or start this command on each with the same --rdzv-endpoint HOST:PORT"
         )
-    used = hosts[:high]
-    if options.standalone and len(used) > 1:
-        raise ConfigError(f"--standalone: is one host, but {len(used)} are named")
-    if any(workers_on(options, host, facts) is None for host in used):
-        return used
-    counts = _counts(options, used, facts)
+    if options.standalone and len(hosts) > 1:
+        raise ConfigError(f"--standalone: is one host, but {len(hosts)} are named")
+    if any(workers_on(options, host, facts) is None for host in hosts):
+        return hosts
+    counts = _counts(options, hosts, facts)
     return tuple(
         replace(host, slots=host.slots or count)
-        for host, count in zip(used, counts, strict=True)
+        for host, count in zip(hosts, counts, strict=True)
         if count
     )
 
@@ -317,7 +313,8 @@ def _role_from_options(
     )
 
 
-def _named(options: LaunchOptions) -> bool:
+def names_hosts(options: LaunchOptions) -> bool:
+    """Whether the user has said which hosts to use."""
     return options.hosts is not None or options.hostfile is not None
 
 
@@ -327,14 +324,14 @@ def _counts(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> li
     if isinstance(nproc, int) and total is not None and total % nproc:
         raise ConfigError(f"-n {total}: must be a multiple of --nproc-per-node {nproc}")
     if total is None:
-        return [_known(options, host, facts) for host in hosts]
+        return [_count_on(options, host, facts) for host in hosts]
     if nproc is None and any(host.slots is None for host in hosts):
         share, left = divmod(total, len(hosts))
         counts = [share + (number < left) for number in range(len(hosts))]
     else:
         counts, left = [], total
         for host in hosts:
-            counts.append(min(left, _known(options, host, facts)))
+            counts.append(min(left, _count_on(options, host, facts)))
             left -= counts[-1]
         if left:
             room = ", ".join(f"{h.name} {n}" for h, n in zip(hosts, counts, strict=True))
@@ -342,7 +339,8 @@ def _counts(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> li
     return counts
 
 
-def _known(options: LaunchOptions, host: Host, facts: Facts) -> int:
+def _count_on(options: LaunchOptions, host: Host, facts: Facts) -> int:
+    """`workers_on`, where no host can be asked any more."""
     count = workers_on(options, host, facts)
     if count is not None:
         return count
@@ -372,7 +370,7 @@ def workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
     if MASK in options.env and gpus:
         gpus = len(visible(options.env[MASK]))
     if wanted is None:
-        return gpus or 1 if _named(options) else 1
+        return (gpus or 1) if names_hosts(options) else 1
     if wanted == "gpu" and not gpus:
         where = "this machine" if host.local else f"host {host.name}"
         raise ConfigError(f"--nproc-per-node gpu: {where} has no GPU (allowed: N, cpu, auto)")

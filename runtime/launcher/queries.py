@@ -85,7 +85,7 @@ async def look(
 
     async def watch(host: JobHost, ask: Ask) -> Seen:
         while "gone" not in (found := await ask("status")):
-            status = job_status(job, found, found["hosts"], datetime.now(UTC).timestamp())
+            status = job_status(job, found, datetime.now(UTC).timestamp())
             if again is None or not again(status):
                 return status
             await ask("left", within=every_s)

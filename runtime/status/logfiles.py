@@ -110,14 +110,13 @@ def _files(folder: str, query: Query, ranks: Collection[tuple[str, int]] | None)
 
 def _last_lines(folder: str, files: list[_File], lines: int | None) -> dict[str, int]:
     """Where the last lines of each stream of each rank begin; of its latest attempts, if one has too few."""
+    if lines is None:
+        return {}
     wanted: dict[tuple[str, int, str], int] = {}
     positions: dict[str, int] = {}
     for file in reversed(files):
         key = file.role, file.rank, file.stream
-        left = wanted.setdefault(key, lines) if lines is not None else None
-        if left is None:
-            positions[file.path] = 0
-            continue
+        left = wanted.get(key, lines)
         positions[file.path], found = _line_start(os.path.join(folder, file.path), file.size, left)
         wanted[key] = left - found
     return positions

@@ -9,14 +9,10 @@ from runtime.job import WITNESS
 from runtime.status.records import HostStatus, JobEndpoint, JobStatus, WorkerStatus
 
 
-def job_status(
-    endpoint: JobEndpoint, job: Mapping[str, Any], answers: Mapping[str, Any], now: float
-) -> JobStatus:
-    """One picture of what the control plane says (`job`) and what the agents do (`answers`: by host, its
-    processes, or why it gave none). `now`: seconds since the epoch."""
-    nodes = {node["name"]: node for node in job["nodes"]}  # of a host that came back, the newest
-    quiet = {name: job["quiet_s"].get(node["agent"]) for name, node in nodes.items()}
-    roles = workers_by_role({**job, "hosts": answers})
+def job_status(endpoint: JobEndpoint, job: Mapping[str, Any], now: float) -> JobStatus:
+    """`job`: an agent's answer to "status". That is what the control plane says and, under "hosts", each host's
+    processes, or why it gave none. `now`: seconds since the epoch."""
+    roles = workers_by_role(job)
     return JobStatus(
         stage=_stage(job, [w for r in roles.values() for w in r]),
         exit_code=job["code"] if job["stage"] == "ended" else None,
@@ -26,41 +22,32 @@ def job_status(
         name=endpoint.name,
         started=endpoint.started,
         since=now - job["since_s"],
-        hosts=tuple(
-            _host(node, answers.get(name), quiet[name])._replace(
-                master=node["agent"] == job.get("master"),
-                voter=node["agent"] in job.get("voters", ()),
-            )
-            for name, node in nodes.items()
-        ),
+        hosts=tuple(_host(job, node) for node in _nodes(job).values()),
         reason=job["reason"],
         log_dir=endpoint.log_dir,
     )
 
 
 def workers_by_role(job: Mapping[str, Any]) -> dict[str, list[WorkerStatus]]:
-    answers, quiet = (
-        job["hosts"],
-        {node["name"]: job["quiet_s"].get(node["agent"]) for node in job["nodes"]},
-    )
-    processes = {
-        worker["name"]: worker
-        for answer in answers.values()
-        if isinstance(answer, Mapping)
-        for worker in answer["workers"]
-    }
+    """The workers of `job`, which is as for `job_status`."""
+    quiet = {name: job["quiet_s"].get(node["agent"]) for name, node in _nodes(job).items()}
+    answered = {host: said for host, said in job["hosts"].items() if isinstance(said, Mapping)}
+    processes = {worker["name"]: worker for said in answered.values() for worker in said["workers"]}
     roles: dict[str, list[WorkerStatus]] = {}
     for member in job["members"]:
-        silent = not isinstance(answers.get(member["host"]), Mapping)
-        process = processes.get(member["name"])
         status = _worker(
             {**member, "step": job["steps"].get(member["name"])},
-            process,
+            processes.get(member["name"]),
             quiet.get(member["host"]),
-            silent,
+            silent=member["host"] not in answered,
         )
         roles.setdefault(status.role, []).append(status)
     return roles
+
+
+def _nodes(job: Mapping[str, Any]) -> dict[str, Any]:
+    """By host. Of one that was lost and has come back, the newest."""
+    return {node["name"]: node for node in job["nodes"]}
 
 
 def _stage(job: Mapping[str, Any], members: Sequence[WorkerStatus]) -> str:
@@ -101,14 +88,19 @@ def _worker(
     )
 
 
-def _host(node: Mapping[str, Any], answer: Any, quiet_s: float | None) -> HostStatus:
+def _host(job: Mapping[str, Any], node: Mapping[str, Any]) -> HostStatus:
+    agent, answer = node["agent"], job["hosts"].get(node["name"])
+    status = HostStatus(
+        host=node["name"],
+        pid=None,
+        last_heartbeat_s=job["quiet_s"].get(agent),
+        master=agent == job.get("master"),
+        voter=agent in job.get("voters", ()),
+    )
     if isinstance(answer, Mapping):
-        return HostStatus(
-            node["name"],
-            answer["pid"],
-            quiet_s,
-            spare=node["spare"] and node.get("role") != WITNESS,
-            witness=node.get("role") == WITNESS,
+        witness = node.get("role") == WITNESS
+        return status._replace(
+            pid=answer["pid"], spare=node["spare"] and not witness, witness=witness
         )
     absent = f"lost: {node['cause']}" if node["cause"] else "the job has no agent there"
-    return HostStatus(node["name"], None, quiet_s, str(answer or absent))
+    return status._replace(problem=str(answer or absent))

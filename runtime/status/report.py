@@ -83,11 +83,9 @@ _HINTS = {
 }
 
 
-def waiting_for(names: Sequence[str], limit: int = 8) -> str:
+def waiting_for(names: list[str], limit: int = 8) -> str:
     """ "waiting for 3 ranks: trainer-0, trainer-1, evaluator-0"; long lists are counted."""
-    shown = ", ".join(names[:limit])
-    more = f" and {len(names) - limit} more" if len(names) > limit else ""
-    return f"waiting for {len(names)} rank{'' if len(names) == 1 else 's'}: {shown}{more}"
+    return f"waiting for {len(names)} rank{'' if len(names) == 1 else 's'}: {listed(names, limit)}"
 
 
 def restarting(event: Mapping[str, Any]) -> str:

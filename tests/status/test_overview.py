@@ -31,7 +31,8 @@ def seen(*members: dict[str, Any], stage: str = "running", **more: Any) -> JobSt
     job = {"stage": stage, "since_s": 10.0, "code": None, "reason": "", "restarts": 0, **more}
     job |= {"members": members, "nodes": nodes, "quiet_s": {"h1": 0.1, "h2": 2.0}}
     job["steps"] = {member["name"]: member["step"] for member in members}
-    return job_status(JOB, job, {"h2": Timeout("does not answer"), **answers}, 200.0)
+    job["hosts"] = {"h2": Timeout("does not answer"), **answers}
+    return job_status(JOB, job, 200.0)
 
 
 def test_a_worker_with_a_process_runs_whether_or_not_it_knows_of_us() -> None:

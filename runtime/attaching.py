@@ -42,7 +42,7 @@ class Attachment:
     """This program's part in `job`, on a thread of its own. `owner`: it has started the job as its driver."""
 
     def __init__(self, job: JobEndpoint, *, owner: bool) -> None:
-        self.job, self._owner = job, owner
+        self._job, self._owner = job, owner
         self._peer: concurrent.futures.Future[BlockingNode] = concurrent.futures.Future()
         self._life = Aside(self._live(), "runtime-attachment")
 
@@ -57,13 +57,13 @@ class Attachment:
         concurrent.futures.wait(either, return_when=concurrent.futures.FIRST_COMPLETED)
 
     def use(self) -> None:
-        """`show`, or raise why the program is no peer."""
+        """Before the program calls others: `take_calls`, or raise why it is no peer."""
         self.settle()
         if self.over:
             self._life.result()
-        self.show()
+        self.take_calls()
 
-    def show(self) -> None:
+    def take_calls(self) -> None:
         """Let others call the program from now on, if it is a peer."""
         with suppress(Closed, TimeoutError):
             peer = self._peer.result(0)
@@ -74,7 +74,7 @@ class Attachment:
         self._life.cancel()
 
     async def _live(self) -> None:
-        job = self.job
+        job = self._job
         here = next(filter(jobs.is_here, job.hosts), None)
         try:
             async with visit(here or await entrance(job)) as ask:
@@ -115,6 +115,6 @@ class Attachment:
                 peer.run(peer.node.control.members(), _REACH_S)
                 return peer
         raise MisuseError(
-            f"the workers of job {self.job.job_id} cannot be called from this machine; run the program on "
-            f"{self.job.hosts[0].machine}, with runtime.attach({self.job.job_id!r}). status, logs and stop work here"
+            f"the workers of job {self._job.job_id} cannot be called from this machine; run the program on "
+            f"{self._job.hosts[0].machine}, with runtime.attach({self._job.job_id!r}). status, logs and stop work here"
         )

@@ -34,6 +34,7 @@ _LAUNCHER = r"torchrun|dlrover-run|python[\d.]* -m (torch\.distributed\.run|runt
 _IN_A_JOB = (
     "entry", "nnodes", "nproc_per_node", "total", "role", "max_restarts", "master_", "env", "python", "workdir",
     "preload", "start_method", "init_process_group", "rdzv_", "job_id", "standalone", "node_rank", "monitor_",
+    "notice",
 )  # fmt: skip
 """Beginnings of the options that a job says itself, or does not need."""
 
@@ -45,8 +46,9 @@ class JobBuilder:
     def __init__(self) -> None:
         self._job: dict[str, Any] = {"collocation": []}
         self._roles: dict[str, dict[str, Any]] = {}
-        self._of_elastic: dict[str, bool] = {}
+        self._for_elastic_roles: dict[str, bool] = {}
         self._all_but: list[tuple[str, ...]] = []
+        """For each `with_collocation_all`, the roles that it leaves out."""
         self._problems: list[str] = []
         self._role: str | None = None
 
@@ -88,31 +90,31 @@ class JobBuilder:
 
     def dl_type(self, dl_type: str = "SFT") -> Self:
         """One of "PRE", "SFT", "RL", "MULTIMODAL": a label."""
-        return self._say(dl_type=dl_type)
+        return self._set_job(dl_type=dl_type)
 
     def node_num(self, num: int) -> Self:
         """How many hosts the job uses (default: all that it is given)."""
-        return self._say(node_num=num)
+        return self._set_job(node_num=num)
 
     def device_per_node(self, num: int) -> Self:
         """The slots of a host that is given without any."""
-        return self._say(device_per_node=num)
+        return self._set_job(device_per_node=num)
 
     def device_type(self, device_type: str) -> Self:
         """Either "CPU" or "GPU" (default: each worker finds out)."""
-        return self._say(device_type=device_type)
+        return self._set_job(device_type=device_type)
 
     def config(self, config: Any = None) -> Self:
         """What workers get as `current_worker().job_info.user_config`: a dict, a dataclass or an OmegaConf."""
-        return self._say(config={} if config is None else config)
+        return self._set_job(config={} if config is None else config)
 
     def global_env(self, env: Mapping[str, str] | None = None) -> Self:
         """Add variables for all workers."""
-        return self._say(global_env=_merged(self._job.get("global_env"), env or {}))
+        return self._set_job(global_env=_merged(self._job.get("global_env"), env or {}))
 
     def with_collocation(self, *roles: str) -> Self:
         """Put group i of each of these roles on the same host."""
-        return self._say(collocation=[*self._job["collocation"], list(roles)])
+        return self._set_job(collocation=[*self._job["collocation"], list(roles)])
 
     def with_collocation_all(self, *exclude_roles: str) -> Self:
         """Collocate all roles but these."""
@@ -121,21 +123,21 @@ class JobBuilder:
 
     def no_setup_process_group(self) -> Self:
         """Elastic roles call `init_process_group` themselves."""
-        self._of_elastic["comm_auto_setup_process_group"] = False
+        self._for_elastic_roles["comm_auto_setup_process_group"] = False
         return self
 
     def skip_node_check(self) -> Self:
         """Elastic roles start without the matmul and the all-reduce that check their nodes."""
-        self._of_elastic["comm_pre_check"] = False
+        self._for_elastic_roles["comm_pre_check"] = False
         return self
 
     def as_task_stream(self) -> Self:
         """A label, `JobSpec.stream_type`."""
-        return self._say(stream_type="task")
+        return self._set_job(stream_type="task")
 
     def as_data_stream(self) -> Self:
         """A label, `JobSpec.stream_type`."""
-        return self._say(stream_type="data")
+        return self._set_job(stream_type="data")
 
     # -- new roles ----------------------------------------------------------------------------
 
@@ -248,11 +250,12 @@ class JobBuilder:
 
     # -- inside -------------------------------------------------------------------------------
 
-    def _say(self, **values: Any) -> Self:
+    def _set_job(self, **values: Any) -> Self:
         self._job.update(values)
         return self
 
     def _set(self, **values: Any) -> Self:
+        """Set keys of the current role."""
         if self._role is None:
             self._problems.append(
                 f"{', '.join(values)}: belongs to a role; say it after .role(name), before .end()"
@@ -281,7 +284,7 @@ class JobBuilder:
     def _built(self, name: str, problems: list[str]) -> dict[str, Any]:
         table = dict(self._roles[name])
         if table.get("kind") == "elastic":
-            table |= self._of_elastic
+            table |= self._for_elastic_roles
         elif keys := sorted(table.keys() & {"nnodes", "nproc_per_node"}):
             problems.append(
                 f"roles.{name}.{keys[0]}: is for .train() roles; say .total() and .per_group()"
@@ -341,7 +344,7 @@ def _read_command(command: str) -> tuple[dict[str, str], LaunchOptions]:
     if options.entry is None:
         raise ConfigError(f"{command!r} names no program")
     for name in (item.name for item in fields(options) if not item.name.startswith(_IN_A_JOB)):
-        if getattr(options, name) != getattr(plain, name) and name != "notice":
+        if getattr(options, name) != getattr(plain, name):
             logger.warning(
                 "by_run_cmd: %s is no part of a job; give it to submit() or start()", name
             )

@@ -126,6 +126,7 @@ class Run:
         self._job, self._launch, self._pid = job, launch, os.getpid()
         self._attachment: Attachment | None = None
         self._told: report.Outcome | None = None
+        """The outcome, once `wait` or `stop` has given it to the program."""
 
     def __repr__(self) -> str:
         return f"<Run of job {self.job_id} ({self._job.name})>"
@@ -272,20 +273,18 @@ class Run:
     def _awaiting_end(self) -> Iterator[None]:
         self._refuse_forked()
         if self._attachment is not None:
-            self._attachment.show()
+            self._attachment.take_calls()
         launch = self._launch or self._first._launch
-        with launch.returned() if launch else nullcontext():
+        with launch.let_end() if launch else nullcontext():
             yield
 
     @property
     def _first(self) -> Run:
         """A program may attach to a job whose peer it is already: this is the `Run` that made it one."""
         first = _Slot.run
-        return (
-            first
-            if first and (first._job.peer, first._pid) == (self._job.peer, self._pid)
-            else self
-        )
+        if first and first._job.peer == self._job.peer and first._pid == self._pid:
+            return first
+        return self
 
     def _refuse_forked(self) -> None:
         if os.getpid() != self._pid:

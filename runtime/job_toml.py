@@ -167,7 +167,8 @@ _ROLE_KEYS: dict[str, _Convert] = {
 }
 _OF_SHAPE = r"^\S+\.(kind|total|per_group|nnodes|nproc_per_node) ="
 """Mistakes after which the other numbers of a role cannot be judged."""
-_CALLED = dict.fromkeys(("gpu", "gpus", "num_gpus"), "accelerator")
+_MEANT = dict.fromkeys(("gpu", "gpus", "num_gpus"), "accelerator")
+"""For the hint after an unknown key."""
 _RESTART_KEYS: dict[str, _Convert] = {"policy": _one_of(Policy), "max": _whole}
 _RESOURCE_KEYS: dict[str, _Convert] = {
     "cpu": _number,
@@ -233,7 +234,7 @@ def _read(
     for key, value in table.items():
         if key not in keys:
             problems.append(
-                f"{where}{key}: unknown key{nearest(_CALLED.get(key, str(key).lower()), keys)}; allowed are {', '.join(keys)}"
+                f"{where}{key}: unknown key{nearest(_MEANT.get(key, str(key).lower()), keys)}; allowed are {', '.join(keys)}"
             )
             continue
         try:

@@ -81,8 +81,8 @@ class Launching:
         self._aside.call(partial(self.run.stop, STOP_REASON, code, force=force))
 
     @contextmanager
-    def returned(self) -> Iterator[None]:
-        """While any thread is in this block, the job does not stay for the program."""
+    def let_end(self) -> Iterator[None]:
+        """While any thread is in this block, the job may end when its own drivers have returned."""
 
         def count(more: int) -> None:
             self._waiting += more

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from runtime import aio
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.errors import ConfigError, WireError
+from runtime.job import actor_name
 from runtime.launcher.link import AgentLink
 from runtime.plan.assignment import Assignment
 from runtime.processes import spawn
@@ -32,8 +33,11 @@ from runtime.status.screens import start_text
 
 _CLEANUP_S = 3.0
 _AFTER_END_S = 5.0
-_LAST_S = 3.0
+"""For an agent's process to exit after its last word."""
+_LEAVE_S = 3.0
+"""For the other agents to leave once the job has ended."""
 _LAST_WORDS_S = 2.0
+"""Of that, how long they wait to hear of the end from the control plane."""
 _AGENT_MARGIN_S = 8.0
 """What an agent may take beyond the time that its workers were given."""
 _PING_S = 1.0
@@ -63,7 +67,7 @@ Listener = Callable[[Event], Awaitable[None]]
 @dataclass(eq=False)
 class _Host:
     """One agent, and what is known of it. `heard`: loop time of its last message; infinite for a local agent that still starts.
-    `why`: how it was lost."""
+    `reading`: we wait for it, not for the listener. `end`: its last word. `why`: how it was lost without one."""
 
     rank: int
     link: AgentLink
@@ -103,14 +107,16 @@ class Session(aio.Service):
             for rank, (link, assignment) in pairs
         ]
         self._first = self._hosts[0]
-        self._settings, self.job, self._listener = self._first.assignment, job, listener
-        self._silence_s = self._settings.settings.coordinator.heartbeat_timeout_ms / 1000
+        self._assignment, self.job, self._listener = self._first.assignment, job, listener
+        self._silence_s = self._assignment.settings.coordinator.heartbeat_timeout_ms / 1000
         self._started: set[str] = set()
-        self._ours = {f"{role}-{rank}" for host in job.hosts for role, rank in host.ranks}
+        self._ours = {actor_name(*worker) for host in job.hosts for worker in host.ranks}
+        """The workers on the hosts that we have started."""
         self._begun = self._detaching = self._draining = False
         self._restarts = 0
-        self._master, self._voters = (0, 0), (0, [0])
-        """Each after the view from which it is known. Numbers beyond ours are hosts that have joined."""
+        self._master, self._voters = 0, [0]
+        """As ranks of hosts; those beyond ours have joined. No voters: those of a new master are not known yet."""
+        self._master_view = self._voters_view = 0
         self._orders: dict[object, dict[str, Any]] = {}
         """What the master was told; the next one is told again."""
         self._over = asyncio.Event()
@@ -144,13 +150,13 @@ class Session(aio.Service):
         code, reason = self._stopped = self._stopped or (code, reason)
         if self.running and self._tasks:  # the assignments are sent
             self.order("kill" if force else "stop", reason=reason, code=code, grace_s=grace_s)
-            grace_s = (grace_s or self._settings.shutdown_timeout_s) + _AGENT_MARGIN_S
+            grace_s = (grace_s or self._assignment.shutdown_timeout_s) + _AGENT_MARGIN_S
             self.spawn(self._give_up(_CLEANUP_S if force else grace_s, force), "give up")
 
     async def _give_up(self, after_s: float, force: bool) -> None:
         """Neither an agent nor a listener that hangs keeps a job that is to stop."""
         await asyncio.sleep(after_s)
-        await asyncio.sleep(self._settings.drain_timeout_s * (self._draining and not force))
+        await asyncio.sleep(self._assignment.drain_timeout_s * (self._draining and not force))
         for host in self._hosts:
             host.link.kill()
         await asyncio.sleep(_CLEANUP_S)
@@ -159,18 +165,17 @@ class Session(aio.Service):
     def order(self, op: str, **values: Any) -> None:
         """Send a command to the master, by its own link if we have that."""
         self._orders[op, values.get("node")] = {"op": op, **values}
-        min(self._hosts, key=lambda host: (host.done.is_set(), host.rank != self._master[1])).tell(
-            op, **values
-        )
+        best = min(self._hosts, key=lambda host: (host.done.is_set(), host.rank != self._master))
+        best.tell(op, **values)
 
-    def _review(self) -> None:
-        """After a change of master or the end of a link."""
-        done, voters = {host.rank for host in self._hosts if host.done.is_set()}, self._voters[1]
-        gone = {host.rank for host in self._hosts if host.rank in done and _loss_of(host)}
+    def _maybe_end(self) -> None:
+        """End the session if the job has ended, goes on without us, or can have no master any more."""
+        done = [host for host in self._hosts if host.done.is_set()]
+        lost_voters = sum(host.rank in self._voters for host in done if _loss_of(host))
         if (
             self._detached
             or len(done) == len(self._hosts)
-            or 2 * len(gone.intersection(voters)) >= len(voters)
+            or (self._voters and 2 * lost_voters >= len(self._voters))
             or (self._end or {}).get("decides")
         ):
             self._over.set()
@@ -212,7 +217,7 @@ class Session(aio.Service):
             host.tell("leave", reason=reason, after_s=after_s)
         waits = [self.spawn(host.done.wait(), f"end of {host.name}") for host in others]
         if waits:
-            await asyncio.wait(waits, timeout=_LAST_S)
+            await asyncio.wait(waits, timeout=_LEAVE_S)
         for host in others:
             if not host.done.is_set():
                 host.link.kill()
@@ -233,7 +238,7 @@ class Session(aio.Service):
         if host.end is None and not self._detached:
             self._lost(host, await host.link.ended(_AFTER_END_S))
         host.done.set()
-        self._review()
+        self._maybe_end()
 
     async def _take(self, host: _Host, frame: Frame) -> None:
         if frame.kind in (Kind.STDOUT, Kind.STDERR):
@@ -251,15 +256,14 @@ class Session(aio.Service):
                     name for name, node in event["placed"].items() if node < len(self._hosts)
                 }
                 self._maybe_detach()
-            case "master" if event["view"] > self._master[0]:
-                self._master, self._voters = (
-                    (event["view"], event["node"]),
-                    max(self._voters, (event["view"], [-1])),
-                )
+            case "master" if event["view"] > self._master_view:
+                self._master_view, self._master = event["view"], event["node"]
+                if self._voters_view < event["view"]:
+                    self._voters_view, self._voters = event["view"], []
                 self._order_again()
-            case "voters" if event["view"] >= self._voters[0] and self._settings.node_rank == 0:
-                self._voters = event["view"], event["voters"]
-                self._review()
+            case "voters" if event["view"] >= self._voters_view and self._assignment.node_rank == 0:
+                self._voters_view, self._voters = event["view"], event["voters"]
+                self._maybe_end()
             case "begun" if not self._begun:
                 self._begun = True
                 self._maybe_detach()
@@ -277,7 +281,7 @@ class Session(aio.Service):
                 await self._listener(Event("started", name=event["name"]))
             case "detached":
                 host.detached = True
-                self._review()
+                self._maybe_end()
             case "restarting":
                 self._restarts += 1
                 await self._listener(Event("restarting", report.restarting(event)))
@@ -306,7 +310,7 @@ class Session(aio.Service):
 
     def _maybe_detach(self) -> None:
         """When all workers of the hosts that we have started run."""
-        if not (self._settings.detached and self._begun) or self._detaching or self._stopped:
+        if not (self._assignment.detached and self._begun) or self._detaching or self._stopped:
             return
         if self._ours <= self._started:
             self._detaching = True
@@ -319,7 +323,7 @@ class Session(aio.Service):
         why = event.get("lost") or event.get("text")
         if why:
             self.order("gone", node=host.rank, cause=why)
-        self._review()
+        self._maybe_end()
 
     def _lost(self, host: _Host, exit: spawn.Exit) -> None:
         """A link has ended without a last word."""
@@ -354,12 +358,11 @@ class Session(aio.Service):
             last = now
             for host in self._hosts:
                 host.tell("ping", vital=vital)
-                link = host.link
                 if not host.reading:
                     host.heard = now
                 if now - host.heard > self._silence_s and not host.why:
                     host.why = f"no sign of life for {self._silence_s:g} s"
-                    link.kill()
+                    host.link.kill()
             await asyncio.sleep(_PING_S)
 
     # -- the end ------------------------------------------------------------------------------
@@ -378,7 +381,7 @@ class Session(aio.Service):
         if (end := self._end) is None:
             code, words = self._stopped or (HOST_LOST, "lost a host")
             return replace(
-                base, code=code, summary=words, detail=_lost_words(self._hosts, self._voters[1])
+                base, code=code, summary=words, detail=_lost_words(self._hosts, self._voters)
             )
         return from_plain(end["outcome"])
 
@@ -387,6 +390,7 @@ class Session(aio.Service):
 
 
 def _loss_of(host: _Host) -> str:
+    """Why the host was lost, or refused the job; "" if neither."""
     return str(host.end.get("lost") or host.end.get("text") or "") if host.end else host.why
 
 

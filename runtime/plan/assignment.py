@@ -59,6 +59,7 @@ class Assignment:
     """The workers' time after a scheduler's signal."""
     clock_ahead_s: float = 0.0
     path: tuple[str, ...] = ()
+    """The `shipping.own_path` of the program that has started the job."""
     stdin: Mapping[str, int] = field(default_factory=dict)
     """By worker, a descriptor of the agent's that is its standard input."""
     first: str = ""
@@ -66,15 +67,15 @@ class Assignment:
     mask: str | None = None
     """The `plan.picked_mask` of this host."""
     ports: tuple[str, ...] = ()
-    """Those that the user has chosen for ranks 0 of this host."""
+    """The user's `MASTER_PORT` ("": none) of each elastic role whose rank 0 is on this host."""
     entry: Mapping[str, Any] = field(default_factory=dict)
-    """For the agent's first entry: the `Plan.begin` on the first host, its own node on one that joins."""
+    """What the agent first tells the control plane: `Plan.begin` on the first host, its own node on one that joins."""
     control: tuple[str, str] | None = None
     """For a host that joins: the first agent, and its address."""
     hello: Mapping[str, Any] = field(default_factory=dict)
-    """Of the first host: one that joins must have the same versions."""
+    """The first host's greeting: a host that joins must have the same versions."""
     slots: int | None = None
-    """Of the first host, too."""
+    """The first host's slots, for a host that joins."""
     endpoint: tuple[str, int] | None = None
     """Where the first agent listens for hosts that join."""
 

@@ -2,9 +2,8 @@
 
 Nothing here starts anything or looks at the machine beyond what it is given (`Facts`); a plan can be
 printed (`--dry-run --json`), compared and tested. Which instance goes to which host is decided in
-`place.py`; where options and files become a job and hosts, in `prepare.py`. Ports and incarnations
-are not in a plan: the agent adds them when it starts a worker
-(`Start`, `worker_env`, `WorkerSpec`).
+`place.py`; where options and files become a job and hosts, in `launcher/prepare.py`. Ports and incarnations
+are not in a plan: the agent adds them when it starts a worker (`Start`, `worker_env`, `WorkerSpec`).
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from runtime.job import (
     ActorInfo,
     Entry,
     JobSpec,
+    Restart,
     RoleSpec,
     raise_together,
     ranks_of,
@@ -332,11 +332,12 @@ def _devices(job: JobSpec, host: Host, facts: Facts) -> list[str]:
     if job.device_type == "CPU":
         return list(map(str, range(slots or 0))) if mask is None else []
     if mask is None:
-        return list(map(str, range(gpus or host.slots or slots or 0)))[: host.slots][
-            : job.device_per_node
-        ]
-    there = None if MASK in job.global_env else gpus or None
-    return visible(mask)[:there][: host.slots][: job.device_per_node]
+        devices = list(map(str, range(gpus or host.slots or slots or 0)))
+    elif gpus and MASK not in job.global_env:  # they were counted under this mask
+        devices = visible(mask)[:gpus]
+    else:
+        devices = visible(mask)
+    return devices[: host.slots][: job.device_per_node]
 
 
 def _picked(host: str, slots: Sequence[int], mask: str | None) -> list[str]:
@@ -459,20 +460,15 @@ def to_text(plan: Plan) -> str:
     lines = [f"job {plan.job_id} ({plan.job.name}): {_counted(len(plan.launches), 'worker')}"]
     for host in plan.hosts:
         where = "this machine" if host.local else "not this machine"
-        lines.append(
-            f"host {host.name}: {('witness' if host.role == WITNESS else 'spare') if host.spare else _counted(host.slots or 0, 'slot')}, {where}"
-        )
+        what = _counted(host.slots or 0, "slot")
+        if host.spare:
+            what = "witness" if host.role == WITNESS else "spare"
+        lines.append(f"host {host.name}: {what}, {where}")
     for role in plan.job.roles.values():
         mine = [launch for launch in plan.launches if launch.info.role == role.name]
         if not mine:
             continue
-        restart = role.restart
-        never = restart.policy == "never" or not restart.max
-        again = "never" if never else f"{restart.policy}, {restart.max}x"
-        again += ", but for a lost host" * (
-            never and restart.policy != "never" and any(h.spare for h in plan.hosts)
-        )
-        again += " if killed" * restart.only_killed
+        again = _restart_words(role.restart, spares=any(host.spare for host in plan.hosts))
         lines += [
             "",
             f"role {role.name}: {role.kind}, {_counted(len(mine), 'worker')}, restart {again}"
@@ -485,20 +481,30 @@ def to_text(plan: Plan) -> str:
             if len(mine) > 1 and all(launch.env.get(name) == value for launch in mine)
         }
         if shared:
-            lines.append(f"  all: {_assignments(shared)}")
+            lines.append(f"  all: {_env_words(shared)}")
         for launch in mine:
             own = {name: value for name, value in launch.env.items() if name not in shared}
             gpus = f", GPU {launch.env[MASK] or 'none'}" if MASK in launch.env else ""
-            lines.append(f"  {launch.info.name} on {launch.info.host}{gpus}: {_assignments(own)}")
+            lines.append(f"  {launch.info.name} on {launch.info.host}{gpus}: {_env_words(own)}")
     text = "\n".join(lines) + "\n"
     return text.encode(errors="backslashreplace").decode()  # arguments need not be Unicode
+
+
+def _restart_words(restart: Restart, spares: bool) -> str:
+    if restart.policy == "never":
+        words = "never"
+    elif restart.max:
+        words = f"{restart.policy}, {restart.max}x"
+    else:
+        words = "never, but for a lost host" if spares else "never"
+    return f"{words} if killed" if restart.only_killed else words
 
 
 def _counted(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def _assignments(env: Mapping[str, str]) -> str:
+def _env_words(env: Mapping[str, str]) -> str:
     import shlex
 
     return " ".join(f"{name}={shlex.quote(value)}" for name, value in sorted(env.items()))

@@ -121,7 +121,7 @@ def read(job_id: str) -> JobEndpoint:
         text = file.read(_LARGEST)
     try:
         endpoint = from_plain(json.loads(text))
-        float(endpoint.started)
+        float(endpoint.started)  # jobs are sorted by it
         if endpoint.job_id != job_id:
             raise ValueError(f"it is of job {endpoint.job_id!r}")
     except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -163,6 +163,13 @@ def matching(which: str | None) -> list[JobEndpoint]:
             )
         )
     return meant
+
+
+def several(which: str | None, endpoints: list[JobEndpoint]) -> str:
+    """The text of the error for a `which` that could mean any of these jobs."""
+    what = f"{which!r} means several jobs" if which else "several jobs run"
+    lines = [f"  {e.job_id}  {e.name}  {e.command}".rstrip() for e in endpoints]
+    return "\n".join((f"{what}; which of them?", *lines))
 
 
 def is_here(host: JobHost) -> bool:
@@ -217,12 +224,6 @@ def _names() -> set[str]:
         for place in _folders("")
         for file in glob(f"*/{_FILE}", root_dir=place)
     }
-
-
-def several(which: str | None, endpoints: list[JobEndpoint]) -> str:
-    what = f"{which!r} means several jobs" if which else "several jobs run"
-    lines = [f"  {e.job_id}  {e.name}  {e.command}".rstrip() for e in endpoints]
-    return "\n".join((f"{what}; which of them?", *lines))
 
 
 def _refuse_strangers(found: os.stat_result, path: str, kind: Any) -> None:

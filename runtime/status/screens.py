@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from runtime.control import messages
 from runtime.status import report
-from runtime.status.records import Ended, HostStatus, JobEndpoint, JobStatus, Missing
+from runtime.status.records import Ended, HostStatus, JobEndpoint, JobStatus, Missing, WorkerStatus
 
 _COLOURS = {
     "running": 32, "finished": 32, "exited": 32,
@@ -64,37 +64,35 @@ def status_text(status: JobStatus, now: float, width: int = 80, *, colour: bool 
     }
     lines += [f"{key:<10} {value}" for key, value in facts.items() if value]
     if status.roles:
-        hosts = [
-            (
-                h.host,
-                _text(h.pid),
-                _text(h.last_heartbeat_s, ".0f", " s ago"),
-                h.problem
-                or ", ".join(
-                    word
-                    for word in ("master" if h.master else "voter", "spare", "witness")
-                    if getattr(h, word) and len(status.hosts) > 1
-                ),
-            )
-            for h in status.hosts
-        ]
-        lines += ["", *table(_HOST, hosts, width)]
-        workers = [
-            (
-                w.name,
-                w.host,
-                _text(w.pid),
-                w.state,
-                _text(w.restart_count or None),
-                _text(w.step),
-                " ".join(f"{name}={_figure(value)}" for name, value in w.metrics.items()),
-                w.cause,
-            )
-            for role in status.roles.values()
-            for w in role
-        ]
-        lines += ["", *table(_WORKER, workers, width, colour)]
+        hosts = [_host_row(host, alone=len(status.hosts) == 1) for host in status.hosts]
+        workers = [_worker_row(worker) for role in status.roles.values() for worker in role]
+        lines += ["", *table(_HOST, hosts, width), "", *table(_WORKER, workers, width, colour)]
     return "\n".join(lines) + "\n"
+
+
+def _host_row(host: HostStatus, alone: bool) -> tuple[str, ...]:
+    duties = {
+        "master": host.master,
+        "voter": host.voter and not host.master,
+        "spare": host.spare,
+        "witness": host.witness,
+    }
+    note = "" if alone else ", ".join(duty for duty, has in duties.items() if has)
+    heartbeat = _text(host.last_heartbeat_s, ".0f", " s ago")
+    return host.host, _text(host.pid), heartbeat, host.problem or note
+
+
+def _worker_row(worker: WorkerStatus) -> tuple[str, ...]:
+    return (
+        worker.name,
+        worker.host,
+        _text(worker.pid),
+        worker.state,
+        _text(worker.restart_count or None),
+        _text(worker.step),
+        " ".join(f"{name}={_figure(value)}" for name, value in worker.metrics.items()),
+        worker.cause,
+    )
 
 
 def list_text(

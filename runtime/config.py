@@ -2,8 +2,7 @@
 
 Precedence, low to high: default, file, environment, argument. The file is `--config`, else
 `RUNTIME_CONFIG`, else `./runtime.toml` if there is one; the variables are `RUNTIME_<SECTION>_<KEY>`.
-Besides the launcher, this is the only module that reads the environment. An unknown key, or a value
-that is not allowed, is a `ConfigError` that names file and key.
+An unknown key, or a value that is not allowed, is a `ConfigError` that names file and key.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ class Coordinator:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """Defaults of a `CheckpointManager`: save every n steps, keep the newest n, compress or not."""
+    """Defaults of a `CheckpointManager`: keep the newest n, compress or not. `interval_steps` has no effect."""
 
     interval_steps: int = 1000
     keep_last_n: int = 5
@@ -132,21 +131,21 @@ def _read(name: str) -> str:
         raise ConfigError(f"config file {name}: {error.strerror}") from None
 
 
-_SECTIONS: dict[str, dict[str, tuple[str, ...] | None]] = {
-    "coordinator": {"heartbeat_interval_ms": (), "heartbeat_timeout_ms": (), "address": None},
+_SECTIONS: dict[str, dict[str, type | tuple[str, ...]]] = {
+    "coordinator": {"heartbeat_interval_ms": int, "heartbeat_timeout_ms": int, "address": str},
     "checkpoint": {
-        "interval_steps": (),
-        "keep_last_n": (),
+        "interval_steps": int,
+        "keep_last_n": int,
         "compression": ("none", "gzip", "zstd", "lz4"),
     },
-    "dataset": {"default_shard_size": (), "prefetch_shards": ()},
+    "dataset": {"default_shard_size": int, "prefetch_shards": int},
     "storage": {
         "backend": ("local", "s3"),
-        **dict.fromkeys(("path", "bucket", "region", "endpoint_url")),
-        "timeout_s": (),
+        **dict.fromkeys(("path", "bucket", "region", "endpoint_url"), str),
+        "timeout_s": int,
     },
 }
-"""The words that each key may hold. A key without any holds a whole number of at least 1; None: any text."""
+"""What each key may hold: a whole number of at least 1, any text, or one of some words."""
 
 
 def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
@@ -179,18 +178,20 @@ def _values(
 
     def take(section: str, key: str, value: Any, where: str, *, variable: bool = False) -> None:
         keys = _SECTIONS[section]
-        words = keys.get(key)
-        meant = int(value) if variable and words == () and value.isdecimal() else value
-        meant = meant.lower() if words and isinstance(meant, str) else meant
+        allowed, meant = keys.get(key), value
+        if allowed is int and variable and value.isdecimal():
+            meant = int(value)
+        elif isinstance(allowed, tuple) and isinstance(value, str):
+            meant = value.lower()
         if key not in keys:
             problems.append(
                 f"{where}: unknown key{nearest(key, keys)}; allowed are {', '.join(keys)}"
             )
-        elif words is None and not isinstance(meant, str):
+        elif allowed is str and not isinstance(meant, str):
             problems.append(f"{where} = {value!r}: must be a text in quotes")
-        elif words and meant not in words:
-            problems.append(f"{where} = {value!r}: must be one of {', '.join(words)}")
-        elif words == () and (type(meant) is not int or meant < 1):
+        elif isinstance(allowed, tuple) and meant not in allowed:
+            problems.append(f"{where} = {value!r}: must be one of {', '.join(allowed)}")
+        elif allowed is int and (type(meant) is not int or meant < 1):
             problems.append(f"{where} = {value!r}: must be a whole number of at least 1")
         else:
             values[section][key] = meant

@@ -29,7 +29,7 @@ from runtime.config import read_config
 from runtime.entrypoint import top_level_rpc_names
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, actor_name
-from runtime.launcher.around import own_names
+from runtime.launcher.around import interfaces
 from runtime.launcher.torchrun import Outer, find
 from runtime.meeting import Meeting
 from runtime.plan.assignment import Assignment, Embedded
@@ -138,8 +138,7 @@ def _close(*, leave: bool) -> None:
         if not leave:
             joined.meeting.linger()
         _slot.joined = None
-        agent = spawn.look_at(joined.spec.agent_pid)
-        if agent is None or agent.state in "ZX":  # killed: else the folder is its business
+        if spawn.is_gone(joined.spec.agent_pid):  # killed: else the folder is its business
             remove_job_dir(os.path.dirname(parse(joined.spec.address).target))
 
 
@@ -170,7 +169,7 @@ def _own_rpc_names() -> frozenset[str]:
     try:
         with open(path or "", "rb") as file:
             return top_level_rpc_names(file.read())
-    except (OSError, SyntaxError):
+    except OSError:
         return frozenset()
 
 
@@ -208,7 +207,7 @@ def _about_us(outer: Outer, keys: Security | None, way: tuple[str, str]) -> dict
     }
     if keys is not None:
         record |= {"key": keys.public.hex(), "address": way[0], "first": way[1]}
-        record["addresses"] = list(own_names()[1:])
+        record["addresses"] = [address for _, address in interfaces()]
     return record
 
 
@@ -277,13 +276,16 @@ def _actors(ranks: list[dict[str, Any]], nodes: list[list[int]]) -> tuple[ActorI
     actors = []
     for number, record in enumerate(ranks):
         role, rank, node = record["role"], record["role_rank"], node_of[number]
-        where = node, nodes[node].index(number), sizes[role], len(nodes[node]), record["host"]
         actors.append(
             ActorInfo(
                 actor_name(role, rank),
                 role,
                 rank,
-                *where,
+                node_rank=node,
+                local_rank=nodes[node].index(number),
+                world_size=sizes[role],
+                local_world_size=len(nodes[node]),
+                host=record["host"],
                 restart_count=record["restart"],
                 spec=roles[role],
             )

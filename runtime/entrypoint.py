@@ -167,8 +167,9 @@ def top_level_rpc_names(source: bytes) -> frozenset[str]:
 def _is_rpc(decorator: ast.expr) -> bool:
     if isinstance(decorator, ast.Call):
         decorator = decorator.func
-    name = decorator.attr if isinstance(decorator, ast.Attribute) else None
-    return (decorator.id if isinstance(decorator, ast.Name) else name) == "rpc"
+    if isinstance(decorator, ast.Attribute):
+        return decorator.attr == "rpc"
+    return isinstance(decorator, ast.Name) and decorator.id == "rpc"
 
 
 def _find_module(name: str) -> ModuleSpec:
@@ -350,10 +351,12 @@ def report_error(
             sys.__excepthook__(type(error), error, frames)
     record = error_file, type(error), message, text, {"step": step, "final": final}
     writer = threading.Thread(target=_write_error_file, args=record, daemon=True)
-    with contextlib.suppress(RuntimeError):  # no thread is to be had
+    try:
         writer.start()
-        return writer.join(_DISK_S)
-    _write_error_file(*record)
+    except RuntimeError:  # no thread is to be had
+        _write_error_file(*record)
+    else:
+        writer.join(_DISK_S)  # the disk may hang
 
 
 def user_frames(error: BaseException) -> types.TracebackType | None:
@@ -482,13 +485,8 @@ def flush_files() -> None:
 
 def end_now(code: int) -> None:
     """End the process from a helper thread, with what can be flushed in a short time."""
-    flushed = threading.Event()
-
-    def flush() -> None:
-        flush_files()
-        flushed.set()
-
     # The main thread may hold a stream's lock: it is given a moment, no more.
-    threading.Thread(target=flush, name="runtime-flush", daemon=True).start()
-    flushed.wait(_FLUSH_S)
+    flusher = threading.Thread(target=flush_files, name="runtime-flush", daemon=True)
+    flusher.start()
+    flusher.join(_FLUSH_S)
     os._exit(code)

@@ -38,8 +38,9 @@ class StopRequest:
     @property
     def deadline(self) -> float | None:
         """When the process is killed, as its agent has written down; else a guess."""
-        with suppress(OSError):
-            return self._deadline and float(os.readlink(self._link))
+        if self._deadline is not None:
+            with suppress(OSError):
+                return float(os.readlink(self._link))
         return self._deadline
 
     def watch(self) -> None:
@@ -118,11 +119,9 @@ class StopRequest:
 
     def _end_if_stuck(self) -> None:
         limit = time.monotonic() + _STUCK_S
-        while not self._seen:
-            if time.monotonic() > limit:
-                break
+        while not self._seen and time.monotonic() < limit:
             time.sleep(0.01)
-        else:
+        if self._seen:
             return
         self._request()
         if not self.watched and self._instead is None:

@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 _USAGE = 2
 _NODE_CLOSE_S = 3.0
 _OUTLIVE_S = 60.0
-"""So long a process of a job that others have started stays for the items of its queues, at most: nobody can tell it to go."""
+"""How long a rank under torchrun, srun or mpirun stays for the items of its queues: nobody can tell it to go."""
 _ALL_DECLARED_S = 5.0
 
 
@@ -179,12 +179,12 @@ def become(spec: WorkerSpec | None) -> None:
 def main(spec: WorkerSpec) -> int:
     """Do what `spec` says and give the exit code. Once in a process, on its main thread."""
     become(spec)
-    worker = current_worker()
+    # In `spec.path`, "" stands for Python's own folders, which this host has in `sys.path`.
     installed = (*spec.path, "").index("")
     sys.path[:] = [*spec.path[:installed], *sys.path, *filter(None, spec.path[installed:])]
     # What multiprocessing's tracker removes after a worker that was killed is no news of its own.
     sys.warnoptions.append("ignore:resource_tracker:UserWarning")
-    return _Run(spec, worker, worker._stop).to_the_end()
+    return _Run(current_worker()).to_the_end()
 
 
 class _HandlerRunner:
@@ -256,13 +256,13 @@ class _UserLoop:
 class _Run:
     """One worker's way from its entry to its exit code."""
 
-    def __init__(self, spec: WorkerSpec, worker: Worker, stop: StopRequest) -> None:
-        self._spec, self._worker, self._stop = spec, worker, stop
+    def __init__(self, worker: Worker) -> None:
+        self._worker, self._spec, self._stop = worker, worker._spec, worker._stop
         self._pid = os.getpid()
         self._loaded = False
         """The entry has been found, imported and checked. What fails before that is never restarted."""
         self._reported: BaseException | None = None
-        self._use_device = partial(process_group.use_device, spec)
+        self._use_device = partial(process_group.use_device, self._spec)
         self._handlers = _HandlerRunner(self._use_device)
         self._peer: BlockingNode | None = None
         self._to_declare: set[str] = set()
@@ -518,7 +518,7 @@ class Guest:
         where nobody handles it."""
         become(spec)
         self.worker = current_worker()
-        self._run = _Run(spec, self.worker, self.worker._stop)
+        self._run = _Run(self.worker)
         self._run.join_from_program(rpc_names)
 
     def close(self, *, leave: bool) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import array
+import fcntl
 import os
 import re
 import socket
+import struct
 import sys
 from datetime import datetime
 from glob import glob
@@ -91,10 +94,6 @@ def source_towards(address: str) -> str:
 
 def interfaces() -> list[tuple[str, str]]:
     """(interface, address) of each that another host might reach: no loopback, link-local ones with scope."""
-    import array
-    import fcntl
-    import struct  # only several hosts want this
-
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
         records = array.array("B", bytes(struct.calcsize(_IFREQ) * 1024))

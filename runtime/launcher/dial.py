@@ -6,6 +6,7 @@ Each agent is greeted and says what it is; nothing is started before all of them
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 import resource
@@ -24,14 +25,15 @@ from runtime.status.records import JobHost, Way
 
 _FDS_PER_HOST, _OTHER_FDS = 4, 512
 _BUSY_S = (1.0, 2.0, 4.0)
-"""So long after it turned us away a host is dialled again."""
+"""Pauses before a host that turned us away is dialled again."""
 _AFTER_DIAL_S = 60.0
 """An agent that gets no job within this time exits: if its launcher has lost power, TCP would take hours to tell."""
 _SSH_FIRST = 0.9
 """ssh times out before we do, so that the error is its own."""
-_AGAIN_S = 4.0
+_LATER_CONNECT_S = 4.0
+"""ssh's time to connect for later commands, such as `status`."""
 _ADDRESSES = 2
-"""A name may stand for so many, of which only the last is alive: ssh tries each as long as it may try at all."""
+"""ssh gives each address of a name the whole ConnectTimeout, so our time must be enough for this many."""
 
 
 async def dial_all(
@@ -43,14 +45,13 @@ async def dial_all(
     """A link to a greeted agent on each of `hosts`, in their order; each fits what the launcher is.
 
     `own` gives the agent of this machine. `lost`, if given, takes the hosts that cannot be reached, as long as all
-    others fit. Raises
-    `HostsFailed`; nothing is left open then, nor when this is cancelled.
+    others fit. Raises `HostsFailed`; nothing is left open then, nor when this is cancelled.
     """
     allow_links(len(hosts))
-    dials = _Dials(settings, own)
+    dials = _Dials(hosts, settings, own)
     try:
-        await dials.all(hosts)
-        dials.check(hosts, lost)
+        await dials.all()
+        dials.check(lost)
     except BaseException:
         await asyncio.gather(*(link.close() for link in dials.links.values()))
         raise
@@ -66,7 +67,7 @@ def carried(host: Host, settings: DialSettings, command: str, connect_s: float) 
 
 def way_to(host: Host, settings: DialSettings) -> Way:
     """How commands reach the host later, from whichever directory and machine they run."""
-    words = carried(host, settings, "", _AGAIN_S)[:-1]
+    words = carried(host, settings, "", _LATER_CONNECT_S)[:-1]
     if settings.carrier == "srun":
         words.insert(words.index("srun") + 1, f"--jobid={os.environ.get('SLURM_JOB_ID', '')}")
     return Way(
@@ -92,27 +93,29 @@ def allow_links(count: int) -> None:
 class _Dials:
     """The dials of one launch: what has answered, what has failed."""
 
-    def __init__(self, settings: DialSettings, own: Callable[[], spawn.LocalAgent]) -> None:
-        self._settings, self._own = settings, own
+    def __init__(
+        self, hosts: Sequence[Host], settings: DialSettings, own: Callable[[], spawn.LocalAgent]
+    ) -> None:
+        self._hosts, self._settings, self._own = hosts, settings, own
         self._gate = asyncio.Semaphore(settings.at_once)
         self._until = asyncio.get_running_loop().time() + settings.timeout_s
-        self._connect_s = settings.timeout_s * _SSH_FIRST
+        turns = math.ceil(len(hosts) / settings.at_once)
+        self._connect_s = settings.timeout_s * _SSH_FIRST / max(_ADDRESSES, turns)
         self._failures: dict[str, Failure] = {}
         self.links: dict[str, AgentLink] = {}
 
-    async def all(self, hosts: Sequence[Host]) -> None:
+    async def all(self) -> None:
         """Dial them all; what fails is kept for `check`."""
-        self._connect_s /= max(_ADDRESSES, -(-len(hosts) // self._settings.at_once))
         async with asyncio.TaskGroup() as group:
-            for host in hosts:
+            for host in self._hosts:
                 group.create_task(self._host(host), name=f"dial {host.name}")
 
-    def check(self, hosts: Sequence[Host], lost: list[Failure] | None) -> None:
+    def check(self, lost: list[Failure] | None) -> None:
         """Raise `HostsFailed` if any host failed or does not fit."""
         hellos = {name: link.hello for name, link in self.links.items() if link.hello is not None}
         unfit = greeting.check(hellos, greeting.describe({}))
         by_name = {failure.host: failure for failure in (*self._failures.values(), *unfit)}
-        failures = [by_name[host.name] for host in hosts if host.name in by_name]
+        failures = [by_name[host.name] for host in self._hosts if host.name in by_name]
         if lost is not None and self.links and all(failure.unreachable for failure in failures):
             lost += failures
         elif failures:
@@ -173,7 +176,7 @@ class _Attempt:
         agent = spawn.guarded_agent(int(self._settings.timeout_s + _AFTER_DIAL_S))
         command = ssh.remote_command(self._python, agent, token, env)
         argv = carried(host, self._settings, command, connect_s)
-        self.stage = f"ssh and {self._python}"
+        self.stage = f"{self._settings.carrier} and {self._python}"
         link = self.link = await AgentLink.through(host, argv)
         version, noise = await link.marker(token)
         if version is None:

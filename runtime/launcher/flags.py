@@ -2,11 +2,11 @@
 
 Names are torchrun's first, then DeepSpeed's and mpirun's, then ours. The parser, the environment's
 names, the suggestions for misspelt flags and `--help` (`options.py`) are all made from this table.
-A flag whose subject is not built yet is not in it.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -78,8 +78,6 @@ def _text(text: str) -> str:
 
 
 def _path(text: str) -> str:
-    import os
-
     return os.path.expanduser(_text(text))  # few shells do that after a "="
 
 

@@ -105,9 +105,9 @@ def _lack(path: str, *, folder: bool = False) -> str:
     return "no directory" if folder and not stat.S_ISDIR(mode) else ""
 
 
-def read_hello(frame: Frame | None) -> Hello:
+def read_hello(frame: Frame) -> Hello:
     """The answer to a greeting. Raises `WireError` when it is none."""
-    message = {} if frame is None or frame.kind is not Kind.EVENT else frame.message()
+    message = frame.message() if frame.kind is Kind.EVENT else {}
     if message.pop("event", None) != "hello":
         raise WireError("no greeting", "the agent did not say what it is")
     try:

@@ -75,7 +75,6 @@ class AgentLink:
 
     `exit` is done when that process (the agent's guard, or the ssh client) has ended; `stderr` holds the last
     lines that it said.
-
     """
 
     ahead_s = 0.0
@@ -132,7 +131,8 @@ class AgentLink:
             version = ssh.marked_version(line, token)
             if version is not None:
                 return version, self.noise
-            self.noise, read = _text(line), read + len(line)
+            self.noise = line.decode(errors="replace").strip()
+            read += len(line)
         return None, self.noise
 
     @property
@@ -192,7 +192,3 @@ class AgentLink:
 
     def _process_ended(self, watch: Watch, exit: spawn.Exit) -> None:
         self.exit.set_result(exit)
-
-
-def _text(line: bytes) -> str:
-    return line.decode(errors="replace").strip()

@@ -38,6 +38,7 @@ class LaunchOptions:
     role: str = "default"
     max_restarts: int = 0
     monitor_interval: float = 0.1
+    """Accepted for torchrun's sake; nothing reads it."""
     job_id: str | None = None
     master_addr: str | None = None
     master_port: int | None = None

@@ -117,8 +117,7 @@ def _wait_for_adoption(agent_pid: int) -> None:
     # Only from then on does the parent-death signal mean the agent's death.
     limit = time.monotonic() + _ADOPTION_S
     while os.getppid() != agent_pid:
-        agent = spawn.look_at(agent_pid)
-        if agent is None or agent.state in "ZX" or time.monotonic() > limit:
+        if spawn.is_gone(agent_pid) or time.monotonic() > limit:
             os._exit(1)
         time.sleep(0.0005)
     if not spawn.die_with_parent(agent_pid):

@@ -12,7 +12,6 @@ in the file it is as it was.
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
 import os
 from collections import deque
@@ -45,8 +44,8 @@ _COLOURS = (36, 33, 35, 32, 34, 31)
 class OutputSettings:
     """Where output goes. `log_dir`: the job's own folder; None: no files.
 
-    `console` says which streams of a local rank go there (-1: of any other); an empty mapping means all. `prefix` is a template with ${role} ${rank} ${local_rank} ${host} ${pid}
-    ${time}, as in torchrun's TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE.
+    `console` says which streams of a local rank go there (-1: of any other); an empty mapping means all.
+    `prefix` is the template of `--log-prefix`.
     """
 
     log_dir: str | None = None
@@ -180,9 +179,7 @@ class Capture:
         self._source, self._settings, self._sink, self._log_file = source, settings, sink, log_file
         self.pid = 0
         self.tails: dict[Stream, Tail] = {"stdout": Tail(), "stderr": Tail()}
-        self._lines: dict[Stream, Lines] = {
-            name: Lines(functools.partial(self._prefix, name)) for name in self.tails
-        }
+        self._lines = {name: Lines(self._prefix) for name in self.tails}
         self._ends: dict[Stream, int] = {}
         self._pumps: set[asyncio.Task[None]] = set()
         self._idle: set[Stream] = set()
@@ -259,7 +256,7 @@ class Capture:
         finally:
             self._idle.discard(name)
 
-    def _prefix(self, stream: Stream) -> bytes:
+    def _prefix(self) -> bytes:
         source, settings = self._source, self._settings
         time = ""
         if settings.timestamp or (settings.prefix and "time" in settings.prefix):
@@ -267,7 +264,6 @@ class Capture:
         if settings.prefix is not None:
             text = Template(settings.prefix).safe_substitute(
                 role=source.role,
-                role_name=source.role,
                 rank=source.rank,
                 local_rank=source.local_rank,
                 host=source.host,
@@ -276,7 +272,8 @@ class Capture:
             )
         else:
             host = f" {source.host}" if settings.several_hosts else ""
-            text = f"{time} " * settings.timestamp + f"[{source.role} {source.rank}{host}] "
+            stamp = f"{time} " if settings.timestamp else ""
+            text = f"{stamp}[{source.role} {source.rank}{host}] "
         if settings.colour and text:
             text = f"\x1b[{_COLOURS[source.colour % len(_COLOURS)]}m{text}\x1b[0m"
         return text.encode(errors="backslashreplace")

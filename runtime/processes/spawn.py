@@ -148,7 +148,6 @@ def start(
     argv: Sequence[str],
     *,
     env: Mapping[str, str] | None = None,
-    cwd: str | None = None,
     streams: Streams = INHERIT,
     pass_fds: Sequence[int] = (),
     tied: bool = False,
@@ -156,14 +155,13 @@ def start(
     """Start a program in a session of its own and give its pid, which the caller must wait for. `tied`: it is killed
     when the calling thread ends.
 
-    Raises `OSError` (with the program's or the directory's name) when it cannot be started.
+    Raises `OSError` (with the program's name) when it cannot be started.
     """
     if tied:
         argv = [sys.executable, "-ISc", _TIE, str(os.getpid()), *argv]
     process = subprocess.Popen(
         argv,
         env=None if env is None else dict(env),
-        cwd=cwd,
         stdin=subprocess.DEVNULL if streams.stdin is None else streams.stdin,
         stdout=streams.stdout,
         stderr=streams.stderr,
@@ -263,6 +261,12 @@ def own_process() -> tuple[int, int]:
     return found.pid, found.started
 
 
+def is_gone(pid: int) -> bool:
+    """Whether a process has ended, reaped or not."""
+    info = look_at(pid)
+    return info is None or info.state in "ZX"
+
+
 def lives(info: ProcessInfo) -> bool:
     """Whether that very process still runs."""
     now = look_at(info.pid)
@@ -273,7 +277,7 @@ def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[ProcessInfo]:
     """Send a process the signal `number` if it has a handler for that, else SIGTERM.
 
     A shell passes no signal on, so its programs are asked, too. Gives all that were asked."""
-    info, inner, caught = look_at(pid), [], 0
+    info, inner = look_at(pid), []
     try:
         with open(f"/proc/{pid}/status", "rb") as file:
             caught = int(file.read().partition(b"SigCgt:")[2].partition(b"\n")[0] or b"0", 16)
@@ -283,10 +287,10 @@ def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[ProcessInfo]:
         os.kill(pid, signal.SIGCONT)  # a stopped one could not heed it
     except OSError:  # it has ended, or does not let us look
         send_signal(pid, signal.SIGTERM)
-    return [
-        *([info] if info else []),
-        *(one for child in inner for one in ask_to_stop(child, number)),
-    ]
+    asked = [info] if info else []
+    for child in inner:
+        asked += ask_to_stop(child, number)
+    return asked
 
 
 def children(pid: int) -> list[int]:
@@ -312,14 +316,14 @@ def _everybody() -> Iterable[ProcessInfo]:
 
 def descendants(pid: int | None = None) -> list[ProcessInfo]:
     """All living processes below `pid` (default: us)."""
-    skip = set[int]()
+    seen = set[int]()
     found: list[ProcessInfo] = []
     queue = [os.getpid() if pid is None else pid]
     while queue:
         for child in children(queue.pop()):
-            if child in skip:
+            if child in seen:
                 continue
-            skip.add(child)
+            seen.add(child)
             queue.append(child)
             info = look_at(child)
             if info is not None and info.state not in "ZX":

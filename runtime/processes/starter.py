@@ -26,8 +26,9 @@ from runtime.processes.watch import Watch
 
 logger = logging.getLogger(__name__)
 
+_FORK_S = 30.0
 _SET_FOR_EACH = frozenset(("PYTHONUNBUFFERED", "PYTHONFAULTHANDLER"))
-"""What these ask for every worker does by itself."""
+"""These need no zygote of their own: every worker does by itself what they ask for."""
 _READ_AT_IMPORT = (
     *READ_AT_START,
     *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "NUMEXPR_", "ATEN_"),
@@ -88,7 +89,7 @@ class _Zygote:
             self.close()
             raise _ZygoteLost(answer["reason"])
 
-    async def fork(self, workers: Sequence[NewWorker], timeout: float) -> list[int]:
+    async def fork(self, workers: Sequence[NewWorker]) -> list[int]:
         """Their pids: fewer than `workers` when no more processes could be had. Raises `_ZygoteLost`;
         none of them runs then."""
         begin, let_begin = os.pipe()
@@ -99,7 +100,7 @@ class _Zygote:
             for worker in workers:
                 orders.append(child.pack_order(worker.order))
                 fds += [orders[-1], worker.stdin or nothing, worker.stdout, worker.stderr]
-            answer = await self._ask({"op": "spawn"}, [*fds, begin], timeout, "forking")
+            answer = await self._ask({"op": "spawn"}, [*fds, begin], _FORK_S, "forking")
             pids: list[int] = answer["pids"]
             os.write(let_begin, bytes(len(pids)))
         finally:
@@ -137,8 +138,8 @@ class _Zygote:
 class Starter:
     """Starts workers on this host. Used on the event loop's thread; `close` ends its zygotes."""
 
-    def __init__(self, *, preload_timeout_s: float = 120.0, fork_timeout_s: float = 30.0) -> None:
-        self._preload_timeout_s, self._fork_timeout_s = preload_timeout_s, fork_timeout_s
+    def __init__(self, *, preload_timeout_s: float = 120.0) -> None:
+        self._preload_timeout_s = preload_timeout_s
         self._spare: _Zygote | None = None
         self._zygotes: dict[_Recipe, _Zygote] = {}
         self._locks: dict[_Recipe, asyncio.Lock] = {}
@@ -182,10 +183,10 @@ class Starter:
         orders = [worker.order for worker in workers]
         parent = await self._zygote(orders)
         try:
-            pids = await parent.fork(workers, self._fork_timeout_s)
+            pids = await parent.fork(workers)
         except _ZygoteLost:  # it was killed just now: another one does as well
             parent = await self._zygote(orders)
-            pids = await parent.fork(workers, self._fork_timeout_s)
+            pids = await parent.fork(workers)
         return pids + [_exec(sys.executable, worker) for worker in workers[len(pids) :]]
 
     async def exec(self, python: str, workers: Sequence[NewWorker]) -> list[int]:

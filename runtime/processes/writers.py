@@ -37,8 +37,8 @@ def has_orphan(path: str) -> bool:
         words = (
             os.fsdecode(spawn.command_of(pid)).split("\0") if info and info.session == pid else []
         )
-        if len(words) > 5 and (words[2], words[4]) == (_CODE, path):
-            trainer = spawn.look_at(int(words[5]))
-            if trainer is None or trainer.state in "ZX":
+        if len(words) > 5:
+            _, _, code, _, written, trainer = words[:6]
+            if (code, written) == (_CODE, path) and spawn.is_gone(int(trainer)):
                 return True
     return False

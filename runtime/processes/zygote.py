@@ -52,9 +52,10 @@ def start(env: Mapping[str, str]) -> Started:
     """Start a zygote as a child of this process, with `env`. Raises `OSError`."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
+        code = spawn.bootstrap(__name__, theirs.fileno(), os.getpid())
         try:
             pid = spawn.start(
-                [sys.executable, "-c", spawn.bootstrap(__name__, theirs.fileno())],
+                [sys.executable, "-c", code],
                 env=env,
                 streams=spawn.Streams(stdout=2, stderr=2),  # imports' prints are no worker's output
                 pass_fds=[theirs.fileno()],
@@ -62,7 +63,6 @@ def start(env: Mapping[str, str]) -> Started:
         except OSError:
             ours.close()
             raise
-    ours.send(json.dumps({"agent_pid": os.getpid()}).encode())
     return Started(pid, ours.detach())
 
 
@@ -76,18 +76,16 @@ def first_env() -> dict[str, str]:
     return {**os.environ, **tunables(os.environ)}
 
 
-def main(control_fd: int) -> None:
+def main(control_fd: int, agent_pid: int) -> None:
     """Serve until the agent closes its end. In a forked worker this never returns."""
     for number in (signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS):
         signal.signal(number, signal.SIG_IGN)  # the launcher's business; workers get theirs back
     child.restore_path()
-    control = socket.socket(fileno=control_fd)
-    hello = json.loads(socket.recv_fds(control, _MESSAGE_BYTES, 0)[0])
-    if not spawn.die_with_parent(hello["agent_pid"]):
+    if not spawn.die_with_parent(agent_pid):
         return
     for name in WARM:
         child.import_quietly(name)
-    order = _Zygote(control).serve()
+    order = _Zygote(socket.socket(fileno=control_fd), agent_pid).serve()
     if order is not None:
         child.end(child.become(order))
 
@@ -95,9 +93,8 @@ def main(control_fd: int) -> None:
 class _Zygote:
     """The serving loop. `serve` returns None at the end, and in each forked worker its order."""
 
-    def __init__(self, control: socket.socket) -> None:
-        self._control = control
-        self._agent_pid = os.getppid()
+    def __init__(self, control: socket.socket, agent_pid: int) -> None:
+        self._control, self._agent_pid = control, agent_pid
 
     def serve(self) -> child.Order | None:
         while True:

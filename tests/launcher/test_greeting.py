@@ -101,13 +101,12 @@ def test_a_hello_comes_back_from_its_frame() -> None:
 @pytest.mark.parametrize(
     "frame",
     [
-        None,
         Frame(Kind.STDOUT, b"hello"),
         Frame(Kind.EVENT, msgpack.packb({"event": "end"})),
         Frame(Kind.EVENT, msgpack.packb({"event": "hello", "hostname": "x"})),
         Frame(Kind.EVENT, msgpack.packb({"event": "hello", **OWN._asdict(), "addresses": [1]})),
     ],
 )
-def test_what_is_no_greeting_is_refused(frame: Frame | None) -> None:
+def test_what_is_no_greeting_is_refused(frame: Frame) -> None:
     with pytest.raises(WireError, match="no greeting"):
         read_hello(frame)

@@ -128,7 +128,9 @@ def _init(spec: WorkerSpec, device: str) -> None:
 
 
 def _check_matmul(spec: WorkerSpec, device: str) -> None:
-    """Multiply by a permutation: the right answer is known exactly, whatever the hardware's rounding."""
+    """Multiply by a permutation: the right answer is known exactly, whatever the hardware's rounding.
+
+    The entry's module may have chosen a low precision, so the numbers are such that bfloat16 holds them."""
     import torch
 
     limit = min(_CHECK_S, spec.start_timeout_s)
@@ -136,8 +138,8 @@ def _check_matmul(spec: WorkerSpec, device: str) -> None:
 
     def multiply() -> None:
         n = _MATMUL_SIZE
-        values = torch.arange(n * n, dtype=torch.float32, device=device).reshape(n, n) % 1024
-        swap = torch.eye(n, device=device).flip(0)
+        values = torch.arange(n * n, dtype=torch.float32, device=device).reshape(n, n) % 251
+        swap = torch.eye(n, dtype=torch.float32, device=device).flip(0)
         found.append(bool(torch.equal(swap @ values, values.flip(0))))
 
     _ends_within(limit, "runtime-node-check", multiply)
@@ -152,7 +154,7 @@ def _check_all_reduce(spec: WorkerSpec, device: str) -> None:
 
     limit = min(_CHECK_S, spec.start_timeout_s)
     size, rank = dist.get_world_size(), dist.get_rank()
-    value = torch.full((1024,), float(rank + 1), device=device)
+    value = torch.full((1024,), rank + 1, dtype=torch.int64, device=device)
     try:
         work = dist.all_reduce(value, async_op=True)
         if work is not None:
@@ -162,7 +164,7 @@ def _check_all_reduce(spec: WorkerSpec, device: str) -> None:
             f"node check: the all-reduce of {size} ranks failed in {_where(spec)} "
             f"(limit {limit:g} s): {error}"
         ) from error
-    expected = size * (size + 1) / 2
+    expected = size * (size + 1) // 2
     if not bool((value == expected).all()):
         raise RuntimeFault(
             f"node check: the all-reduce gave a wrong result in {_where(spec)}: "

@@ -97,3 +97,17 @@ def test_threads_for_handlers_use_the_device_of_their_rank(
     torch.cuda.device_count.return_value = 1  # each rank sees its own only
     process_group.use_device(_spec(tmp_path))
     torch.cuda.set_device.assert_called_once_with(0)
+
+
+def test_the_node_check_passes_whatever_precision_the_entrys_module_has_set(tmp_path: Path) -> None:
+    import torch  # the real one
+
+    spec = replace(_spec(tmp_path, "CPU"), node_check=True, init_process_group=False)
+    torch.set_default_dtype(torch.bfloat16)
+    torch.set_float32_matmul_precision("medium")
+    try:
+        with process_group.opened(spec):
+            pass
+    finally:
+        torch.set_default_dtype(torch.float32)
+        torch.set_float32_matmul_precision("highest")

@@ -136,7 +136,7 @@ def _module_program(found: ModuleSpec, entry: Entry) -> Program:
 
 
 def _program(code: types.CodeType, main: types.ModuleType, source: bytes) -> Program:
-    return Program(code, main, top_level_rpc_names(source), b"from_env" in source)
+    return Program(code, main, top_level_rpc_names(source), b"Node.from_env" in source)
 
 
 def run_program(program: Program) -> None:

@@ -141,7 +141,7 @@ def test_the_functions_that_a_script_will_declare_are_known_before_it_runs(
 def test_a_script_that_makes_its_own_node_is_recognised(tmp_path: Path) -> None:
     path = write(tmp_path, "ep_own.py", "from runtime import Node\n# Node.from_env()")
     assert entrypoint.prepare_script(Entry("script", str(path))).own_node
-    path = write(tmp_path, "ep_plain.py", "pass")
+    path = write(tmp_path, "ep_plain.py", "settings = Settings.from_env()")
     assert not entrypoint.prepare_script(Entry("script", str(path))).own_node
 
 

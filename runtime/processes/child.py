@@ -23,6 +23,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from runtime import syscalls
@@ -91,13 +92,12 @@ def end(code: int) -> NoReturn:
     would write to nearly every page that a forked worker shares with its zygote: most of a second of
     a core with torch loaded. `multiprocessing` ends its children in this way, too.
     """
-    try:
-        threading._shutdown()  # type: ignore[attr-defined,unused-ignore]
-        atexit._run_exitfuncs()
-        for stream in (sys.stdout, sys.stderr):
+    threading._shutdown()  # type: ignore[attr-defined,unused-ignore]
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        # Nobody reads it any more, or the program has closed or replaced it.
+        with suppress(OSError, ValueError, AttributeError):
             stream.flush()
-    except OSError:  # nobody reads our output any more
-        pass
     os._exit(code & 0xFF)
 
 

@@ -161,9 +161,8 @@ class Tail:
 
     def lines(self, count: int = 50) -> list[str]:
         """At most `count`, oldest first; undecodable bytes are shown as escapes."""
-        text = b"".join(self._chunks).decode(errors="backslashreplace")
-        lines = [line.rpartition("\r")[2] for line in text.rstrip().split("\n")]
-        return [line for line in lines if line.strip()][-count:]
+        states = map(_last_state, b"".join(self._chunks).rstrip().split(b"\n"))
+        return [state.decode(errors="backslashreplace") for state in states if state][-count:]
 
 
 class Capture:

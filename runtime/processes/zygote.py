@@ -55,7 +55,7 @@ def start(env: Mapping[str, str]) -> Started:
         code = spawn.bootstrap(__name__, theirs.fileno(), os.getpid())
         try:
             pid = spawn.start(
-                [sys.executable, "-c", code],
+                [sys.executable, "-u", "-c", code],  # unbuffered for the C library's printf, too
                 env=env,
                 streams=spawn.Streams(stdout=2, stderr=2),  # imports' prints are no worker's output
                 pass_fds=[theirs.fileno()],

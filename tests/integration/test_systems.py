@@ -38,6 +38,16 @@ def test_a_safe_path_and_sigpipe_are_as_without_a_launcher(write, shell):
     assert shell("peer-runtime launch -q --no-python sh -c 'yes | head -1'") == "[default 0] y\n"
 
 
+def test_what_c_code_prints_is_not_lost(write, shell):
+    write("t.py", "import ctypes; ctypes.CDLL(None).puts(b'from C')")
+    assert shell("env -u PYTHONUNBUFFERED peer-runtime launch -q t.py") == "[default 0] from C\n"
+
+
+def test_a_script_may_close_or_drop_its_streams(write, shell):
+    write("t.py", "import sys\nwith open('log', 'w') as sys.stdout: print(1)\nsys.stderr = None")
+    assert shell("peer-runtime launch -q t.py") == ""
+
+
 def test_a_python_as_condas_runs_a_job(write, shell):
     write(
         "sitecustomize.py",

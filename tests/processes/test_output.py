@@ -122,6 +122,12 @@ def test_a_tail_shows_undecodable_bytes_as_escapes_and_a_bar_at_its_last_state()
     assert tail.lines() == ["caf\\xe9", " 20%"]
 
 
+def test_a_tail_keeps_lines_that_end_with_a_carriage_return() -> None:
+    tail = Tail()
+    tail.feed(b"first\r\n 10%\r 20%\r\nlast\r\n")
+    assert tail.lines() == ["first", " 20%", "last"]
+
+
 BOTH: frozenset[str] = frozenset(("stdout", "stderr"))
 
 

@@ -121,6 +121,10 @@ def _export(shelf: Shelf, arguments: Namespace) -> int:
             f"step {step} was saved as bytes, which are exported as they are: no --key, no .safetensors"
         )
     value = shelf.restore(key and {key: None}, step, 0, 1) if is_state else shelf.load(step)
+    if key and not isinstance(value, Mapping):
+        raise MisuseError(
+            f"step {step} holds a {type(value).__name__}, which has no keys: no --key"
+        )
     try:
         with open(f"{out}.part", "wb") as file:
             if is_state:

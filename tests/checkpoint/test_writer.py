@@ -360,6 +360,12 @@ def test_the_command(tmp_path, capsys, monkeypatch):
     assert not list(tmp_path.glob("c/*"))
 
 
+def test_only_a_dict_is_exported_by_key(tmp_path, capsys):
+    save(tmp_path, [1])
+    assert main(["ckpt", "export", str(tmp_path), str(tmp_path / "a.pt"), "--key", "model"])
+    assert "no --key" in capsys.readouterr().err
+
+
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_torch_s_saves_may_overlap_and_keep_an_optimizer_s_moments(tmp_path):
     import torch.distributed.checkpoint as dcp

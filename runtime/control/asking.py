@@ -3,7 +3,6 @@
 A question keeps its number when it has to be sent again, so that it is run once. When its time is up it
 is withdrawn, and the withdrawal brings either the reason in words or an answer that was just in time:
 nobody is both counted as arrived and told that it timed out, unless the control plane does not answer at all.
-
 """
 
 from __future__ import annotations
@@ -49,6 +48,7 @@ class Asker:
         self._open: set[int] = set()
         self._carried: set[asyncio.Future[Any]] = set()
         self._given_up = deque[int](maxlen=64)
+        """The latest ones, to be told again to a new master."""
         self._moves = 0
 
     def moved(self) -> None:
@@ -100,7 +100,10 @@ class Asker:
         started = clock()
         deadline = None if timeout is None else started + timeout
         say_at = None if quiet else started + _SAY_AFTER_S
-        backoff, unreachable_since = Backoff(self._random, limit=0.5), dict[int, float]()
+        backoff = Backoff(self._random, limit=0.5)
+        unreachable_since: dict[
+            int, float
+        ] = {}  # by `_moves`: patience starts anew with each master
         future = self._send(number, command)
         try:
             while True:
@@ -154,7 +157,6 @@ class Asker:
             await asyncio.wait({future}, timeout=_WITHDRAW_S)
             if future.cancelled():  # the master has moved
                 await asyncio.wait({future := self._send(number, command)}, timeout=_WITHDRAW_S)
-
             if not future.done() or _unreachable(future):
                 return None
             reply: dict[str, Any] = _unpack(future.result())
@@ -164,11 +166,10 @@ class Asker:
             self._open.discard(number)
 
 
-def _gone(future: asyncio.Future[Any]) -> BaseException:
+def _gone(future: asyncio.Future[Any]) -> PeerLostError:
     """What is raised when the control plane has been `_unreachable` for too long."""
-    error = None if future.cancelled() else future.exception()
-    if not isinstance(error, PeerLostError):
-        return asyncio.CancelledError()
+    error = future.exception()
+    assert isinstance(error, PeerLostError)
     text = f"the control plane's agent is gone: {error}"
     return PeerLostError(text, error.peer, error.role, error.rank, error.host, error.cause)
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from runtime.control.messages import Operation, asked, flag, listed, operation, text
 from runtime.errors import BarrierBroken, MisuseError
-from runtime.machine import Call, Effect, Emit, Fail, Message, Reply
+from runtime.machine import Call, Effect, Fail, Message, Reply
 
 EVERYBODY = "*"
 """The scope that holds every actor of the job."""
@@ -220,7 +220,6 @@ class Barrier:
         effects: list[Effect] = []
         for key in [key for key in self._arrived if key[0] in (role, EVERYBODY)]:
             if (broken := self._broken(key)) is not None:  # "*" does not miss a visitor
-                effects.append(Emit({"kind": "barrier broken", "reason": broken.reason}))
                 effects += [Fail(call, broken) for call in self._forget(key)]
         return effects
 

@@ -1,17 +1,16 @@
 """Stands in front of the control plane, and keeps what need not be an entry: questions and heartbeats. Pure.
 
 None of its own state is needed for the job to go on. Clients repeat their questions, and agents beat again; so a
-master that is made from a plane's dump only has to give every agent a new lease.
+new master, which has a copy of the plane, only has to give every agent a new lease.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from itertools import islice
-from math import inf
 from typing import Any, NamedTuple
 
-from runtime.control.messages import mapping, whole
+from runtime.control.messages import asked, mapping, whole
 from runtime.control.plane import Plane
 from runtime.machine import Call, Changed, Effect, Emit, Fail, Later, Message, Reply
 
@@ -38,23 +37,20 @@ class Master:
         self._steps: dict[str, int] = {}
 
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        if call is not None:
-            try:
-                effects = self.plane.refusal(call) or self._without_entry(message, call, now)
-            except Exception as error:  # noqa: BLE001 - it ends this request only
-                return [Fail(call, error)]
-            if effects is not None:
-                return effects
+        call = asked(message, call)
+        try:
+            effects = self.plane.refusal(call) or self._without_entry(message, call, now)
+        except Exception as error:  # noqa: BLE001 - it ends this request only
+            return [Fail(call, error)]
+        if effects is not None:
+            return effects
         return self._after(self.plane.handle(message, call, now), now)
 
     def tick(self, now: float) -> list[Effect]:
         due = self.plane.deadline()
         effects = self._after(self.plane.tick(now), now) if due is not None and due <= now else []
         for agent in [agent for agent, at in self._seen.items() if at + self._timeout <= now]:
-            if self._seen.pop(agent) == -inf:  # after `load`, its lease begins now
-                self._seen[agent] = now
-            else:
-                effects += self.lost(agent, "host unreachable", now)
+            effects += self.lost(agent, "host unreachable", now)
         return effects
 
     def deadline(self) -> float | None:
@@ -72,22 +68,11 @@ class Master:
         question = self._waiting.get(call.client, {}).get(call.id)
         return question.later.why if question else self.plane.why(call)
 
-    def dump(self) -> dict[str, Any]:
-        return self.plane.dump()
-
-    def load(self, state: dict[str, Any]) -> None:
-        self.plane.load(state)
-        self.take_over({}, -inf)
-
     def take_over(self, seen: dict[str, float], now: float) -> None:
         """Begin anew with the plane as it is. Leases count from now, but for an agent that was last `seen` earlier."""
         self._waiting, self._by_topic = {}, {}
-        self._seen = OrderedDict(
-            sorted(
-                ((agent, seen.get(agent, now)) for agent in self.plane.agents),
-                key=lambda item: item[1],
-            )
-        )
+        leases = [(agent, seen.get(agent, now)) for agent in self.plane.agents]
+        self._seen = OrderedDict(sorted(leases, key=lambda lease: lease[1]))
 
     def _without_entry(self, command: Message, call: Call, now: float) -> list[Effect] | None:
         """None: the command is an entry."""

@@ -5,7 +5,6 @@ that was lost. `apply` is the only way in, and what it does depends on nothing b
 the same entries on another voter give the same state, waiting callers included. `handle`, `tick`, `cancelled`
 and `lost` make one each.
 
-
 A command carries a `Call`, (client, number), that stays the same when it is sent again. The plane
 keeps each answer until the client no longer asks for it: every command brings the numbers that are
 still `open` over there, and whatever is lower and not among them is forgotten and never run again.
@@ -18,7 +17,7 @@ was lost is fenced: nothing that it says later is heard.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
@@ -35,6 +34,8 @@ from runtime.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
 
 _FENCED_KEPT = 4096
 """Lost processes that are remembered; the oldest are forgotten first."""
+_LISTENERS = ("barrier", "commits")
+"""The machines that are told of each "member" event."""
 
 
 class Entry(NamedTuple):
@@ -85,11 +86,9 @@ class Plane:
     withdrawal that comes too late hands over the answer: a wait is either withdrawn or answered.
     """
 
-    def __init__(
-        self, machines: Mapping[str, Machine], *, listeners: Sequence[str] = ("barrier", "commits")
-    ) -> None:
+    def __init__(self, machines: Mapping[str, Machine]) -> None:
         self._machines = dict(machines)
-        self._listeners = [name for name in listeners if name in machines]
+        self._listeners = [name for name in _LISTENERS if name in machines]
         self._clients: dict[str, _Client] = {}
         self._fenced: dict[str, str] = {}
         self._stamp = 0.0
@@ -122,8 +121,8 @@ class Plane:
             return self._apply_tick(now)
         if entry.kind == "lost":
             return self._apply_lost(entry.peer, entry.cause, now)
+        assert entry.call is not None
         if entry.kind == "cancelled":
-            assert entry.call is not None
             return self._apply_cancelled(entry.call, now)
         assert entry.message is not None
         return self._apply_message(entry.message, entry.call, now)
@@ -131,7 +130,7 @@ class Plane:
     # -- the machine --------------------------------------------------------------------------
 
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        return self.apply(Entry("message", now, message, call))
+        return self.apply(Entry("message", now, message, asked(message, call)))
 
     def tick(self, now: float) -> list[Effect]:
         return self.apply(Entry("tick", now))
@@ -167,7 +166,6 @@ class Plane:
 
     def load(self, state: dict[str, Any]) -> None:
         self._stamp = state["stamp"]
-
         self.agents, self.is_over = dict(state["agents"]), state["is_over"]
         self._fenced = dict(state["fenced"])
         self._clients = {}
@@ -179,9 +177,7 @@ class Plane:
 
     # -- commands -----------------------------------------------------------------------------
 
-    def _apply_message(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        if call is None:
-            return self._run(message, None, now)
+    def _apply_message(self, message: Message, call: Call, now: float) -> list[Effect]:
         if call.client in self._fenced:
             return self.refusal(call)
         client = self._clients.setdefault(call.client, _Client())
@@ -190,8 +186,7 @@ class Plane:
             return effects
         if call.id in client.answers:
             return effects + _repeated(call, client.answers[call.id])
-        effects += self._run(message, call, now)
-        return effects
+        return effects + self._run(message, call, now)
 
     def _acknowledge(
         self, client: _Client, message: Message, call: Call, now: float
@@ -212,7 +207,7 @@ class Plane:
             effects += self._sift(cancelled, now)
         return effects
 
-    def _run(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _run(self, message: Message, call: Call, now: float) -> list[Effect]:
         try:
             if message.get("op") == "ask":
                 name = text(message, "machine")
@@ -222,21 +217,17 @@ class Plane:
                     )
                 effects = self._machines[name].handle(mapping(message, "message"), call, now)
             else:
-                name, effects = "", self._own(message, asked(message, call), now)
+                name, effects = "", self._withdraw(message, call, now)
         except Exception as error:  # noqa: BLE001 - a user's odd argument must end nothing but its request
-            if call is None:
-                return [Emit({"kind": "refused", "reason": str(error)})]
             name, effects = "", [Fail(call, error)]
-        if call is not None:
-            # Until an effect answers it; `_sift` takes it out again.
-            self._clients[call.client].waiting[call.id] = name
+        # Until an effect answers it; `_sift` takes it out again.
+        self._clients[call.client].waiting[call.id] = name
         return self._sift(effects, now)
 
-    def _own(self, message: Message, call: Call, now: float) -> list[Effect]:
-        """The plane's own operations."""
-        op, about = message.get("op"), Call(call.client, whole(message, "id"))
-        if op != "withdraw":
+    def _withdraw(self, message: Message, call: Call, now: float) -> list[Effect]:
+        if (op := message.get("op")) != "withdraw":
             raise MisuseError(f"the plane has no operation {op!r}; it has ask, withdraw")
+        about = Call(call.client, whole(message, "id"))
         why, answer = self.why(about), self._clients[call.client].answers.get(about.id)
         if answer is not None:
             return [Reply(call, {"why": why, "answer": answer})]

@@ -1,4 +1,4 @@
-"""What users call: `barrier`, `kv`, `members`, `master`, each plain and as `…_async`.
+"""What users call: `barrier`, `lock`, `kv`, `members`, `master`, each plain and as `…_async`.
 
 They find the control client of this process in `peer.context`. The plain ones are for training loops and
 may be called on any thread but the runtime's own loop; the async ones work on any loop.
@@ -136,7 +136,6 @@ async def members_async(timeout: float | None = None) -> list[Member]:
 
 def master() -> Member:
     """The agent that holds the control plane at the moment, as a `Member`. The key in its address is a public one."""
-
     return _client().master()
 
 

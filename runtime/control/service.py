@@ -1,7 +1,7 @@
 """The control plane at work in the process that hosts it: commands in, answers and events out.
 
-One `Driver` runs the `Master`. What comes in by RPC, from the hosting agent itself and from the clock all goes through
-the driver's inbox, in order.
+One `Driver` runs the `Master`, or in an agent the `Replica` around it. What comes in by RPC, from the hosting agent itself
+and from the clock all goes through the driver's inbox, in order.
 
 Its clock leaves out the time during which this process did not run (a stopped process, a suspended machine): nobody
 loses a lease because the control plane slept.
@@ -73,7 +73,6 @@ class ControlService(Service):
         """How far the workers of the hosting agent are: asked at each heartbeat."""
         self._senders: dict[str, Message] = {}
         """The agents that replication has had to do with. They stay within reach when lost: a voter votes until it is replaced."""
-
         self._driver: Driver | None = None
         self._waiting: dict[Call, list[asyncio.Future[Any]]] = {}
 
@@ -122,8 +121,9 @@ class ControlService(Service):
         self._waiting.setdefault(call, []).append(future)
         future.add_done_callback(lambda done: self._forget(call, done))
         # A replicated master wakes several times a second anyway, and takes all heartbeats together then.
-        beats = isinstance(self._master, Replica) and len(self._master.voters) > 1
-        self._running_driver().handle(command, call, wake=not (beats and is_heartbeat(command)))
+        replicated = isinstance(self._master, Replica) and len(self._master.voters) > 1
+        can_wait = replicated and is_heartbeat(command)
+        self._running_driver().handle(command, call, wake=not can_wait)
         return future
 
     def _forget(self, call: Call, future: asyncio.Future[Any]) -> None:
@@ -195,7 +195,5 @@ class ControlService(Service):
             # Not in this turn: the answer to its own `leave` is still on its way out.
             loop = asyncio.get_running_loop()
             loop.call_later(_ANSWER_FIRST_S, self._endpoint.lose, event["peer"], event["cause"])
-        elif event.get("kind") == "refused":
-            logger.warning("the control plane refused a message: %s", event["reason"])
         if self._on_emit is not None:
             self._on_emit(event)

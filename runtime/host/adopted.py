@@ -57,37 +57,30 @@ async def run(
     """Be the agent of this host until its ranks have gone. `notify` gets the events "listening" (of the control plane)
     and "ready"; `told_control` gives the control plane's address to the others, None where nobody will."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # sent to all of a job: its ranks decide
-    if assignment.node_rank == 0:
-        await _conduct(assignment, endpoint, notify)
-    elif (address := await told_control()) is not None:
-        await _follow(assignment, endpoint, notify, address)
-
-
-async def _conduct(assignment: Assignment, endpoint: Endpoint, notify: Notify) -> None:
-    tie = Tie(assignment, endpoint, None)
+    is_first = assignment.node_rank == 0
+    master = None if is_first else await told_control()
+    if master is None and not is_first:
+        return
+    tie = Tie(assignment, endpoint, master)
     saves = Saves(assignment.job_dir, tie.client.ask, _log_event)
     async with tie, saves, Adopted(assignment, tie.control, notify) as adopted:
         adopted.spawn(tie.run(adopted), "wanted")
-        notify({"event": "listening", "peer": endpoint.peer, "address": endpoint.address.address})
+        if is_first:
+            address = endpoint.address.address
+            notify({"event": "listening", "peer": endpoint.peer, "address": address})
         await adopted.ended
-        try:
-            await tie.client.ask("actors", {"op": "end", "quiet": True}, assignment.drain_timeout_s)
-        except TimeoutError:
-            members = await tie.client.ask("actors", {"op": "members"})
-            left = [member["name"] for member in members if member["code"] is None]
-            logger.warning("the control plane leaves %s behind", ", ".join(left))
-        await saves.drain(assignment.drain_timeout_s, of_all=True)
+        if is_first:
+            await _wait_for_other_hosts(tie, assignment.drain_timeout_s)
+        await saves.drain(assignment.drain_timeout_s, of_all=is_first)
 
 
-async def _follow(
-    assignment: Assignment, endpoint: Endpoint, notify: Notify, address: PeerAddress
-) -> None:
-    tie = Tie(assignment, endpoint, address)
-    saves = Saves(assignment.job_dir, tie.client.ask, _log_event)
-    async with tie, saves, Adopted(assignment, tie.control, notify) as adopted:
-        adopted.spawn(tie.run(adopted), "wanted")
-        await adopted.ended
-        await saves.drain(assignment.drain_timeout_s, of_all=False)
+async def _wait_for_other_hosts(tie: Tie, timeout: float) -> None:
+    try:
+        await tie.client.ask("actors", {"op": "end", "quiet": True}, timeout)
+    except TimeoutError:
+        members = await tie.client.ask("actors", {"op": "members"})
+        left = [member["name"] for member in members if member["code"] is None]
+        logger.warning("the control plane leaves %s behind", ", ".join(left))
 
 
 def _log_event(event: Mapping[str, Any]) -> None:

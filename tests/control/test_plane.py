@@ -45,8 +45,8 @@ class TestPlane(MachineContract):
 
     def test_an_unknown_operation_is_refused_and_changes_nothing(self) -> None:
         for machine, _, _, now in self.points():
-            (failed,) = machine.handle({"op": "no such thing"}, None, now)
-            assert "must be asked" in str(failed)
+            with pytest.raises(MisuseError, match="must be asked"):
+                machine.handle({"op": "no such thing"}, None, now)
 
 
 def _plane() -> Plane:
@@ -185,9 +185,6 @@ def test_unknown_machines_and_operations_are_named() -> None:
     assert "no machine 'queue'; there are actors, barrier" in str(failed)
     (failed,) = plane.handle({"op": "dance", "id": 1}, Call(_A, 2), 0)
     assert "the plane has no operation 'dance'; it has ask, withdraw" in str(failed)
-    (refused,) = plane.handle({"op": "ask", "machine": "kv", "message": {"op": "get"}}, None, 0)
-    assert isinstance(refused, Emit)
-    assert refused.event["kind"] == "refused"
 
 
 def test_log_time_never_goes_back() -> None:

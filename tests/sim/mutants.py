@@ -44,7 +44,7 @@ MUTANTS = {
     "master gives no host up": (Master._after, '== "agent"', "is None"),
     "master ignores heartbeats": (Master._own, "self._seen.pop(client, None) is not None", "False"),
     "master wakes one question only": (Master._after, "(topic, ()))", "(topic, ()))[:1]"),
-    "a new master gives no leases": (Master.tick, "== -inf", "is None"),
+    "a new master gives no leases": (Master.take_over, "seen.get(agent, now)", "0.0"),
     "a dump forgets requests": (Actors.load, "Roster.of(state)", 'Roster.of(state | {"requests": []})'),
     "an agent is not told to stop": (Roster.stop, "self.wake(actor.node)", "pass"),
     "a new role reuses process names": (Roster.incarnate, "self.roles[actor.role].added", "0"),

@@ -43,7 +43,8 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
 
 
 def test_a_seed_decides_everything() -> None:
-    assert play(7).world.master.dump() == play(7).world.master.dump() != play(8).world.master.dump()
+    first, again, other = (play(seed).world.master.plane.dump() for seed in (7, 7, 8))
+    assert first == again != other
 
 
 @pytest.mark.timeout(0)

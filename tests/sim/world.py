@@ -87,9 +87,10 @@ class World:
         return effects
 
     def replace_master(self) -> None:
-        state = msgpack.unpackb(msgpack.packb(self.master.dump()), strict_map_key=False)
+        state = msgpack.unpackb(msgpack.packb(self.master.plane.dump()), strict_map_key=False)
         self.master = self._master()
-        self.master.load(state)
+        self.master.plane.load(state)
+        self.master.take_over({}, self.now)
         self._deliver([])
 
     def _deliver(self, effects: list[Effect]) -> None:

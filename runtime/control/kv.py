@@ -22,7 +22,6 @@ from runtime.machine import Call, Changed, Effect, Later, Message, Reply
 class _Entry:
     value: Any
     version: int
-    expires: float | None = None
 
 
 class Kv:
@@ -37,6 +36,8 @@ class Kv:
 
     def __init__(self) -> None:
         self._entries: dict[str, _Entry] = {}
+        self._expires: dict[str, float] = {}
+        """Apart from the entries, since `deadline` is asked for at every command."""
         self._version = 0
         self._operations: dict[str, Operation] = {
             "get": self._get,
@@ -52,18 +53,13 @@ class Kv:
 
     def tick(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
-        expired = [
-            k for k, e in self._entries.items() if e.expires is not None and e.expires <= now
-        ]
-        for key in expired:
-            del self._entries[key]
+        for key in [key for key, at in self._expires.items() if at <= now]:
+            del self._entries[key], self._expires[key]
             effects += _changed(key)
         return effects
 
     def deadline(self) -> float | None:
-        return min(
-            (e.expires for e in self._entries.values() if e.expires is not None), default=None
-        )
+        return min(self._expires.values(), default=None)
 
     def cancelled(self, call: Call, now: float) -> list[Effect]:
         return []
@@ -78,11 +74,13 @@ class Kv:
         return {
             "version": self._version,
             "entries": {key: asdict(entry) for key, entry in self._entries.items()},
+            "expires": dict(self._expires),
         }
 
     def load(self, state: dict[str, Any]) -> None:
         self._version = state["version"]
         self._entries = {key: _Entry(**entry) for key, entry in state["entries"].items()}
+        self._expires = dict(state["expires"])
 
     # -- operations ---------------------------------------------------------------------------
 
@@ -90,22 +88,24 @@ class Kv:
         return [Reply(asked(message, call), self._facts(_key(message), now))]
 
     def _put(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        key, ttl_s = _key(message), seconds(message, "ttl_s")
+        call, key, ttl_s = asked(message, call), _key(message), seconds(message, "ttl_s")
         self._check(message, key, now)
         self._version += 1
-        expires = None if ttl_s is None else now + ttl_s
-        self._entries[key] = _Entry(message.get("value"), self._version, expires)
-        effects = _changed(key)
-        return effects if call is None else [Reply(call, {"version": self._version}), *effects]
+        self._entries[key] = _Entry(message.get("value"), self._version)
+        if ttl_s is None:
+            self._expires.pop(key, None)
+        else:
+            self._expires[key] = now + ttl_s
+        return [Reply(call, {"version": self._version}), *_changed(key)]
 
     def _delete(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        key = _key(message)
+        call, key = asked(message, call), _key(message)
         self._check(message, key, now)
-        found = self._live(key, now) is not None
-        if found:
-            del self._entries[key]
-        effects = _changed(key) if found else []
-        return effects if call is None else [Reply(call, {"deleted": found}), *effects]
+        if self._live(key, now) is None:
+            return [Reply(call, {"deleted": False})]
+        del self._entries[key]
+        self._expires.pop(key, None)
+        return [Reply(call, {"deleted": True}), *_changed(key)]
 
     def _watch(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         call, key, since = asked(message, call), _key(message), whole(message, "since", 0)
@@ -119,10 +119,8 @@ class Kv:
 
     def _live(self, key: str, now: float) -> _Entry | None:
         """The entry of a key. What has expired is gone, even before a tick takes it away."""
-        entry = self._entries.get(key)
-        if entry is None or (entry.expires is not None and entry.expires <= now):
-            return None
-        return entry
+        expired = key in self._expires and self._expires[key] <= now
+        return None if expired else self._entries.get(key)
 
     def _version_of(self, key: str, now: float) -> int:
         entry = self._live(key, now)
@@ -144,7 +142,7 @@ class Kv:
         entry = self._live(key, now)
         if entry is None:
             return {"value": None, "version": 0, "lease": None}
-        left = None if entry.expires is None else entry.expires - now
+        left = self._expires[key] - now if key in self._expires else None
         return {"value": entry.value, "version": entry.version, "lease": left}
 
 

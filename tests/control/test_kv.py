@@ -82,6 +82,9 @@ def test_a_put_renews_or_lifts_the_expiry() -> None:
     _do(machine, "put", 8, key="k", value=1)
     assert machine.deadline() is None
     assert _do(machine, "get", 100, key="k")["version"] == 3
+    _do(machine, "put", 100, key="k", value=1, ttl_s=5)
+    _do(machine, "delete", 101, key="k")
+    assert machine.deadline() is None
 
 
 def test_putting_nothing_is_putting_something() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 from runtime.control.master import Master
@@ -64,7 +65,7 @@ class Start:
         return len(self._plane.plane.journal)
 
 
-def lines_run(size: int) -> int:
+def lines_run(work: Callable[[int], object], size: int) -> int:
     """A measure of work that does not depend on the machine's load."""
     lines = 0
 
@@ -76,7 +77,7 @@ def lines_run(size: int) -> int:
     before = sys.gettrace()
     sys.settrace(count)
     try:
-        Start(size)
+        work(size)
     finally:
         sys.settrace(before)
     return lines
@@ -87,7 +88,16 @@ def test_only_hosts_joins_and_arrivals_are_entries() -> None:
 
 
 def test_ten_times_the_workers_are_ten_times_the_work() -> None:
-    assert lines_run(320) < 10.3 * lines_run(32)
+    assert lines_run(Start, 320) < 10.3 * lines_run(Start, 32)
+
+
+def test_ten_times_the_keys_are_ten_times_the_work() -> None:
+    def put(keys: int) -> None:
+        start = Start(8)
+        for key in range(keys):
+            start.ask("agent-0", "put", "kv", key=str(key))
+
+    assert lines_run(put, 1000) < 10 * lines_run(put, 100)
 
 
 def test_a_death_with_its_restart_is_one_entry_and_all_hear_of_it() -> None:

@@ -297,16 +297,12 @@ class _Agent:
         self, assignment: Assignment, end: dict[str, Any], missing: str
     ) -> dict[str, Any]:
         """The last event: what became of the job or, where the master tells the launcher that, whether this host was lost."""
-        tie = self._tie
-        decides = (
-            tie is not None
-            and tie.is_master
-            and "lost" not in end
-            and not ("undecided" in end and tie.is_doubtful)
-        )
-        if tie is None or not (
-            decides or assignment.node_rank < 0 or (tie.client.view and "undecided" not in end)
-        ):
+        if (tie := self._tie) is None:
+            return {"event": "end", "lost": ""}
+        undecided = "undecided" in end
+        decides = tie.is_master and "lost" not in end and not (undecided and tie.is_doubtful)
+        has_joined, has_moved = assignment.node_rank < 0, tie.client.view > 0
+        if not (decides or has_joined or (has_moved and not undecided)):
             return {"event": "end", "lost": end.get("lost", "")}
         base = Outcome(
             0, "finished", assignment.job_id, assignment.job.name,
@@ -318,7 +314,7 @@ class _Agent:
         facts = {
             "decides": decides,
             "lost_hosts": end.get("lost_hosts", []),
-            "undecided": "undecided" in end,
+            "undecided": undecided,
         }
         return {"event": "end", "outcome": asdict(outcome), **facts}
 

@@ -44,9 +44,8 @@ class Actors:
             return [answer if isinstance(answer, Later) else Reply(call, answer)]
         answer = operation("actors", self._entries, message)(message, call)
         if message["op"] != "add":  # which may answer later
-            self._job.out.insert(
-                0, Reply(call, answer)
-            )  # first: a process that is fenced gets none
+            # First: a process that is fenced gets no answer.
+            self._job.out.insert(0, Reply(call, answer))
         return self._advance() if self._may_decide(message, call) else self._job.effects()
 
     def tick(self, now: float) -> list[Effect]:
@@ -106,9 +105,8 @@ class Actors:
         role = job.roles[actor.role]
         if op == "serves":
             return actor.rank == 0
-        if (
-            op == "exited" and actor.code
-        ):  # a failure of its own, unless the others are stopping, too
+        if op == "exited" and actor.code:
+            # A failure of its own, unless the others are stopping, too.
             return not any(other.want in ("stop", "kill") for other in role.actors)
         return not any(other.want and not other.returned for other in role.actors)
 

@@ -26,8 +26,9 @@ class _Backup:
 
     heard: float
     count: int = -1
-    """Of the entries that it has; -1 until it has the state of this view."""
+    """How many entries it has; -1 until it has the state of this view."""
     round: int = 0
+    """The newest that it has confirmed."""
     awaited: int = 1
     """The number of the message that it must answer before it gets more; 0 for none."""
 
@@ -44,25 +45,27 @@ class Leading:
         election_s: float | None,
         silent: tuple[str, float] = ("", 0.0),
     ) -> None:
-
         self._me, self._plane, self._election_s = me, master.plane, election_s
         (self._view, self._dropped), self.voters = copy, voters
         self._log: list[bytes] = []
         """The entries after those `_dropped`; an empty one stands for a change of voters."""
         last, since = silent
         self._backups = {last: _Backup(since)} if last in voters and last != me else {}
-
         self._passed_over: set[str] = set()
+        """Agents that were tried as voters and dropped: others are tried first."""
         self._untold = set(self._plane.agents) - {me}
         """Agents that may not know this master yet."""
         self._held = deque[tuple[int, list[Effect], bool]]()
+        """Each round with its effects, and whether the job was over by then."""
         self._round = self._confirmed = 0
         """The newest round, and the newest that a majority has confirmed."""
         self._urgent = self._changed = 0
         """The newest round that cannot wait for a beat, and that of the last change of voters."""
         self._number = self._beats = 0
-        """Of the messages and beats so far."""
-        self._beat_at, self._is_over = float("-inf"), False
+        """How many messages and beats have been sent."""
+        self._beat_at = float("-inf")
+        self._is_over = False
+        """A majority has confirmed the job's end."""
         self._change(voters)
 
     @property
@@ -95,11 +98,9 @@ class Leading:
         """A beat carries no entries: what was lost is sent again when the beat is answered."""
         if self._election_s is None or now < self._beat_at:
             return []
-        self._beat_at, self._beats, out = (
-            now + self._election_s / BEATS,
-            self._beats + 1,
-            self._advance(now),
-        )
+        out = self._advance(now)
+        self._beat_at = now + self._election_s / BEATS
+        self._beats += 1
         self._untold &= self._plane.agents.keys()
         others = sorted(self._untold - self._backups.keys()) if self._beats % 4 == 1 else []
         return out + [self._send(peer, now, {}) for peer in (*self._backups, *others)]
@@ -112,7 +113,8 @@ class Leading:
             self._round if voter == self._me else self._backups[voter].round
             for voter in self.voters
         )
-        self._confirmed, out = max(self._confirmed, rounds[(len(rounds) - 1) // 2]), list[Effect]()
+        self._confirmed = max(self._confirmed, rounds[(len(rounds) - 1) // 2])
+        out: list[Effect] = []
         # Once the job's end is confirmed the voters exit, and nothing is left to disagree about.
         while self._held and (self._held[0][0] <= self._confirmed or self._is_over):
             _, effects, self._is_over = self._held.popleft()
@@ -130,11 +132,8 @@ class Leading:
                 if backup.count < self._dropped:
                     out.append(self._send(peer, now, {"state": pickle.dumps(self._plane.dump())}))
                 else:
-                    out.append(
-                        self._send(
-                            peer, now, {"entries": self._log[backup.count - self._dropped :]}
-                        )
-                    )
+                    entries = self._log[backup.count - self._dropped :]
+                    out.append(self._send(peer, now, {"entries": entries}))
                 backup.awaited = self._number
         needed = min(
             (backup.count for backup in self._backups.values() if not self._is_silent(backup, now)),
@@ -191,10 +190,8 @@ class Leading:
 
     def _learners(self, count: int, bad: list[str], now: float) -> list[str]:
         """So many agents get the state, to become voters: the first that answer."""
-        agents, learners = (
-            self._plane.agents,
-            [peer for peer in self._backups if peer not in self.voters],
-        )
+        agents = self._plane.agents
+        learners = [peer for peer in self._backups if peer not in self.voters]
         kept = [peer for peer in learners if peer not in bad][:count]
         for peer in learners:
             if peer not in kept:
@@ -204,9 +201,8 @@ class Leading:
             free = [peer for peer in agents if peer != self._me and peer not in self._backups]
             if self._passed_over.issuperset(free):
                 self._passed_over.clear()
-            for peer in sorted(
-                free, key=lambda peer: (peer in self._passed_over, agents[peer].get("node", 0))
-            )[: count - len(kept)]:
+            free.sort(key=lambda peer: (peer in self._passed_over, agents[peer].get("node", 0)))
+            for peer in free[: count - len(kept)]:
                 self._backups[peer], self._beat_at = _Backup(now), now
                 kept.append(peer)
         return kept

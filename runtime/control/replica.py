@@ -32,15 +32,22 @@ class Replica:
 
     def __init__(self, me: str, master: Master, election_s: float | None, *, first: bool) -> None:
         self.me, self.master, self._election_s = me, master, election_s or 0.0
-        self.view = self._voted = 0
+        self.view = 0
+        self._voted = 0
+        """The newest view for which this agent has given its vote."""
         self._known = 0, ""
-        """The newest master that is known, and its view."""
+        """The view and the name of the newest master that is known."""
         self._copy = -1, 0
         """The view from which the plane here is, and its number of entries."""
         self._voters: list[str] = []
-        self._heard = self._ask_at = self._ahead = 0.0
-        """`_ahead`: of log time, beside this agent's clock."""
+        self._heard = 0.0
+        """When the master was last heard."""
+        self._ask_at = 0.0
+        """When this agent will ask for the next view."""
+        self._ahead = 0.0
+        """Log time minus this agent's clock."""
         self._ballot: tuple[int, bool] | None = None
+        """The view that this agent asks for, and whether only on trial."""
         self._votes: set[str] = set()
         self.leading = Leading(me, master, (0, 0), [me], election_s) if first else None
 
@@ -58,15 +65,8 @@ class Replica:
             )
         if message["view"] > self.view and not message.get("trial"):
             self._enter(message["view"], now)
-        if message["op"] == "ack":
-            return (
-                self.leading.acknowledged(message, now + self._ahead)
-                if self.leading and message["of"] == self.view
-                else []
-            )
-        return {"append": self._append, "elect": self._elect, "vote": self._vote}[message["op"]](
-            message, now
-        )
+        take = {"append": self._append, "ack": self._ack, "elect": self._elect, "vote": self._vote}
+        return take[message["op"]](message, now)
 
     def cancelled(self, call: Call, now: float) -> list[Effect]:
         return self._decide(lambda at: self.master.cancelled(call, at), now)
@@ -78,54 +78,45 @@ class Replica:
         if not self.leading:
             return self._campaign(self.view + 1, now, trial=True)
         due = self.master.deadline()
-        decided = (
-            self._decide(self.master.tick, now)
-            if due is not None and due <= now + self._ahead
-            else []
-        )
+        is_due = due is not None and due <= now + self._ahead
+        decided = self._decide(self.master.tick, now) if is_due else []
         return decided + self.leading.beat(now + self._ahead)
 
     def deadline(self) -> float | None:
         if not self.leading:
             return self._ask_at if self.me in self._voters else None
         due = (self.master.deadline(), self.leading.deadline())
-        return min(
-            (at - self._ahead + 1e-6 for at in due if at is not None), default=None
-        )  # past it, however it is rounded
+        # A little later, so that it is past in log time, however that is rounded.
+        return min((at - self._ahead + 1e-6 for at in due if at is not None), default=None)
 
     def _decide(
         self, work: Callable[[float], list[Effect]], now: float, *, urgent: bool = True
     ) -> list[Effect]:
-        return (
-            self.leading.hold(work(now + self._ahead), now + self._ahead, urgent=urgent)
-            if self.leading
-            else []
-        )
+        if not self.leading:
+            return []
+        at = now + self._ahead
+        return self.leading.hold(work(at), at, urgent=urgent)
 
     def _enter(self, view: int, now: float) -> None:
         if self.leading:
             self._copy, self._voters = self.leading.copy, self.leading.voters
-        self.view, self.leading, self._ballot, self.master.plane.journal = view, None, None, None
+        self.view, self._ballot = view, None
+        self.leading = self.master.plane.journal = None
         self._wait(now, self._election_s / 3)
 
     def _wait(self, now: float, seconds: float) -> None:
         """Voters ask one after the other, so the first host is preferred."""
-        before = [voter for voter in self._voters if voter != self._known[1] or voter == self.me]
-        self._ask_at = (
-            now
-            + seconds
-            + (before.index(self.me) if self.me in before else 0) * 2 * self._election_s / BEATS
-        )
+        line = [voter for voter in self._voters if voter != self._known[1] or voter == self.me]
+        place = line.index(self.me) if self.me in line else 0
+        self._ask_at = now + seconds + place * 2 * self._election_s / BEATS
 
     def _append(self, message: Message, now: float) -> list[Effect]:
         """{copy, voters, now}, and what leads there: the `state`, the last `entries`, or nothing."""
         out = self._hear_of(message["view"], message["sender"])
-
         if message["view"] == self.view:
             (view, count), entries = message["copy"], message.get("entries", ())
-            if (view, count) > self._copy and (
-                "state" in message or (view, count - len(entries)) <= self._copy
-            ):
+            leaves_no_gap = "state" in message or (view, count - len(entries)) <= self._copy
+            if (view, count) > self._copy and leaves_no_gap:
                 if "state" in message:
                     self.master.plane.load(pickle.loads(message["state"]))
                 for entry in filter(None, entries[self._copy[1] - count :]):
@@ -142,6 +133,12 @@ class Replica:
         }
         has_it = message["view"] == self.view and self._copy >= tuple(message["copy"])
         return [*out, Send(message["sender"], ack | {"round": message["round"] if has_it else 0})]
+
+    def _ack(self, message: Message, now: float) -> list[Effect]:
+        """The answer to the append `number` of the view `of`: the sender's `copy`, and the `round` that it confirms."""
+        if not self.leading or message["of"] != self.view:
+            return []
+        return self.leading.acknowledged(message, now + self._ahead)
 
     def _hear_of(self, view: int, peer: str) -> list[Effect]:
         if (view, peer) <= self._known:
@@ -161,12 +158,8 @@ class Replica:
     def _elect(self, message: Message, now: float) -> list[Effect]:
         view, trial = message["view"], message["trial"]
         if view < (self.view + 1 if trial else self.view):  # it is to hear of the newer view
-            return [
-                Send(
-                    message["sender"],
-                    {"op": "vote", "view": self.view, "trial": False, "yes": False},
-                )
-            ]
+            refusal = {"op": "vote", "view": self.view, "trial": False, "yes": False}
+            return [Send(message["sender"], refusal)]
         if self.leading or tuple(message["copy"]) < self._copy:
             return []
         if trial and now < self._heard + _DOUBT * self._election_s:

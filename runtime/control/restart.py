@@ -268,9 +268,8 @@ def _give_up(job: Roster, role: Role, actors: list[Actor], reason: str) -> None:
     role.driver = False
     if first is not None:
         lines = str(first.error.get("message") or first.cause).splitlines() or [""]
-        words = lines[
-            -1 if lines[0].lstrip().startswith('File "') else 0
-        ]  # a SyntaxError ends with its name
+        is_syntax_error = lines[0].lstrip().startswith('File "')  # its name comes last
+        words = lines[-1 if is_syntax_error else 0]
         role.actors[first.rank].cause = words
         reason = f"{first.name} failed ({words})"
     job.say(f"{reason}; the job goes on without {listed([actor.name for actor in actors], 4)}")

@@ -118,7 +118,6 @@ class Role:
     only_killed: bool = False
     driver: bool = False
     join_timeout_s: float = 0.0
-
     pinned: list[Any] = field(default_factory=list)
     """Node and devices of each rank, if whoever adds it has chosen them. It never moves then."""
     added: int = 0

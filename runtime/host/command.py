@@ -76,22 +76,17 @@ class Tie(Service):
         emitted: Callable[[Mapping[str, Any]], object] = lambda event: None,
     ) -> None:
         super().__init__("tie")
-        self._assignment, self._address, self._emitted = (
-            assignment,
-            endpoint.address.address,
-            emitted,
-        )
+        self._assignment, self._emitted = assignment, emitted
+        self._address = endpoint.address.address
         beat = assignment.settings.coordinator
-        self._limit, moves = (
-            beat.heartbeat_timeout_ms / 1000,
-            assignment.address and not assignment.embedded,
-        )
+        self._limit = beat.heartbeat_timeout_ms / 1000
+        can_move = assignment.address and not assignment.embedded
         self._election_s = min(ELECTION_S, self._limit / 2)
         master = Master(Plane(standard_machines(assignment.job.driver_role)), self._limit)
         self._replica = Replica(
             endpoint.peer,
             master,
-            self._election_s if moves else None,
+            self._election_s if can_move else None,
             first=first is None,
         )
         self._service = ControlService(
@@ -109,15 +104,18 @@ class Tie(Service):
         self.control = Control(
             lambda: self.client.address,
             self.ask,
-            (endpoint.peer, self._address, self._limit) if moves else None,
+            (endpoint.peer, self._address, self._limit) if can_move else None,
         )
         self._node = assignment.node_rank
-        self._cut_off, self._directed, self._moved = (
-            asyncio.Event(),
-            asyncio.Event(),
-            asyncio.Event(),
-        )
-        self._answered, self._why, self._stopping = 0.0, "", False
+        self._cut_off = asyncio.Event()
+        self._directed = asyncio.Event()
+        """A wanted state has come."""
+        self._moved = asyncio.Event()
+        self._answered = 0.0
+        """When a heartbeat was last answered."""
+        self._why = ""
+        """Why this host is out of the job; the first reason stays."""
+        self._stopping = False
         self._supervisor: Hands
         endpoint.export("control.master", self._next_master)
 
@@ -146,12 +144,10 @@ class Tie(Service):
         if event["kind"] == "master" and self.client.move(
             event["view"], self._service.agent(event["peer"])
         ):
-            if (
-                not was_master
-            ):  # its new lease began with the election, however late it hears of that
-                self._answered = min(
-                    asyncio.get_running_loop().time(), self._answered + self._election_s
-                )
+            if not was_master:
+                # Its new lease began with the election, however late it hears of that.
+                now = asyncio.get_running_loop().time()
+                self._answered = min(now, self._answered + self._election_s)
             self._moved.set()
             self._moved = asyncio.Event()
             if self.is_master:
@@ -162,9 +158,8 @@ class Tie(Service):
                 {**event, "voters": [self._service.agent(peer).rank for peer in event["voters"]]}
             )
         elif event["kind"] == "lost" and event["peer"] == self._replica.me and self._is_alone:
-            self._lose(
-                f"it was declared lost ({event['cause']})"
-            )  # it sends no heartbeat that could be refused
+            # It sends no heartbeat that could be refused.
+            self._lose(f"it was declared lost ({event['cause']})")
         elif event["kind"] != "master":
             self._emitted(event)
 
@@ -183,11 +178,8 @@ class Tie(Service):
 
     async def run(self, supervisor: Hands) -> None:
         """Begin the job or report to it, and have `supervisor` do this host's part."""
-        self._supervisor, self._service.steps, entry = (
-            supervisor,
-            supervisor.steps,
-            self._assignment.entry,
-        )
+        self._supervisor, self._service.steps = supervisor, supervisor.steps
+        entry = self._assignment.entry
         self.spawn(self._end_cut_off(), "cut off")
         where = {"address": self._address, "ip": self._assignment.address}
         if self._node == 0:
@@ -230,9 +222,8 @@ class Tie(Service):
         elif message["op"] in ("stop", "kill") and has_joined and not self._is_alone:
             self.spawn(self._withdraw(message), "withdraw")
         elif message["op"] in ("stop", "kill", "hold", "gone"):
-            await asyncio.wait(
-                {self.spawn(self.ask("actors", message), "command")}, timeout=0.1
-            )  # there may be an election
+            asking = self.spawn(self.ask("actors", message), "command")
+            await asyncio.wait({asking}, timeout=0.1)  # no longer: there may be an election
 
     async def _withdraw(self, message: Mapping[str, Any]) -> None:
         """Take this host out of the job, which goes on."""
@@ -241,18 +232,16 @@ class Tie(Service):
         await self._supervisor.leave(grace_s * (message["op"] == "stop"))
         self._why = message["reason"]  # to be refused from now on is no news
         await self._tell("gone", {"cause": message["reason"]})
-        await asyncio.sleep(
-            _LAST_WORD_S * (len(self._replica.voters) > 1)
-        )  # until it is replaced: another voter may leave, too
+        if len(self._replica.voters) > 1:
+            await asyncio.sleep(_LAST_WORD_S)  # until it is replaced: another voter may leave, too
         await self._leave(f"is left by this host, {message['reason']}", 0.0, code=message["code"])
 
     async def launcher_gone(self, reason: str, others_s: float) -> None:
         """The master ends the job then, any other agent its own part."""
         if not self.is_master or self._assignment.node_rank < 0:
             return await self._resign(reason, others_s)
-        if (
-            len(self._replica.voters) > 1
-        ):  # a launcher that lives has another agent declare this host lost
+        if len(self._replica.voters) > 1:
+            # A launcher that lives has another agent declare this host lost meanwhile.
             await asyncio.sleep(_LAST_WORD_S)
         await self._end_job(reason)
 
@@ -335,7 +324,6 @@ class Tie(Service):
             first = self.client.address.host or self._assignment.first
             what = "its place as master" if self.is_master else f"the control plane on {first}"
             self._why = f"{self._assignment.host} lost {what}: {why}"
-
             self._cut_off.set()
 
     async def _end_cut_off(self) -> None:

@@ -50,7 +50,6 @@ class Views(aio.Service):
         super().__init__("views")
         self._endpoint, self._assignment, self._ask = endpoint, assignment, control.ask
         self._supervisor, self._voters = supervisor, voters
-
         self._control = control
         self._server: asyncio.Server | None = None
         self._ports = Reservations()
@@ -157,7 +156,6 @@ def welcome(assignment: Assignment, control: Control, env: Mapping[str, str]) ->
         assignment, node_rank=-1, control=(control.address.peer, control.address.address), env=env,
         first=control.address.host, entry={}, stdin={}, ports=(), mask=None, endpoint=None, detached=False, clock_ahead_s=0.0,
     )  # fmt: skip
-
     return {
         "hello": assignment.hello,
         "slots": assignment.slots,

@@ -31,7 +31,6 @@ async def at_entrance(
     tried: list[JobHost] = []
     while True:
         tried.append(host)
-
         found: T | RuntimeFault
         try:
             async with visit(host, gate) as ask:
@@ -42,7 +41,6 @@ async def at_entrance(
             return found
         if silent is None:
             host, silent = await _survey(job, gate)
-
             if host not in tried and (silent is None or isinstance(found, RuntimeFault)):
                 continue
         if isinstance(found, RuntimeFault):
@@ -61,7 +59,6 @@ async def _survey(
     """The entrance and, if no host of a replicated job knows of it, the names of those that do not answer."""
     if len(job.hosts) < 3:
         return job.hosts[0], None
-
     hosts = sorted(job.hosts, key=lambda host: (host.lost, not jobs.is_here(host)))[:_TRIED]
     knowing, answering, errors = list[JobHost](), list[JobHost](), dict[str, RuntimeFault]()
 
@@ -76,9 +73,8 @@ async def _survey(
     async with asyncio.TaskGroup() as group:
         trying, untried = set[asyncio.Task[None]](), list(hosts)
         while (trying or untried) and not knowing:
-            trying |= (
-                {group.create_task(try_one(untried.pop(0)), name="entrance")} if untried else set()
-            )
+            if untried:
+                trying.add(group.create_task(try_one(untried.pop(0)), name="entrance"))
             _, trying = await asyncio.wait(
                 trying, timeout=_APART_S, return_when=asyncio.FIRST_COMPLETED
             )
@@ -87,9 +83,8 @@ async def _survey(
     if knowing:
         return knowing[0], None
     silent = [host.name for host in hosts if host.name in errors and not host.lost]
-    if not answering or (
-        silent and all(map(jobs.is_here, answering))
-    ):  # this machine may be cut off
+    may_be_cut_off = silent and all(map(jobs.is_here, answering))
+    if not answering or may_be_cut_off:
         raise RuntimeFault(
             "; ".join(f"{name}: {error}" for name, error in sorted(errors.items())[:3])
         )

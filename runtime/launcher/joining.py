@@ -113,11 +113,8 @@ async def _at_endpoint(
     options: LaunchOptions, facts: Facts, listener: Listener, held: ExitStack
 ) -> dict[str, Any] | None:
     """Nodes come in any order, and the endpoint's name may not resolve before its own node runs."""
-    at, key, clock = (
-        byhand.endpoint(options),
-        facts.env.get(byhand.KEY, ""),
-        asyncio.get_running_loop().time,
-    )
+    at, key = byhand.endpoint(options), facts.env.get(byhand.KEY, "")
+    clock = asyncio.get_running_loop().time
     limit = byhand.seconds(options, "join_timeout")
     until, say_at = clock() + limit, clock() + 4 * _AGAIN_S
     while True:
@@ -258,9 +255,8 @@ def _like_the_first(
     assert link.hello is not None
     common, name = welcome.common, link.host.name
     scripts = {n: role for n, role in common.job.roles.items() if role.entry.form == "script"}
-    looked_up(
-        replace(common.job, roles=scripts), common.workdir
-    )  # a worker that lacks its script would end the job
+    # Refused now, since a worker that lacks its script would end the job.
+    looked_up(replace(common.job, roles=scripts), common.workdir)
     if problems := greeting.describe({"workdir": common.workdir}).problems:
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
     env = {**facts.env, **forwarded(common.env), **chosen.variables(name)}

@@ -61,7 +61,7 @@ class Ledger:
         wakes = message["op"] in ("register", "release", "restore") or (
             message["op"] == "ack" and answer
         )
-        return [Reply(call, answer), *[Changed("ledger")] * bool(wakes)]
+        return [Reply(call, answer), Changed("ledger")] if wakes else [Reply(call, answer)]
 
     def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
         scans = [name for name, scanner in self._scanning.items() if scanner == peer]
@@ -179,15 +179,12 @@ class Ledger:
             "acked_shards": found.begun.get(epoch, 0) - len(unfinished),
         }
 
-    # -- leases; all have an `epoch` ----------------------------------------------------------
+    # -- leases, in dynamic mode --------------------------------------------------------------
 
     def _lease(self, message: Message, client: str) -> list[int] | None:
-        """{generation} of the caller's last lease. Gives [epoch, place, samples consumed, generation]; None when no shard is free."""
+        """{epoch, generation} of the caller's last lease. Gives [epoch, place, samples consumed, generation]; None when no shard is free."""
         found, epoch = self._of(message), whole(message, "epoch")
-        if message.get("generation") not in (
-            None,
-            found.generation,
-        ):  # it was set back behind the caller's back
+        if message.get("generation") not in (None, found.generation):  # another has set it back
             earlier = range(min(found.begun, default=0), epoch)
             epoch = next((e for e in earlier if _has_free(found, e)), epoch)
         unfinished, begun = found.open.setdefault(epoch, {}), found.begun.get(epoch, 0)
@@ -199,7 +196,7 @@ class Ledger:
         return [epoch, place, unfinished[place][0], found.generation]
 
     def _ack(self, message: Message, client: str) -> bool:
-        """{place, generation, consumed}, None for all of it. Gives whether that was the last open shard."""
+        """{epoch, place, generation, consumed}, None for all of it. Gives whether that was the last open shard."""
         found, place = self._of(message), whole(message, "place")
         unfinished = found.open.get(whole(message, "epoch"), {})
         if message["generation"] != found.generation or unfinished.get(place, [0, ""])[1] != client:
@@ -213,7 +210,7 @@ class Ledger:
         return not unfinished
 
     def _release(self, message: Message, client: str) -> None:
-        """{place, generation}."""
+        """{epoch, place, generation}."""
         found = self._of(message)
         lease = found.open.get(whole(message, "epoch"), {}).get(whole(message, "place"))
         if lease and (lease[1], found.generation) == (client, message["generation"]):
@@ -248,8 +245,10 @@ class Ledger:
         found.begun = {e: begun for e, begun, _ in snapshot}
         found.generation += 1
 
+    # -- committed positions, in ordered mode -------------------------------------------------
+
     def _reach(self, message: Message, client: str) -> None:
-        """{rank, world, position}."""
+        """{epoch, rank, world, position}."""
         found, epoch, world = self._of(message), whole(message, "epoch"), whole(message, "world")
         if len(found.reached.get(epoch, ())) != world:
             found.reached[epoch] = dict.fromkeys(range(world), self._reached(message, client))

@@ -52,9 +52,10 @@ def make_key() -> Security:
     if not os.path.exists(path := key_file()):
         os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
         with (
-            NamedTemporaryFile("w", 1, dir=os.path.dirname(path)) as file,
+            NamedTemporaryFile("w", dir=os.path.dirname(path)) as file,
             suppress(FileExistsError),
         ):
             file.write(b"".join(mint()[:2]).hex() + "\n")
-            os.link(file.name, path)
+            file.flush()
+            os.link(file.name, path)  # whole or not at all, and never over another's key
     return read_key()

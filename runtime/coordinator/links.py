@@ -27,7 +27,7 @@ from runtime.peer.endpoint import Endpoint
 from runtime.transport.address import Address
 from runtime.transport.settings import SocketSettings
 
-GATHER_S = 600.0
+_GATHER_S = 600.0
 _LEAVE_S = 1.0
 
 
@@ -59,9 +59,9 @@ class Link:
     def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
         """The ids of the ranks that share a dataset with `worker`, and of those absent in `epoch`. `by_hand`: `add_worker`
         has named some."""
-        return [] if by_hand and self.world == 1 else [
-            f"worker-{rank}" for rank in range(self.world)
-        ], []
+        if by_hand and self.world == 1:
+            return [], []
+        return [f"worker-{rank}" for rank in range(self.world)], []
 
 
 class OwnLink(Link):
@@ -96,10 +96,10 @@ class JobLink(Link):
 
     def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
         roles, role = context.current().directory.roles(), str(worker).rpartition("-")[0]
-        if role not in roles:
-            role, *more = [name for name in roles if (name != self._role) == self._drives] or [
-                self._role
-            ]
+        if role not in roles and not self._drives:
+            role = self._role
+        elif role not in roles:  # the program that drives the job means the job's only role
+            role, *more = [name for name in roles if name != self._role] or [self._role]
             if more:
                 raise MisuseError(f"the job has several roles: name the worker, as in '{role}-0'")
         return [info.name for info in roles[role]], []
@@ -135,7 +135,7 @@ class CoordinatorLink(Link):
 
     def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
         if not by_hand or self.ask("workers", {"op": "list"}):
-            self.ask("workers", {"op": "gathered"}, GATHER_S)
+            self.ask("workers", {"op": "gathered"}, _GATHER_S)
         ids, absent = self.ask("workers", {"op": "members", "epoch": epoch})
         return ids, absent
 

@@ -61,17 +61,8 @@ class TrainingOrchestrator:
     ) -> str:
         """Take the rank, or a free one; gives the worker's id. A process with the same id is replaced. The arguments are only recorded."""
         if isinstance(link := self._link, CoordinatorLink):
-            about = json.loads(
-                as_json(
-                    {
-                        "ip": ip,
-                        "port": port,
-                        "gpu_count": gpu_count,
-                        "memory_bytes": memory_bytes,
-                        "metadata": metadata,
-                    }
-                )
-            )
+            host = {"ip": ip, "port": port, "gpu_count": gpu_count, "memory_bytes": memory_bytes}
+            about = json.loads(as_json({**host, "metadata": metadata}))
             who = {"worker_id": self.worker_id, "rank": self.rank, "world": self.world_size}
             await self._ask("workers", {"op": "hello"})  # the coordinator may be a new one
             link.rank, link.world = await self._ask(

@@ -16,7 +16,10 @@ _LARGEST_WORLD = 65_536
 
 
 class Workers:
-    """A rank is a dict of `state` ("expected", "running", "gone", "awaited"), `worker_id`, `peer` and what it has said of itself."""
+    """A rank is a dict of `state`, `worker_id`, `peer` and what it has said of itself.
+
+    It is "expected" until it first registers, then "running", then "gone". When one worker comes back, the others that are gone
+    become "awaited": they are probably restarted, too, so barriers wait for them again."""
 
     questions = ("gathered", "list")
 
@@ -29,9 +32,8 @@ class Workers:
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         call = asked(message, call)
         operations: dict[str, Callable[[], Any]] = {
-            "hello": lambda: self._out.append(
-                Emit({"kind": "agent", "peer": call.client})
-            ),  # it must beat from now on
+            # From its hello on, the master expects heartbeats of the caller, as of an agent.
+            "hello": lambda: self._out.append(Emit({"kind": "agent", "peer": call.client})),
             "leave": lambda: self._lose(call.client, "left"),
             "register": lambda: self._register(message, call.client),
             "gathered": self._gathered,
@@ -83,9 +85,7 @@ class Workers:
             self._ranks, self._absent = ranks, {}
         before = ranks[rank].get("peer", peer)
         for number, one in enumerate(ranks):
-            if anew or (
-                before != peer and one["state"] == "gone"
-            ):  # where one is restarted, barriers wait for the others again
+            if anew or (before != peer and one["state"] == "gone"):
                 self._set(number, one | {"state": "expected" if anew else "awaited"})
         self._set(rank, {**message["about"], "state": "running", "worker_id": name, "peer": peer})
         if before != peer:
@@ -114,17 +114,8 @@ class Workers:
     def _set(self, rank: int, one: dict[str, Any]) -> None:
         self._ranks[rank] = one
         told = {key: one.get(key, "") for key in ("state", "peer", "cause", "worker_id")}
-        self._out.append(
-            Emit(
-                {
-                    "kind": "member",
-                    "name": f"rank-{rank}",
-                    "role": "workers",
-                    "gone": one["state"] == "gone",
-                    **told,
-                }
-            )
-        )
+        member = {"kind": "member", "name": f"rank-{rank}", "role": "workers"}
+        self._out.append(Emit({**member, "gone": one["state"] == "gone", **told}))
 
     def _lose(self, peer: str, cause: str) -> None:
         self._out.append(Emit({"kind": "lost", "peer": peer, "cause": cause}))

@@ -41,6 +41,7 @@ class Cursor:
         self.epoch = dataset.epoch if epoch is None else whole("epoch", epoch, 0)
         self.rank, self.in_step = dataset.link.rank, True
         self.resumed: int | None = None
+        """The epoch of the state that was loaded last."""
         self.mark: tuple[Task, int] | None = None
         """All before this position of this task is consumed."""
         self._facts = {
@@ -48,8 +49,10 @@ class Cursor:
             "mode": self.mode,
             "samples": index.total,
             "files": index.content,
+            "shard_size": index.shard_size,
+            "seed": index.seed,
+            "mix": mix,
         }
-        self._facts |= {"shard_size": index.shard_size, "seed": index.seed, "mix": mix}
 
     def tasks(self, size: int | None) -> Iterator[Task]:
         """What is left of the epoch, as far as it can be had now. `size`: the batch size."""
@@ -74,7 +77,6 @@ class Cursor:
         """Give all leases back."""
 
     def reset(self) -> None:
-
         self.go(0)
 
     def state(self) -> dict[str, Any]:
@@ -112,7 +114,7 @@ class Ordered(Cursor):
         super().__init__(dataset, epoch, mix)
         (self.rank, self.world), self._drop_last = who, drop_last
         self.begin = 0, 0
-        """While there is no mark: `where`."""
+        """What `where` gives while there is no mark."""
         self.size = 0
 
     def where(self) -> tuple[int, int]:
@@ -122,11 +124,9 @@ class Ordered(Cursor):
         task, position = self.mark
         if position == task.end:
             return task.last, 0
-        return (
-            (position, 0)
-            if self.world == 1 and not self._drop_last
-            else (task.first, position - self.task(0, task.first, task.last).start)
-        )
+        if self.world == 1 and not self._drop_last:  # a step may begin anywhere
+            return position, 0
+        return task.first, position - self.task(task.epoch, task.first, task.last).start
 
     def steps(self, position: int, size: int) -> tuple[range, int]:
         """Where the steps begin, and where the last ends. That takes a rest which would leave some rank empty-handed."""
@@ -136,10 +136,14 @@ class Ordered(Cursor):
             )
         total = self.dataset.index.total
         rest = (total - position) % size
-        whole_only = self._drop_last or (rest < self.world and total - position > size)
-        return range(position, total - rest * whole_only, size), total - rest * self._drop_last
+        if self._drop_last:
+            return range(position, total - rest, size), total - rest
+        if rest < self.world and total - position > size:
+            return range(position, total - rest, size), total
+        return range(position, total, size), total
 
     def task(self, epoch: int, first: int, last: int) -> Task:
+        """This rank's slice of a step. The first ranks get the larger slices."""
         start, end = (
             first - (first - last) * rank // self.world for rank in (self.rank, self.rank + 1)
         )
@@ -151,7 +155,8 @@ class Ordered(Cursor):
             raise MisuseError(
                 f"the batch size was {self.size} and is {size} now; it can change only between two steps of all ranks"
             )
-        self.size, epoch, (firsts, end) = size, self.epoch, self.steps(position, size)
+        self.size, epoch = size, self.epoch
+        firsts, end = self.steps(position, size)
         for first in firsts:
             task = self.task(epoch, first, end if first == firsts[-1] else first + size)
             yield task._replace(start=task.start + taken) if taken else task
@@ -170,13 +175,8 @@ class Ordered(Cursor):
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        rank, world, size, taken, in_step = state.get("own") or (
-            self.rank,
-            self.world,
-            self.size,
-            0,
-            True,
-        )
+        for_all = self.rank, self.world, self.size, 0, True
+        rank, world, size, taken, in_step = state.get("own") or for_all
         if (rank, world) != (self.rank, self.world):
             raise MisuseError(
                 f"this position is that of rank {rank} of {world} alone, since it was saved within a step, after a filter, or with "
@@ -207,7 +207,8 @@ class Dynamic(Cursor):
         self.epoch, place, consumed, self.generation = answer
         order = self.dataset.index.order(self.epoch)
         first, last = order.start(place), order.start(place + 1)
-        self.leases.pop(task := Task(self.epoch, first + consumed, last, first, last), None)
+        task = Task(self.epoch, first + consumed, last, first, last)
+        self.leases.pop(task, None)  # one that is leased again goes to the end
         self.leases[task] = {"epoch": self.epoch, "place": place, "generation": self.generation}
         return task
 
@@ -221,19 +222,11 @@ class Dynamic(Cursor):
         if self.mark is None:
             return
         (task, position), held = self.mark, list(self.leases)
-        upto = next(
-            (
-                number + 1
-                for number, lease in enumerate(held)
-                if (lease.epoch, lease.first) == (task.epoch, task.first)
-            ),
-            0,
-        )
-        for lease in held[:upto]:
-            with suppress(
-                LeaseLost
-            ):  # somebody has set the dataset back, and wants these samples again
-                if lease is not held[upto - 1] or position == task.last:
+        shards, marked = [(lease.epoch, lease.first) for lease in held], (task.epoch, task.first)
+        begun = held[: shards.index(marked) + 1] if marked in shards else []
+        for lease in begun:
+            with suppress(LeaseLost):  # the dataset was set back: these samples are wanted again
+                if lease is not begun[-1] or position == task.last:
                     self.dataset.ask("ack", consumed=None, **self.leases.pop(lease))
                 elif partly:
                     self.dataset.ask("ack", consumed=position - task.first, **self.leases[lease])
@@ -302,10 +295,8 @@ def make_cursor(
         )
     if mode == "dynamic":
         return Dynamic(dataset, epoch, mix, bool(options.get("alone")))
-    rank, world = (
-        whole("rank", options.get("rank", dataset.link.rank), 0),
-        whole("world_size", options.get("world_size", dataset.link.world), 1),
-    )
+    rank = whole("rank", options.get("rank", dataset.link.rank), 0)
+    world = whole("world_size", options.get("world_size", dataset.link.world), 1)
     if not (dataset.link.knows_rank or "world_size" in options):
         raise MisuseError(
             "this process has no rank yet: await register_worker() first, or give rank= and world_size="

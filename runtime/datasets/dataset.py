@@ -27,23 +27,21 @@ from runtime.given import whole
 log = logging.getLogger(__name__)
 
 _MOST_WORKERS = 256
-_USE, _FINISHED = 3, 4
-"""Places in the shared memory."""
+_EPOCH, _POSITION, _TAKEN, _USE, _FINISHED = range(5)
+"""Places in the shared memory. From `_FINISHED` on, each worker has one: the epoch that it has finished, plus one."""
 _READING, _READ = 1, 2
-"""Values at `_USE`."""
+"""Values at `_USE`: workers are within an epoch, or have read one to its end. 0: none has begun."""
 
 
 class _Progress:
     """A cursor, shared by a dataset and all that are derived from it, and the one pipeline that reads from it.
 
-    The workers of a plain `DataLoader` have copies. For them the cursor is mirrored in shared memory: epoch, position and
-    what is taken; how far they have used it; and for each the epoch that it has finished, plus one."""
+    The workers of a plain `DataLoader` have copies. For them the cursor is mirrored in shared memory."""
 
     def __init__(self, cursor: Cursor) -> None:
         self._cursor, self._reading = cursor, weakref.WeakSet[Any]()
-        self._shared = torch.zeros(
-            4 + _MOST_WORKERS, dtype=torch.int64, device="cpu"
-        ).share_memory_()  # type: ignore[no-untyped-call]
+        self._shared = torch.zeros(_FINISHED + _MOST_WORKERS, dtype=torch.int64, device="cpu")
+        self._shared.share_memory_()  # type: ignore[no-untyped-call]
         self._stages: object = None
         self._own_state: Mapping[str, Any] | None = None
         self._publish()
@@ -60,7 +58,7 @@ class _Progress:
     def cursor(self) -> Cursor:
         if (
             self._shared[_USE]
-            and (epoch := int(self._shared[0])) != self._cursor.epoch
+            and (epoch := int(self._shared[_EPOCH])) != self._cursor.epoch
             and get_worker_info() is None
         ):
             self._cursor.go(epoch)
@@ -70,8 +68,8 @@ class _Progress:
         where = self._cursor.where() if isinstance(self._cursor, Ordered) else (0, 0)
         self._shared.numpy()[:] = [self._cursor.epoch, *where, *[0] * (1 + _MOST_WORKERS)]
 
-    def move(self, change: Callable[[Cursor], object]) -> None:
-        """End what reads ahead, and set the cursor."""
+    def move(self, change: Callable[[Cursor], object] = lambda cursor: None) -> None:
+        """End what reads ahead, give the leases back, and let `change` set the cursor."""
         for source in list(self._reading):
             source.close()
         self.cursor.release()
@@ -80,26 +78,24 @@ class _Progress:
         self._publish()
 
     def state(self) -> dict[str, Any]:
-        if (
-            get_worker_info() is not None
-        ):  # as torchdata's StatefulDataLoader asks each of its workers
+        if get_worker_info() is not None:  # torchdata's StatefulDataLoader asks each worker
             return {"worker": self._own_state or {}}
         if self._shared[_USE]:
             raise MisuseError(
                 "the workers of a plain DataLoader do not tell how far they are: use runtime.data.loader(dataset, num_workers=...)"
             )
         if self._cursor.mode == "dynamic":  # or a rank that waits for our shards could not join in
-            self.move(lambda _: None)
+            self.move()
         return self.cursor.state()
 
     def load(self, state: Mapping[str, Any]) -> None:
         if get_worker_info() is not None:
             self._own_state = state["worker"] and {**state["worker"], "resumes": True}
+        elif self._shared[_USE] == _READING:
+            raise MisuseError(
+                "the workers of a plain DataLoader have read ahead: load before iter(), or use runtime.data.loader(dataset, ...)"
+            )
         else:
-            if self._shared[_USE] == _READING:
-                raise MisuseError(
-                    "the workers of a plain DataLoader have read ahead: load before iter(), or use runtime.data.loader(dataset, ...)"
-                )
             self.move(lambda cursor: cursor.load(state))
 
     def epoch_of(
@@ -112,7 +108,7 @@ class _Progress:
             )
         self._stages = stages
         while True:
-            self.move(lambda _: None)
+            self.move()
             cursor, jumps = self._cursor, self._cursor.jumps
             with closing(read(cursor)) as source:
                 self._reading.add(source)
@@ -127,16 +123,17 @@ class _Progress:
     def in_worker(
         self, read: Callable[[Iterator[Task]], Marked], size: int | None, worker: int, workers: int
     ) -> Iterator[Any]:
-        """In a worker of a plain `DataLoader`: every so manieth step."""
+        """In a worker of a plain `DataLoader`: the workers take turns by step."""
         if not isinstance(cursor := self._cursor, Ordered) or workers > _MOST_WORKERS:
             raise MisuseError(
                 "the workers of a plain DataLoader cannot lease shards: use runtime.data.loader(dataset, num_workers=...)"
             )
         shared, own = self._shared.numpy(), self._own_state or {}
         begin, done = (
-            (own["begin"], own["done"]) if own.get("resumes") else (shared[:3].tolist(), 0)
+            (own["begin"], own["done"]) if own.get("resumes") else (shared[:_USE].tolist(), 0)
         )
-        cursor.epoch, cursor.begin, cursor.mark = begin[0], (begin[1], begin[2]), None
+        epoch = begin[_EPOCH]
+        cursor.epoch, cursor.begin, cursor.mark = epoch, (begin[_POSITION], begin[_TAKEN]), None
         shared[_USE], finished = _READING, shared[_FINISHED:][:workers]
         finished[worker] = 0
         self._own_state = {"begin": begin, "done": done}
@@ -148,9 +145,9 @@ class _Progress:
             ):
                 self._own_state = {"begin": begin, "done": position}
                 yield item
-            finished[worker] = begin[0] + 1
-            if all(finished == begin[0] + 1):  # the loop may not have consumed it all yet
-                shared[:_FINISHED] = begin[0] + 1, 0, 0, _READ
+            finished[worker] = epoch + 1
+            if all(finished == epoch + 1):  # the loop may not have consumed it all yet
+                shared[:_FINISHED] = epoch + 1, 0, 0, _READ
 
         return share()
 
@@ -177,9 +174,8 @@ class ShardedDataset(IterableDataset[Any]):
         mix = whole("mix", mix, 1) if ordered and dataset.index.seed is not None else 1
         self._size = None if batch_size is None else whole("batch_size", batch_size, 1)
         self._progress = _Progress(make_cursor(dataset, mode, epoch, mix, options))
-        self._reader = Reader(
-            dataset.index.scanned(), mix, config.read_config().dataset.prefetch_shards * ordered
-        )
+        ahead = config.read_config().dataset.prefetch_shards if ordered else 0
+        self._reader = Reader(dataset.index.scanned(), mix, ahead)
         self._stages: tuple[Stage, ...] = ()
 
     def map(self, function: Callable[[Any], Any]) -> ShardedDataset:
@@ -228,7 +224,7 @@ class ShardedDataset(IterableDataset[Any]):
 
     def close(self) -> None:
         """After a `break` in dynamic mode: give back what is leased and not consumed, so that the others can finish."""
-        self._progress.move(lambda _: None)
+        self._progress.move()
 
     def __iter__(self) -> Iterator[Any]:
         def read(tasks: Iterator[Task]) -> Marked:
@@ -268,12 +264,10 @@ class _Batches(Dataset[Any]):
         for kind, given in self._stages:
             if kind == "batch":
                 batch, batched = [batch] if batch else [], True
-            elif kind != "prefetch":
-                batch = (
-                    [given(item) for item in batch]
-                    if kind == "map"
-                    else [item for item in batch if given(item)]
-                )
+            elif kind == "map":
+                batch = [given(item) for item in batch]
+            elif kind == "filter":
+                batch = [item for item in batch if given(item)]
         return task, batch and self._collate(batch[0] if batched else batch)
 
 
@@ -302,7 +296,6 @@ class _Loader(DataLoader[Any]):
         super().__init__(dataset, batch_size=None, **options)
         self._progress, self._size, self._stages = dataset._progress, size, dataset._stages
         # With a generator of its own, a resumed loop draws nothing from torch's, which the checkpoint has restored.
-
         options |= {
             "sampler": _Tasks(self._progress.cursor, size),
             "generator": self.generator or torch.Generator(),
@@ -321,7 +314,6 @@ class _Loader(DataLoader[Any]):
 
     def __iter__(self) -> Any:
         def read(cursor: Cursor) -> Marked:
-
             for task, batch in self._inner:
                 yield (task, task.end), batch
 

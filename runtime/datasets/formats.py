@@ -16,8 +16,11 @@ from runtime.errors import ConfigError, DatasetError
 
 _KEPT_BYTES = 512 << 20
 _groups: dict[tuple[str, int], Any] = {}
+"""Parquet row groups by file id and number, the one that was used last at the end."""
 _footer: dict[str, Any] = {}
+"""That of the parquet file that was read last, by its id."""
 PACKED = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd", b"PK\x03\x04", b"\xfd7zXZ", b"BZh91AY")
+"""How gzip, zstd, zip, xz and bzip2 files begin."""
 
 
 class Format(NamedTuple):
@@ -54,10 +57,8 @@ def _scan_parquet(file: IO[bytes], path: str, how: dict[str, Any]) -> range:
 def _read_parquet(file: IO[bytes], start: int, end: int, how: dict[str, Any]) -> list[Any]:
     rows, ends = list[Any](), [0, *how["ends"]]
     for group in range(bisect(ends, start) - 1, bisect(ends, end - 1)):
-        first, table = (
-            max(start, ends[group]),
-            _row_group(file, how, group, keep=ends[group + 1] - ends[group] > end - start),
-        )
+        first = max(start, ends[group])
+        table = _row_group(file, how, group, keep=ends[group + 1] - ends[group] > end - start)
         part = table.slice(first - ends[group], end - first)
         # A copy, or the whole group would stay in memory.
         columns = [
@@ -120,7 +121,7 @@ def _scan_tfrecord(file: IO[bytes], path: str, how: dict[str, Any]) -> Iterator[
 
 def _read_tfrecord(file: IO[bytes], start: int, end: int, how: dict[str, Any]) -> list[bytes]:
     file.seek(start)
-    return list(_tfrecords(BytesIO(file.read(end - start)), "there"))
+    return list(_tfrecords(BytesIO(file.read(end - start)), "counted from there"))
 
 
 FORMATS = {

@@ -46,10 +46,8 @@ class _Helper:
 
     def __init__(self, loader: Any, number: int, count: int, seed: int) -> None:
         self._settings = {name: getattr(loader, name) for name in _SETTINGS}
-        self._context, self._timeout = (
-            loader.multiprocessing_context or torch.multiprocessing,
-            loader.timeout or None,
-        )
+        self._context = loader.multiprocessing_context or torch.multiprocessing
+        self._timeout = loader.timeout or None
         self._number, self._count, self._seed = number, count, seed + number
         self.asked, self.given = deque[Any](), 0
         self._start()
@@ -57,9 +55,8 @@ class _Helper:
     def _start(self) -> None:
         self._pipe, its = self._context.Pipe()
         # A stream must come again as it was; random changes to single samples should not.
-        seed = self._seed + self.given * self._count * (
-            not isinstance(self._settings["dataset"], IterableDataset)
-        )
+        streams = isinstance(self._settings["dataset"], IterableDataset)
+        seed = self._seed if streams else self._seed + self.given * self._count
         with its:
             self._process = self._context.Process(
                 target=_serve,
@@ -120,14 +117,9 @@ class Helpers:
 
     def __init__(self, loader: Any, count: int, prefetch: int) -> None:
         self._streams = isinstance(loader.dataset, IterableDataset)
-        self._count, self._prefetch = (
-            max(1, loader.num_workers) if self._streams else count,
-            prefetch,
-        )
-        self._pins, self._persistent = (
-            loader.pin_memory and torch.cuda.is_available(),
-            loader.persistent_workers,
-        )
+        self._count = max(1, loader.num_workers) if self._streams else count
+        self._prefetch, self._persistent = prefetch, loader.persistent_workers
+        self._pins = loader.pin_memory and torch.cuda.is_available()
         self._helpers: list[_Helper] = []
         self._reset(loader)
 
@@ -191,13 +183,13 @@ def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, 
 
     threading.Thread(target=send, daemon=True).start()
     with suppress(EOFError, ConnectionError):
-        while (
-            os.getppid() == parent
-            and (request := pipe.recv() if pipe.poll(1.0) else ()) is not None
-        ):
+        while os.getppid() == parent:
+            if not pipe.poll(1.0):
+                continue
+            if (request := pipe.recv()) is None:
+                return
             try:
-                if request:
-                    answers.put(ForkingPickler.dumps(maker.make(*request)))
+                answers.put(ForkingPickler.dumps(maker.make(*request)))
             except Exception:  # noqa: BLE001 - it is raised in the training process
                 answers.put(_failure(number))
 

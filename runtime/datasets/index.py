@@ -15,7 +15,8 @@ from runtime.datasets.order import Order
 from runtime.datasets.shares import MOST_SHARDS
 from runtime.errors import ConfigError, DatasetError, RuntimeFault
 
-_SAMPLE = 4096
+_DIGESTED = 4096
+"""Bytes at each end of a file."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +34,7 @@ class Index:
     seed: int | None
     total: int
     hows: list[dict[str, Any]] = field(default_factory=list)
+    """By file, how it is read: the options, and what the scan has found out (encoding, delimiter, columns)."""
     pieces: list[list[list[int]]] = field(default_factory=list)
     """By shard: [file, first mark, last mark, samples]."""
 
@@ -81,7 +83,8 @@ class Index:
         hows, pieces, total = [dict(self.options) for _ in self.files], list[Any](), 0
         for number, how in enumerate(hows):
             for piece in self._scan(number, how, self.shard_size - total % self.shard_size):
-                pieces += [[]] * (total % self.shard_size == 0)
+                if total % self.shard_size == 0:
+                    pieces.append([])
                 pieces[-1].append([number, *piece])
                 total += piece[2]
                 refuse_many(len(pieces))
@@ -97,10 +100,9 @@ class Index:
                 second,
             )
         if not total or self.total not in (0, total):
-            said = f", but total_samples={self.total}" * bool(self.total)
-            raise DatasetError(
-                f"{self.files[0]}{' and the other files' * (len(hows) > 1)}: {total} samples are there{said}"
-            )
+            others = " and the other files" if len(self.files) > 1 else ""
+            said = f", but total_samples={self.total}" if self.total else ""
+            raise DatasetError(f"{self.files[0]}{others}: {total} samples are there{said}")
         return replace(self, total=total, hows=hows, pieces=pieces)
 
     def _scan(self, number: int, how: dict[str, Any], room: int) -> Iterator[tuple[int, int, int]]:
@@ -142,9 +144,10 @@ def refuse_many(shards: int) -> None:
 def content_of(files: dict[str, int]) -> str:
     """Tells datasets apart without reading them, wherever their copies lie."""
     digest = hashlib.sha256(str(list(files.values())).encode())
-    for path in [*files][:1] + [*files][1:][-1:]:
+    paths = list(files)
+    for path in paths if len(paths) < 2 else (paths[0], paths[-1]):
         with sources.opened(path, files[path]) as file:
-            digest.update(file.read(_SAMPLE))
-            file.seek(max(0, files[path] - _SAMPLE))
-            digest.update(file.read(_SAMPLE))
+            digest.update(file.read(_DIGESTED))
+            file.seek(max(0, files[path] - _DIGESTED))
+            digest.update(file.read(_DIGESTED))
     return digest.hexdigest()[:16]

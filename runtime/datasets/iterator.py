@@ -42,10 +42,8 @@ class ShardIterator:
         **options: Any,
     ) -> None:
         self._dataset = look_up(dataset_id, registry)
-        self._cursor, self._index = (
-            make_cursor(self._dataset, mode, epoch, 0, options),
-            self._dataset.index,
-        )
+        self._cursor = make_cursor(self._dataset, mode, epoch, 0, options)
+        self._index = self._dataset.index
         if (batch_size is None) == (mode == "ordered"):
             raise MisuseError(
                 "ordered mode needs batch_size=, that of all ranks together; dynamic mode gives whole shards, and takes none"
@@ -56,7 +54,6 @@ class ShardIterator:
         self._leasing: Future[Any] | None = None
         """Outlives an `async for` that is cancelled, or its shard would be lost."""
         self._records: tuple[int, list[Any]] = -1, []
-
         self._skip_committed()
 
     @property
@@ -76,12 +73,11 @@ class ShardIterator:
             if shard := next(self._slices, None):
                 return shard
         else:
-            while not (
-                answer := self._dataset.link.ask("ledger", self._request())
-            ) and self._dataset.ask("unleased", epoch=self.epoch):
-                pass
-            if answer:
-                return self._leased(answer)
+            while True:
+                if answer := self._dataset.link.ask("ledger", self._request()):
+                    return self._leased(answer)
+                if not self._dataset.ask("unleased", epoch=self.epoch):
+                    break
         self._slices = None
         self._cursor.next_epoch()
         self._skip_committed()
@@ -98,11 +94,8 @@ class ShardIterator:
             asked, self._leasing = self._leasing, None
             if answer := asked.result():
                 return self._leased(answer)
-            if not await asyncio.wrap_future(
-                self._dataset.link.submit(
-                    "ledger", self._dataset.message("unleased", epoch=self.epoch)
-                )
-            ):
+            unleased = self._dataset.message("unleased", epoch=self.epoch)
+            if not await asyncio.wrap_future(self._dataset.link.submit("ledger", unleased)):
                 self._cursor.next_epoch()
                 raise StopAsyncIteration
 
@@ -112,12 +105,8 @@ class ShardIterator:
             self._index = self._index.scanned()
             self._records = shard.shard_id, self._index.records(shard.shard_id)
         base = shard.shard_id * self._index.shard_size
-        return list(
-            map(
-                FORMATS[self._index.format].decode,
-                self._records[1][shard.start_sample - base : shard.end_sample - base],
-            )
-        )
+        records = self._records[1][shard.start_sample - base : shard.end_sample - base]
+        return list(map(FORMATS[self._index.format].decode, records))
 
     def ack(self, shard: Shard | None = None) -> None:
         """That shard, or the last one given, is consumed. Raises `LeaseLost` if the dataset was set back meanwhile."""
@@ -137,9 +126,8 @@ class ShardIterator:
         """This rank has done the steps up to this `position`. New iterators begin after what all ranks have committed."""
         if not isinstance(cursor := self._cursor, Ordered):
             raise MisuseError("dynamic mode has no steps: ack() each shard")
-        if (last := self._last) is None or (
-            ago := last.first // self._size - whole("step", step, 0)
-        ) < 0:
+        last, step = self._last, whole("step", step, 0)
+        if last is None or (ago := last.first // self._size - step) < 0:
             raise MisuseError(
                 f"step {step} has not been given out: steps are the shards' .position"
             )

@@ -35,14 +35,10 @@ class DataLoaderIter(Generic[T]):
         loader.num_workers = (
             max(1, loader.num_workers) if isinstance(loader.dataset, IterableDataset) else processes
         )
-        loader.prefetch_factor, loader._iterator = (
-            prefetch,
-            None,
-        )  # those of persistent workers are not shared
-        if type(loader)._get_iterator.__module__ in (
-            "torch.utils.data.dataloader",
-            __name__,
-        ):  # else it has its own workers
+        loader.prefetch_factor = prefetch
+        loader._iterator = None  # persistent workers stay with the original
+        # A subclass that makes its own iterator keeps it.
+        if type(loader)._get_iterator.__module__ in ("torch.utils.data.dataloader", __name__):
             vars(loader)["_get_iterator"] = partial(
                 _helpers, weakref.proxy(loader), processes, prefetch
             )
@@ -61,11 +57,8 @@ def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], Non
 
     from torch.utils.data import DataLoader
 
-    before, processes, prefetch = (
-        DataLoader._get_iterator,
-        whole("num_actors", num_actors, 1),
-        whole("prefetch", prefetch, 1),
-    )
+    before = DataLoader._get_iterator
+    processes, prefetch = whole("num_actors", num_actors, 1), whole("prefetch", prefetch, 1)
 
     def iterator(loader: Any) -> Any:
         if current_process().daemon:  # a helper can have none

@@ -34,6 +34,7 @@ class Order:
         self._size, self._lack = shard_size, -total % shard_size
         self.shards = shuffled(-(-total // shard_size), seed, epoch)
         self._short = self.shards.index(len(self.shards) - 1)
+        """The place of the dataset's last shard, which has `_lack` samples fewer than the others."""
 
     def start(self, place: int) -> int:
         """The position at which a place begins; past the last one, the epoch's end."""

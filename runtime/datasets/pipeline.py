@@ -7,7 +7,7 @@ import threading
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing
-from itertools import islice
+from itertools import chain, islice
 from queue import SimpleQueue
 from typing import Any
 
@@ -31,6 +31,7 @@ class Reader:
         self._remote = index.files[0].startswith("s3://")
         self._order = 0, index.order(0)
         self._group: tuple[Any, list[Any], Sequence[int]] = None, [], ()
+        """The shards that are held: (epoch, first place), their records, and the order of these."""
         self._coming: dict[tuple[int, int], Future[list[Any]]] = {}
         """By process and shard: a forked child has none of its parent's threads."""
 
@@ -53,20 +54,13 @@ class Reader:
         return samples
 
     def _load(self, epoch: int, first: int) -> None:
-        shards, records = (
-            self._order[1].shards[first : first + self._mix + self._ahead],
-            list[Any](),
-        )
-        self._group, now = (None, [], ()), shards[: self._mix]
-        for some in (
-            side_by_side(self._records, now, 8) if self._remote else map(self._records, now)
-        ):
-            records += some
-        self._group = (
-            (epoch, first),
-            records,
-            shuffled(len(records), self._index.seed, epoch, first),
-        )
+        self._group = None, [], ()  # frees the memory first
+        shards = self._order[1].shards[first : first + self._mix + self._ahead]
+        now = shards[: self._mix]
+        parts = side_by_side(self._records, now, 8) if self._remote else map(self._records, now)
+        records = list(chain.from_iterable(parts))
+        order = shuffled(len(records), self._index.seed, epoch, first)
+        self._group = (epoch, first), records, order
         later = [(os.getpid(), shard) for shard in shards[self._mix :] if self._remote]
         self._coming = {
             key: self._coming.get(key) or Lane("shard").submit(self._index.records, key[1])
@@ -90,8 +84,10 @@ def items(reader: Reader, tasks: Iterable[Task], stages: Sequence[Stage]) -> Mar
             yield from ((mark, given(item)) for mark, item in source)
         elif kind == "filter":
             yield from (pair for pair in source if given(pair[1]))
+        elif kind == "batch":
+            yield from _batches(source, *given)
         else:
-            yield from _batches(source, *given) if kind == "batch" else _prefetched(source, given)
+            yield from _prefetched(source, given)
 
 
 def _batches(source: Marked, size: int, drop_last: bool) -> Marked:

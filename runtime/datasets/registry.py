@@ -106,15 +106,22 @@ class DatasetRegistry:
         ] or [""]
         files = sources.find(paths, format, needed=not total)
         index = Index(
-            format, list(files) or paths, list(files.values()) or [1] * len(paths), content_of(files), options, as_json(metadata),
-            size, whole("seed", seed or 0, 0) if shuffle else None, total,
-        )  # fmt: skip
+            format=format,
+            files=list(files) or paths,
+            sizes=list(files.values()) or [1] * len(paths),
+            content=content_of(files),
+            options=options,
+            metadata=as_json(metadata),
+            shard_size=size,
+            seed=whole("seed", seed or 0, 0) if shuffle else None,
+            total=total,
+        )
         refuse_many(index.shards)
         facts, found = hashlib.sha256(_json(index)).hexdigest(), dict[str, Any]()
+        # Of the first two ranks one waits at least, so the others need not log a long wait, too.
+        quiet = {} if self._link.rank < 2 else {"quiet": True}
         while (turn := self._ask("claim", dataset=dataset_id, facts=facts)) == "taken":
-            self._ask(
-                "scanned", dataset=dataset_id, **{} if self._link.rank < 2 else {"quiet": True}
-            )
+            self._ask("scanned", dataset=dataset_id, **quiet)
         if turn == "yours":
             try:
                 index = index if total else index.scanned()
@@ -126,10 +133,8 @@ class DatasetRegistry:
     def get_shard(self, dataset_id: str, worker_rank: int | str, epoch: int) -> list[str]:
         """The whole files of a worker, given by rank or id. Each file has one owner, and they are balanced by samples."""
         index, epoch = self._look_up(dataset_id).index, whole("epoch", epoch, 0)
-        members, order = (
-            self._members(worker_rank, f"{dataset_id} {epoch}"),
-            shuffled(len(index.files), index.seed, epoch),
-        )
+        members = self._members(worker_rank, f"{dataset_id} {epoch}")
+        order = shuffled(len(index.files), index.seed, epoch)
         return [
             index.files[number] for number in share_of(worker_rank, members, order, index.weights())
         ]
@@ -139,19 +144,10 @@ class DatasetRegistry:
     ) -> list[ShardAssignment]:
         """The shards of a worker. Each has one owner, and shares differ by one shard at most."""
         index, epoch = self._look_up(dataset_id).index, whole("epoch", epoch, 0)
-        shards = share_of(
-            worker_rank,
-            self._members(worker_rank, f"{dataset_id} {epoch}"),
-            index.order(epoch).shards,
-        )
+        members, size = self._members(worker_rank, f"{dataset_id} {epoch}"), index.shard_size
         return [
-            ShardAssignment(
-                n,
-                index.paths(n),
-                n * index.shard_size,
-                min(index.total, (n + 1) * index.shard_size),
-            )
-            for n in shards
+            ShardAssignment(n, index.paths(n), n * size, min(index.total, (n + 1) * size))
+            for n in share_of(worker_rank, members, index.order(epoch).shards)
         ]
 
     def add_worker(self, worker_id: str, weight: float = 1) -> None:
@@ -181,10 +177,8 @@ class DatasetRegistry:
     def _look_up(self, name: str) -> Registered:
         found = self._ask("describe", dataset=name, has=self._indexes.get(name, ("",))[0])
         if found["index"] is not None:
-            self._indexes[name] = (
-                found["facts"],
-                Index(**json.loads(zlib.decompress(found["index"]))),
-            )
+            index = Index(**json.loads(zlib.decompress(found["index"])))
+            self._indexes[name] = found["facts"], index
         return Registered(
             name, self._link, found["version"], found["epoch"], self._indexes[name][1]
         )
@@ -195,9 +189,8 @@ class DatasetRegistry:
         return (*((name, 1) for name in ranks), *changes, *((name, 0) for name in absent))
 
     def _ask(self, op: str, **values: Any) -> Any:
-        self._link = link_to(
-            self._url
-        )  # this process may have joined a job, or registered as a worker
+        # Meanwhile this process may have joined a job, or registered as a worker.
+        self._link = link_to(self._url)
         return self._link.ask("ledger", {"op": op, **values})
 
 

@@ -66,10 +66,8 @@ class ConsistentHash:
             for node, weight in self._weights.items()
             for n in range(max(1, round(self._vnodes * weight)))
         )
-        return points[
-            bisect(points, (stable_hash(key if isinstance(key, str | bytes) else int(key)),))
-            % len(points)
-        ][1]
+        hashed = stable_hash(key if isinstance(key, str | bytes) else int(key))
+        return points[bisect(points, (hashed,)) % len(points)][1]
 
     def get_node_for_shard(self, dataset: str, shard: int) -> str:
         """The owner of the key "dataset:shard"."""

@@ -18,6 +18,7 @@ from runtime.given import whole
 
 MOST_SHARDS = 1_000_000
 _TRIES = 16
+"""A new worker stops taking once it has passed over about so many others, whose smallest item was too large for it."""
 Changes = tuple[tuple[str, float], ...]
 """Workers with their weights in the order of their coming; weight 0 removes one."""
 
@@ -44,11 +45,8 @@ class _Division:
     def _add(self, new: str, weight: float) -> None:
         own = [] if self.shares else list(range(len(self._sizes)))
         self._number.setdefault(new, len(self._number))
-        self.shares[new], self._weight[new], self._load[new] = (
-            own,
-            weight,
-            sum(self._sizes) if own else 0,
-        )
+        self.shares[new], self._weight[new] = own, weight
+        self._load[new] = sum(self._sizes) if own else 0
         passed = [new]
         while self._givers and len(passed) < _TRIES:
             fullness, _, giver = heapq.heappop(self._givers)
@@ -65,7 +63,8 @@ class _Division:
             self._offer(worker)
 
     def _remove(self, gone: str) -> None:
-        left, _ = self.shares.pop(gone), self._weight.pop(gone)
+        left = self.shares.pop(gone)
+        del self._weight[gone]
         takers = sorted((self._load[w] / self._weight[w], self._number[w], w) for w in self.shares)
         for item in left if takers else ():
             _, number, taker = takers[0]
@@ -114,12 +113,8 @@ def share_of(
     if sizes is None:
         return [order[place] for place in _divided(len(order), changes).get(worker, ())]
     ranked = sorted(order, key=lambda item: -sizes[item])
-    own = {
-        ranked[place]
-        for place in _divided(tuple(max(1, sizes[item]) for item in ranked), changes).get(
-            worker, ()
-        )
-    }
+    shares = _divided(tuple(max(1, sizes[item]) for item in ranked), changes)
+    own = {ranked[place] for place in shares.get(worker, ())}
     return [item for item in order if item in own]
 
 

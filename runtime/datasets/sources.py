@@ -40,7 +40,7 @@ def find(paths: Sequence[str], format: str, *, needed: bool = True) -> dict[str,
         names = [name for name in files if not is_folder or ending.search(name)]
         if needed and not names:
             others = f", but {listed(sorted(map(os.path.basename, files)), 4)}; a pattern such as '*.json' takes other endings"
-            raise DatasetError(f"{path}: there is no {format} file" + others * bool(files), path)
+            raise DatasetError(f"{path}: there is no {format} file{others if files else ''}", path)
         found |= {name: files[name] for name in sorted(names, key=_naturally)}
     return found
 
@@ -83,12 +83,10 @@ def _in_bucket(url: str) -> tuple[dict[str, int], bool]:
             for name in sizes
             if name.startswith(folder) and not _is_hidden(name[len(folder) :])
         ]
+    elif key in sizes:
+        names = [key]
     else:
-        names = (
-            [key]
-            if key in sizes
-            else [name for name in sizes if _matches(name.split("/"), key.split("/"))]
-        )
+        names = [name for name in sizes if _matches(name.split("/"), key.split("/"))]
     return {f"{bucket.path}/{name}": sizes[name] for name in names}, is_folder
 
 

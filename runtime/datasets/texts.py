@@ -21,6 +21,7 @@ log = logging.getLogger(__name__)
 LONGEST_ROW = 64 << 20
 _BLANK = " \t\r\n\ufeff\x1a\xa0"
 _MARKED = ("utf-8", "utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
+"""Encodings with a byte order mark. That of utf-32-le begins as that of utf-16-le, so it comes first."""
 
 
 class _Borrowing(io.TextIOWrapper):
@@ -40,10 +41,8 @@ class _Lines:
             json.detect_encoding(head) if said.startswith("utf") else said
         )
         self.row, self.end = 0, file.seek(len("\ufeff".encode(marked)) if marked else 0)
-        self._path, self._text = (
-            path,
-            _Borrowing(file, self._encoding, "surrogateescape", newline=""),
-        )
+        self._path = path
+        self._text = _Borrowing(file, self._encoding, "surrogateescape", newline="")
 
     def __iter__(self) -> Iterator[str]:
         try:
@@ -130,7 +129,7 @@ def _dialect(head: list[str], delimiters: str) -> tuple[str, int]:
 
 def scan_csv(file: IO[bytes], path: str, how: dict[str, Any]) -> Iterator[int]:
     head = list(islice(_Lines(file, path, how), 200))
-
+    # Excel reads a first line such as "sep=;" as the delimiter.
     said = re.fullmatch(r'"?sep=(.)"?[\r\n]*', "".join(head[:1]), re.IGNORECASE)
     usual = "\t" if path.lower().endswith(".tsv") else ",;\t|"
     how["delimiter"], width = _dialect(
@@ -186,10 +185,9 @@ def _header(rows: Iterator[list[str]], width: int, lines: _Lines) -> list[str]:
                 f"{row!s:.80} are no names of columns. For one column, or JSON, give delimiter= or another format"
             )
         named = list(filter(None, names))
-        numbers = any(re.fullmatch(r"-?\d+([.,]\d+)?", name) for name in named) and named != list(
-            map(str, range(len(named)))
-        )
-        if numbers or len(set(named)) < len(named):
+        numbers = any(re.fullmatch(r"-?\d+([.,]\d+)?", name) for name in named)
+        counted = named == [str(n) for n in range(len(named))]  # as pandas names columns
+        if (numbers and not counted) or len(set(named)) < len(named):
             raise lines.error(
                 f"{names!s:.100} has numbers, or a name twice: is it the names of the columns? Rename them; for a file "
                 "without names, register with columns=[...]"

@@ -39,12 +39,12 @@ def load_text(held_out: bool) -> Tensor:
     return torch.from_numpy(np.frombuffer(b"\n".join(texts), dtype=np.uint8).copy())
 
 
-def random_rows(text: Tensor, rows: int, length: int, *key: int) -> tuple[Tensor, Tensor]:
+def random_rows(text: Tensor, rows: int, length: int, seed: int) -> tuple[Tensor, Tensor]:
     """Inputs and targets (each one byte further on), [rows, length] each.
 
-    They follow from `key` alone.
+    They follow from `seed` alone.
     """
-    starts = np.random.default_rng(key).integers(len(text) - length, size=rows)
+    starts = np.random.default_rng(seed).integers(len(text) - length, size=rows)
     cut = torch.stack([text[start : start + length + 1] for start in starts]).long()
     return cut[:, :-1], cut[:, 1:]
 

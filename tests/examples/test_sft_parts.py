@@ -34,15 +34,14 @@ def test_every_machine_has_enough_text_on_both_sides() -> None:
     assert b"import" in bytes(held_out[:20_000].tolist())
 
 
-def test_a_batch_follows_from_seed_step_and_rank_alone() -> None:
+def test_the_held_out_rows_follow_from_the_seed_alone() -> None:
     text = torch.arange(1000) % 251
-    inputs, targets = data.random_rows(text, 4, 16, 1, 2, 3)
-    again, _ = data.random_rows(text, 4, 16, 1, 2, 3)
+    inputs, targets = data.random_rows(text, 4, 16, 1)
+    again, _ = data.random_rows(text, 4, 16, 1)
     assert torch.equal(inputs, again)
     assert inputs.shape == targets.shape == (4, 16)
     assert torch.equal(inputs[:, 1:], targets[:, :-1])
-    others = [(0, 2, 3), (1, 0, 3), (1, 2, 0)]
-    assert not any(torch.equal(inputs, data.random_rows(text, 4, 16, *key)[0]) for key in others)
+    assert not any(torch.equal(inputs, data.random_rows(text, 4, 16, seed)[0]) for seed in (0, 2))
 
 
 def test_batches_reach_both_ends_of_the_text() -> None:

@@ -43,13 +43,18 @@ _IDLE_S = 5.0
 _ALIGNED = 64
 _PIECE_BYTES = 1024 * 1024
 _READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
-_NO_RESERVE = 0x4000  # `mmap` has no name for it
+_NO_RESERVE, _FIXED, _COLLAPSE = 0x4000, 0x10, 25  # `mmap` has no names for them
+_HUGE_BYTES = 2 * 1024 * 1024
+"""A huge page."""
 
 # Python's own `mmap` would keep one more descriptor for each mapping. These keep the interpreter lock: they are short.
 _libc = ctypes.PyDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_size_t
 _libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
 _libc.munmap.argtypes = [ctypes.c_size_t, ctypes.c_size_t]
+# This one gives the lock up: the kernel may have to compact memory.
+_madvise = ctypes.CDLL(None, use_errno=True).madvise
+_madvise.argtypes = [ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int]
 _FAILED = ctypes.c_size_t(-1).value
 
 
@@ -57,17 +62,24 @@ class Memory:
     """A memfd that is mapped here. `unused(memory)` is called, on any thread, when nothing that was made of `show()` is
     left. `again`: it may be used for something else then."""
 
-    __slots__ = ("address", "again", "fd", "idle_since", "size", "unused")
+    __slots__ = ("address", "again", "fd", "idle_since", "size", "unused", "uses")
 
     def __init__(self, fd: int, size: int, how: int, unused: Callable[[Memory], None]) -> None:
         """`fd` is ours from here on. Raises `OSError`."""
-        address = _libc.mmap(None, size, _READ_WRITE, how | _NO_RESERVE, fd, 0)
-        if address == _FAILED:
-            number = ctypes.get_errno()
+        try:
+            address = _map(fd, size, how | _NO_RESERVE)
+        except OSError:
             os.close(fd)
-            raise OSError(number, os.strerror(number))
+            raise
         self.fd, self.size, self.address = fd, size, address
-        self.unused, self.again, self.idle_since = unused, True, 0.0
+        self.unused, self.again, self.idle_since, self.uses = unused, True, 0.0, 0
+
+    def make_huge(self) -> None:
+        """Have the kernel (6.1 or newer) put it into huge pages, as far as it has some. That takes about as long as the
+        first copy did; each receiver then maps and unmaps it in a ninth of the time."""
+        for at in range(self.address, self.address + self.size, _HUGE_BYTES):
+            if _madvise(at, _HUGE_BYTES, _COLLAPSE) and ctypes.get_errno() != errno.EAGAIN:
+                break  # EAGAIN is about this piece alone
 
     def show(self) -> memoryview:
         """Its bytes. What is made of them keeps it in use."""
@@ -79,6 +91,30 @@ class Memory:
         _libc.munmap(self.address, self.size)
         if self.fd >= 0:
             os.close(self.fd)
+
+
+def _map(fd: int, size: int, flags: int) -> int:
+    """What may lie in huge pages is mapped where one begins: else it is mapped page by page. Raises `OSError`."""
+    if not size or size % _HUGE_BYTES:
+        return _mmap(None, size, _READ_WRITE, flags, fd)
+    room = _mmap(None, size + _HUGE_BYTES, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON, -1)
+    before = -room % _HUGE_BYTES
+    try:
+        address = _mmap(room + before, size, _READ_WRITE, flags | _FIXED, fd)
+    except OSError:
+        _libc.munmap(room, size + _HUGE_BYTES)
+        raise
+    if before:
+        _libc.munmap(room, before)
+    _libc.munmap(address + size, _HUGE_BYTES - before)
+    return address
+
+
+def _mmap(at: int | None, size: int, access: int, flags: int, fd: int) -> int:
+    address: int = _libc.mmap(at, size, access, flags, fd, 0)
+    if address == _FAILED:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return address
 
 
 class Shown(ctypes.Array[ctypes.c_char]):
@@ -142,6 +178,9 @@ class Pool:
         if memory is None:
             return [bytes(view) for view in views]
         shown, at = memory.show(), 0
+        memory.uses += 1
+        if memory.uses == 2 and memory.size >= _HUGE_BYTES:  # what is used once is not worth it
+            memory.make_huge()
         staged: list[Buffer] = []
         for view, size in zip(views, sizes, strict=True):
             if not size:
@@ -169,9 +208,8 @@ class Pool:
         self.tidy(0.0)
 
     def _take(self, size: int) -> Memory | None:
-        # In steps of an eighth at most, so that somewhat different sizes can use the same memory. Pages that are not
-        # written to cost nothing.
-        step = 1 << max(16, size.bit_length() - 4)
+        # In steps, so that somewhat different sizes can use the same memory: an eighth, or whole huge pages.
+        step = max(1 << size.bit_length() - 4, _HUGE_BYTES if 2 * size >= _HUGE_BYTES else 1 << 16)
         size = -(-size // step) * step
         with self._lock:
             self._tidy(_IDLE_S)

@@ -63,6 +63,20 @@ def test_memory_is_used_again_once_nothing_shows_it(pool: Pool) -> None:
     assert (again[0][-1], again[1][0]) == (ord("x"), ord("y"))
 
 
+@pytest.mark.parametrize("size", [MIB, 5 * MIB + 1])
+def test_memory_that_is_used_often_stays_private_to_each_receiver(pool: Pool, size: int) -> None:
+    """It lies in huge pages from its second use on, if the kernel has some."""
+    for use in range(4):
+        staged = pool.stage([bytes([use]) * size])[0]
+        one, other = handed_over(staged, bool), handed_over(staged, bool)
+        assert address(one) % (2 * MIB) == address(staged) % (2 * MIB) == 0
+        assert one[0] == use
+        one[-1] = 255
+        assert bytes(other) == bytes(staged) == bytes([use]) * size
+        assert shown_by(staged).memory.uses == use + 1
+        del staged, one, other
+
+
 def test_idle_memory_goes_back_to_the_system(pool: Pool) -> None:
     pool.stage([bytes(MIB)])
     assert pool.tidy(1.0)

@@ -49,8 +49,8 @@ from runtime.processes.starter import Starter
 from runtime.status import jobs
 from runtime.status.outcome import keep, outcome_of
 from runtime.status.report import Outcome, restarting
+from runtime.transport.host import HostTransport
 from runtime.transport.settings import reached_by
-from runtime.transport.sockets import SocketTransport
 
 logger = logging.getLogger(__name__)
 
@@ -384,14 +384,14 @@ async def _keep(outcome: Outcome, me: str) -> None:
 def _endpoint(assignment: Assignment) -> Endpoint:
     """Of this agent: in the job's folder, and where others reach this host."""
     peer = f"@agent-{assignment.node_rank}.{secrets.token_hex(4)}"  # no role can be called "@agent"
-    where = reached_by(
+    address, settings = reached_by(
         f"ipc://{assignment.job_dir}/agent",
         assignment.address,
         assignment.security,
         assignment.accept_from,
         assignment.port_range,
     )
-    transport = SocketTransport(peer, *where)
+    transport = HostTransport(peer, address, settings=settings)
     return Endpoint(transport, role="@agent", rank=assignment.node_rank)
 
 

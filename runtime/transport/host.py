@@ -1,4 +1,4 @@
-"""A worker's whole access to others: unix sockets for calls between processes of one host, ZeroMQ for all the rest.
+"""A process's whole access to others: unix sockets between processes of one host, ZeroMQ for all the rest.
 
 Which way a link takes is decided here, when it is made. The two ways do not know each other.
 """
@@ -18,7 +18,7 @@ from runtime.transport.sockets import SocketTransport
 
 
 class HostTransport:
-    """Implements `base.Transport`. Control is always by ZeroMQ, and so are peers that have no unix socket here."""
+    """Implements `base.Transport`. Peers that have no unix socket here are reached by ZeroMQ."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class HostTransport:
 
     def connect(self, peer: str, address: str, lane: Lane = Lane.RPC) -> Link:
         link: Link | None = None
-        if lane is Lane.RPC and self._local is not None:
+        if self._local is not None:
             link = self._local.connect(peer, self._sockets.way_to(address), lane)
         return link or self._sockets.connect(peer, address, lane)
 

@@ -53,16 +53,16 @@ async def peers(directory: Path) -> AsyncIterator[Peers]:
     await peers.close()
 
 
-async def test_calls_within_a_host_take_the_local_lane_and_control_never_does(peers: Peers) -> None:
+async def test_within_a_host_calls_and_control_have_a_unix_socket_each(peers: Peers) -> None:
     a, _ = await peers.start("a.1")
     b, inbox = await peers.start("b.1")
     rpc, control = a.connect("b.1", b.address), a.connect("b.1", b.address, Lane.CONTROL)
     assert isinstance(rpc, LocalLink)
-    assert isinstance(control, SocketLink)
+    assert isinstance(control, LocalLink)
     rpc.send(Record(b"x"))
     control.send(Record(b"y"))
     await inbox.until_count(2)
-    assert {type(link) for link, _ in inbox.records} == {LocalLink, SocketLink}
+    assert {link.lane for link, _ in inbox.records} == {Lane.RPC, Lane.CONTROL}
     total = a.statistics()
     assert (total.links, total.records_out, total.messages_out) == (2, 2, 2)
 

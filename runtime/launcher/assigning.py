@@ -113,6 +113,7 @@ def record(
         detached=first.detached,
         shutdown_timeout_s=first.shutdown_timeout_s,
         command=", ".join(str(role.entry) for role in first.job.roles.values()),
+        drain_timeout_s=first.drain_timeout_s,
     )
 
 

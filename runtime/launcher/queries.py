@@ -166,8 +166,8 @@ async def restart(job: JobEndpoint, role: str | None) -> None:
 
 
 def stop_limit(job: JobEndpoint, force: bool) -> float:
-    """Seconds that the job has to end by itself."""
-    return _WAIT_S if force else job.shutdown_timeout_s + _STOP_MARGIN_S
+    """Seconds that the job has to end by itself: first its workers, then the writers of their checkpoints."""
+    return _WAIT_S if force else job.shutdown_timeout_s + job.drain_timeout_s + _STOP_MARGIN_S
 
 
 async def stop(

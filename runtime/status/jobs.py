@@ -72,7 +72,7 @@ def from_plain(record: dict[str, Any]) -> JobEndpoint:
         if host.pop("local", False):
             host["machine"] = record["machine"]
         hosts.append(_host_from(host))
-    record.setdefault("command", "")
+    record = JobEndpoint._field_defaults | record
     return JobEndpoint(*(record[key] for key in JobEndpoint._fields))._replace(hosts=tuple(hosts))
 
 

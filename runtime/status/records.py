@@ -47,6 +47,7 @@ class JobEndpoint(NamedTuple):
     detached: bool = False
     shutdown_timeout_s: float = 10.0
     command: str = ""
+    drain_timeout_s: float = 0.0
 
     @property
     def names(self) -> list[str]:

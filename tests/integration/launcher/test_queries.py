@@ -142,6 +142,16 @@ async def test_an_agent_that_hangs_is_killed_with_what_it_started(
     )
 
 
+async def test_stop_waits_while_a_checkpoint_may_be_written(monkeypatch) -> None:
+    monkeypatch.setattr(queries, "_STOP_MARGIN_S", 0.0)
+    agent = await asyncio.to_thread(stopped, "goes")
+    made = job(JobHost("h1", "", (agent.pid, agent.started), (), SHELL, os.uname().nodename))
+    made = made._replace(shutdown_timeout_s=0.0, drain_timeout_s=60.0)
+    asyncio.get_running_loop().call_later(1.5, os.kill, agent.pid, signal.SIGKILL)
+    assert await queries.stop(made, "", force=False) == {"h1": []}
+    await asyncio.to_thread(os.waitpid, agent.pid, 0)
+
+
 async def test_another_process_of_that_number_is_left_alone() -> None:
     agent = await asyncio.to_thread(stopped, "goes")
     made = job(JobHost("h1", "", (agent.pid, agent.started - 1), (), SHELL))

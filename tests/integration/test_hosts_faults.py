@@ -108,6 +108,15 @@ def test_a_worker_that_dies_on_another_host_is_named_with_all_that_is_known_ther
     ends(job, code, "first trainer rank 3 on host2", *words)
 
 
+def test_a_worker_that_the_kernel_kills_for_memory_is_said_to_be(
+    start: Start, hosts: Hosts, tmp_path: Path
+) -> None:
+    hosts.memory("host2", "600M")
+    job = start(ON_GO + "held = [os.urandom(1 << 16) * 1024 for _ in range(32)]")
+    (tmp_path / "go").touch()
+    ends(job, 137, "first trainer rank 3 on host2", "out of memory", within=60.0)
+
+
 def test_a_killed_agent_and_what_its_workers_forgot_are_gone(start: Start) -> None:
     job = start(DAEMON)
     job.wait_until(lambda: job.out.count("ready") == 6, "daemons")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import os
@@ -84,13 +85,17 @@ class Host:
 
         async def awaited(*args: Any, **kwargs: Any) -> Any:
             with self._running(name):
-                return await method(*args, **kwargs)
+                if inspect.iscoroutinefunction(method):
+                    return await method(*args, **kwargs)
+                # The plain wrapper of a decorator: it gives the coroutine, or runs it to its end.
+                result = await asyncio.to_thread(method, *args, **kwargs)
+                return await result if inspect.isawaitable(result) else result
 
         if inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
             return method
-        return functools.update_wrapper(
-            awaited if inspect.iscoroutinefunction(method) else plain, method
-        )
+        is_async = inspect.iscoroutinefunction
+        inner = inspect.unwrap(method, stop=is_async)
+        return functools.update_wrapper(awaited if is_async(inner) else plain, method)
 
     @contextmanager
     def _running(self, name: str) -> Iterator[None]:

@@ -8,7 +8,7 @@ import pytest
 from tests.integration.support.job import ROOT
 
 HEAD = """
-import asyncio, os, socket, time, runtime
+import asyncio, functools, os, socket, time, runtime
 from pytest import raises
 from runtime import Closed, NamedSharding, ResourceInsufficientError, RuntimeFault, VirtualCluster, WorkerBuilder, WorkerFailureError, WorkerGroup
 
@@ -40,7 +40,14 @@ def run(write, shell):
 
 def test_the_forms_of_a_call(run):
     run("""
+    decorated = lambda run: lambda method: functools.wraps(method)(lambda self: run(method(self)))
     class Tied(W):
+        @decorated(lambda coroutine: coroutine)
+        async def passed_on(self):
+            return self.rank
+        @decorated(asyncio.run)
+        async def finished(self):
+            return self.rank
         @staticmethod
         def configure_worker(num_gpus, bundle_indices):
             return None, {"GPUS": num_gpus}, {"tied": bundle_indices}, None
@@ -55,6 +62,7 @@ def test_the_forms_of_a_call(run):
         raises(RuntimeFault, wrong)
     assert each(g, lambda w: (w.calls, w.tied)) == [(0, (0, [0, 1])), (0, None), (0, (1, [0, 1])), (0, None)]
     assert ["".join(env(g, name)) for name in ("GPUS", "NODE_RANK", "LOCAL_RANK")] == ["0000", "0011", "0101"]
+    assert single("passed_on") == single("finished") == [0, 1, 2, 3]
     assert single("echo", x=5, run_rank_0_only_axes=["tp"]) == [(0, 5), (2, 5)]
     assert multiple("echo", [7, 8], x=5) == [(0, 7, 5), (2, 8, 5)]
     assert multiple("echo", x=range(4), common_kwargs={"y": 9}) == [(n, 9, n) for n in range(4)]

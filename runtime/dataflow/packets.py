@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import io
 import pickle
+from datetime import UTC, date, datetime
+from decimal import Decimal
 from enum import Enum
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from runtime.datasets.ring import stable_hash
 from runtime.errors import MisuseError
@@ -60,18 +63,29 @@ def unpack(packed: Any) -> Any:
     return codec.decode(*value) if packed.endswith(_BY_CODEC) else value
 
 
+def plain_key(key: Any) -> Any:
+    """With its number in the place of a tensor, which a dict would tell from an equal one."""
+    if type(key) is tuple:
+        return tuple(map(plain_key, key))
+    return key.item() if getattr(key, "ndim", None) == 0 and hasattr(key, "__len__") else key
+
+
 def key_hash(key: Any) -> int:
     """The same in every process, and for keys that are equal, as 0, 0.0 and False are."""
     if isinstance(key, Enum):
         return key_hash(key.value)
     if isinstance(key, str | bytes) or key is None:
         return stable_hash(key or "")
-    if isinstance(key, int | float):
+    if isinstance(key, int | float | Decimal):
         return stable_hash(int(key) if key % 1 == 0 else repr(float(key)))
     if isinstance(key, tuple):
         return stable_hash(str(list(map(key_hash, key))))
+    if isinstance(key, datetime) and key.tzinfo:
+        key = key.astimezone(UTC)
+    if isinstance(key, date | UUID):
+        return stable_hash(str(key))
     if getattr(key, "ndim", None) == 0:
         return key_hash(key.item())
     raise MisuseError(
-        f"a key is text, bytes, a number, None, or a tuple of these, not {type(key).__name__}"
+        f"a key is text, bytes, a number, a date, a UUID, None, or a tuple of these, not {type(key).__name__}"
     )

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from runtime.dataflow.packets import STRATEGIES, StopSignal, key_hash, pack
+from runtime.dataflow.packets import STRATEGIES, StopSignal, key_hash, pack, plain_key
 from runtime.dataflow.queues import QueueDescriptor
 from runtime.errors import MisuseError
 
@@ -40,7 +40,7 @@ class Router:
                 f"partition_strategy={strategy!r}: allowed are {', '.join(STRATEGIES)}"
             )
         number = key_hash(key) if strategy == "hash" else next(self._turn)
-        packet = (packed := pack(payload)), None if key is None else pack(key), strategy
+        packet = (packed := pack(payload)), None if key is None else pack(plain_key(key)), strategy
         with self._lock:
             if self._has_ended:
                 raise MisuseError(

@@ -35,7 +35,8 @@ class BatchedDataDict(dict[str, Any]):
 
     micro_batch_indices: list[list[list[int]]] | None = None
     micro_batch_lengths: list[list[int]] | None = None
-    _input_key = ""
+    _input_key: str | None = ""
+    """None in a packed shard."""
 
     def __init__(self, data: Mapping[str, Any] | None = None, **columns: Any) -> None:
         super().__init__(data or {}, **columns)
@@ -177,7 +178,7 @@ class BatchedDataDict(dict[str, Any]):
             made.micro_batch_lengths = [
                 [sum(some) if packs else max(some) for some in micro] for micro in tokens
             ]
-            made._input_key = settings.get("input_key", "")
+            made._input_key = None if packs else settings["input_key"]
             found.append(made)
             order += rows
         return found, order
@@ -213,6 +214,10 @@ class BatchedDataDict(dict[str, Any]):
 
     def make_microbatch_iterator_with_dynamic_shapes(self, sequence_dim: int = 1) -> Iterator[Self]:
         """The micro-batches of dynamic batching. Tensors that are as wide as `input_key`'s are cut to the longest row."""
+        if self._input_key is None:
+            raise MisuseError(
+                "padded, the micro-batches of sequence packing exceed their limit: use make_microbatch_iterator_for_packable_sequences"
+            )
         widths = {
             key: value.shape[sequence_dim]
             for key, value in self.items()

@@ -36,6 +36,13 @@ def length(name: str, values: Any) -> int:
         raise MisuseError(
             f"{name} is a {type(values).__name__}, not a list with an item for each worker, as shard_by_batch_size gives; common_kwargs= go to all"
         )
+    match values:
+        case tuple([[Mapping() as shard, *_], [int(), *_]]) if hasattr(
+            shard, "micro_batch_indices"
+        ):
+            raise MisuseError(
+                f"{name} is the (shards, order) of shard_by_batch_size: give only the shards"
+            )
     return len(values)
 
 

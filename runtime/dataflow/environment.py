@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from runtime.dataflow.contexts import Interceptor
 from runtime.dataflow.dispatcher import Dispatcher, Result
-from runtime.dataflow.graph import ExecutionGraph, Node, Placed, Stream
+from runtime.dataflow.graph import ExecutionGraph, Node, Placed, Stream, check_keywords
 from runtime.dataflow.tasks import TaskFactory
 from runtime.errors import MisuseError
 from runtime.given import whole
@@ -53,6 +53,7 @@ class LocalEnvironment:
             raise MisuseError(f"service {name}: arguments are for the constructor of a class")
         node = Node("service", service, args, kwargs, name=self.graph.unused(name))
         node.concurrency = whole("concurrency", concurrency, 1)
+        check_keywords(node, ["concurrency"])
         self.graph.service_nodes[name] = node
         return Placed(self.graph, node)
 
@@ -65,6 +66,12 @@ class LocalEnvironment:
         """Run it. Gives the `Result`, or raises `DataflowError`; without `blocking`, gives the `Dispatcher` at once."""
         if self._dispatcher and self._dispatcher.status == "running":
             raise MisuseError(f"{self.name} runs already")
+        for name in self._dispatcher.get_task_status() if self._dispatcher else ():
+            node = self.graph.nodes.get(name)
+            if node and node.kind == "collection" and isinstance(node.operator, Iterator):
+                raise MisuseError(
+                    f"{name} is an iterator that the last run has read: give a list, or build the pipeline anew"
+                )
         self._dispatcher = Dispatcher(self.graph, self)
         if blocking:
             return self._dispatcher.wait()

@@ -119,7 +119,7 @@ def _check(node: Node, inputs: Sequence[Node]) -> None:
         function = getattr(node.operator, method, None) if method else node.operator
         what = f"{node.kind}({node.operator!r:.60})"
         if method in node.methods and not callable(function):
-            raise MisuseError(f"{what}: give a function, or a class with {method or 'execute'}()")
+            raise MisuseError(f"{what}: give {_wanted(node)}")
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
             raise MisuseError(f"{what}: operators cannot be `async def`; services can")
         may_yield = node.kind != "sink" and (
@@ -127,6 +127,18 @@ def _check(node: Node, inputs: Sequence[Node]) -> None:
         )
         if inspect.isgeneratorfunction(function) and not may_yield:
             raise MisuseError(f"{what}: {method or 'it'} cannot yield; use flat_map for that")
+    check_keywords(node, _OPTIONS)
+
+
+def _wanted(node: Node) -> str:
+    if node.kind == "comap":
+        return f"a class with {'(), '.join(node.methods)}()"
+    more = "; from_collection takes items" if node.kind in SOURCES else ""
+    return f"a function, or a class with execute(){more}"
+
+
+def check_keywords(node: Node, options: Sequence[str]) -> None:
+    """`options`: the keywords that are not passed on, and may have been meant."""
     try:
         if node.kwargs:  # they go to the constructor of a class, else to what gets the items
             is_object = node.methods[0] and not inspect.isclass(node.operator)
@@ -135,7 +147,7 @@ def _check(node: Node, inputs: Sequence[Node]) -> None:
     except ValueError:
         pass  # a builtin without a signature
     except TypeError as error:
-        hints = "".join(nearest(key, _OPTIONS) for key in node.kwargs)
+        hints = "".join(nearest(key, options) for key in node.kwargs)
         raise MisuseError(f"{node.name}: {error}{hints}") from None
 
 

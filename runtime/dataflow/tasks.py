@@ -31,6 +31,7 @@ from runtime.wire import codec
 
 _LINGER_S, _REPORT_S, _IDLE_S, _BLOCKED_S, _END_S = 0.02, 0.5, 0.005, 2.0, 5.0
 _ERRORS_LOGGED, _SOURCE_ERRORS_IN_A_ROW, _HANGING_CALLS = 3, 100, 32
+_ONE_ITEM = (str, bytes, dict, int, float)
 
 
 class DeadLetter(NamedTuple):
@@ -179,9 +180,11 @@ class BaseTask(_Task):
     """When a source was asked for the item that it has not given yet."""
 
     def _hook(self, name: str) -> None:
-        """What it yields is sent on."""
-        if inspect.isgenerator(items := super()._hook(name)):
-            for item in items:
+        """What it yields is sent on, as is what `close` returns, unless that is a status."""
+        items = super()._hook(name)
+        gives = name == "close" and self._node.kind != "sink" and not isinstance(items, bool)
+        if gives or inspect.isgenerator(items):
+            for item in _several(items, f"{name}()"):
                 if not self.ctx.aborted.is_set():
                     self.ctx.send_packet(item if isinstance(item, Packet) else Packet(item))
 
@@ -317,7 +320,7 @@ class BaseTask(_Task):
                 elif kind == "key_by":
                     send(item, result, self._node.strategy)
                 elif kind in ("flat_map", "join"):
-                    _send_each(send, result, key, onward)
+                    _send_each(send, _several(result, kind), key, onward)
             except Exception as error:
                 with suppress(Exception):  # else the letter has it as it has travelled
                     payload = unpack(payload)
@@ -339,12 +342,20 @@ class BaseTask(_Task):
         return True
 
 
-def _send_each(send: Callable[..., None], items: Any, key: Any, strategy: str | None) -> None:
-    if isinstance(items, str | bytes | dict):
+def _several(items: Any, giver: str) -> Any:
+    """Refuses what is meant as one item, as is the pair of a join."""
+    if items is None:
+        return ()
+    is_pair = giver == "join" and isinstance(items, tuple) and items
+    if is_pair or isinstance(items, _ONE_ITEM):
         raise MisuseError(
-            f"it has returned a {type(items).__name__}: return a list of items, or yield them"
+            f"{giver} has returned a {type(items).__name__}: return a list of items, or yield them"
         )
-    for item in () if items is None else items:
+    return items
+
+
+def _send_each(send: Callable[..., None], items: Any, key: Any, strategy: str | None) -> None:
+    for item in items:
         send(item, key, strategy)
 
 

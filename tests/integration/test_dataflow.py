@@ -306,6 +306,54 @@ def test_a_wrong_graph_is_refused(wrong):
         wrong(LocalEnvironment().from_collection([1]))
 
 
+def test_a_wrong_operator_or_service_is_told_what_is_wanted():
+    stream = (env := LocalEnvironment()).from_collection([1])
+    with pytest.raises(MisuseError, match=r": give a class with map0\(\), map1"):
+        stream.connect(stream).comap(str)
+    with pytest.raises(MisuseError, match="from_collection"):
+        env.from_source([1])
+    with pytest.raises(MisuseError, match="did you mean concurrency"):
+        env.register_service("s", TaskFactory, concurency=2)
+
+
+@pytest.mark.parametrize(
+    ("last", "expected"),
+    [([1, 2], [1, 2]), ({1: 2}.items(), [(1, 2)]), (True, []), ({1: 2}, None), (3, None)],
+)
+def test_what_close_returns_is_not_lost(last, expected):
+    class Totals(list):
+        execute = list.append
+
+        def close(self):
+            return last
+
+    stream = (env := LocalEnvironment()).from_collection([1])
+    items, _ = stream.flat_map(Totals).collect(), stream.sink(Totals)
+    if expected is None:
+        with pytest.raises(DataflowError, match=r"Totals \(.*close\(\) has returned"):
+            env.submit()
+    else:
+        assert env.submit()
+        assert items == expected
+
+
+def test_the_pair_of_a_join_is_not_taken_apart():
+    keyed = (env := LocalEnvironment()).from_collection([1]).key_by(str)
+    keyed.connect(keyed).join(lambda item, key, side: (item, key) if side else ()).collect()
+    with pytest.raises(DataflowError, match=r"at 1: .*returned a tuple"):
+        env.submit()
+
+
+def test_a_used_iterator_is_not_submitted_again():
+    items = (env := LocalEnvironment()).from_collection([1]).collect()
+    env.submit()
+    env.from_collection(iter([2]), name="once").sink(str)
+    env.submit()
+    with pytest.raises(MisuseError, match="once"):
+        env.submit()
+    assert items == [1, 1]
+
+
 @pytest.mark.parametrize("replay", [False, True])
 def test_an_object_gets_its_keywords_and_is_flushed(replay):
     class Buffers(list):

@@ -144,7 +144,7 @@ def _packed(job: object, name: str | None) -> JobSpec:
     if actor := os.environ.get("RUNTIME_ACTOR"):
         raise MisuseError(
             f"the worker {actor} would start a job itself; if its module does that when it is imported, put "
-            'it under `if __name__ == "__main__":`'
+            'it under `if __name__ == "__main__":`. On purpose: runtime.add_roles(), or the command `peer-runtime launch`'
         )
     try:
         return replace(job, name=str(name or job.name), config=shipping.pickled(job.config))

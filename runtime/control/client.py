@@ -226,7 +226,9 @@ class ControlClient(Service):
                 logger.error("this process is no part of the job any more: %s", error)
                 await asyncio.Event().wait()
             except RuntimeFault as error:
-                logger.info("the job cannot be watched at the moment: %s", error)
+                ending = isinstance(error, Closed)  # of every job: nothing for a program's log
+                level = logging.DEBUG if ending else logging.INFO
+                logger.log(level, "the job cannot be watched at the moment: %s", error)
                 await backoff.wait()
                 continue
             backoff.reset()

@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import functools
+import inspect
+import io
+import linecache
 import marshal
+import pickle
 import sys
 import weakref
+from contextlib import suppress
+from multiprocessing.context import get_spawning_popen
+from multiprocessing.reduction import ForkingPickler
 from operator import attrgetter
+from tokenize import TokenError
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -23,7 +31,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, CodeType):  # cloudpickle drops the file name, which tracebacks need
-            return marshal.loads, (marshal.dumps(value),)
+            return _code, (marshal.dumps(value), _source(value.co_filename, value))
         if type(value) is functools.cached_property:  # its lock cannot be pickled
             return type(value), (value.func,), {"attrname": value.attrname}
         if isinstance(value, functools._lru_cache_wrapper) and value.__module__ == "__main__":
@@ -48,6 +56,8 @@ def use(*, program: bool = False) -> None:
     """From now on this process sends code. A worker needs to once it has got some."""
     if values.PICKLER is not Pickler:
         values.PICKLER = Pickler if program else _WorkersPickler
+        if not program:
+            ForkingPickler.reducer_override = staticmethod(_for_child)  # type: ignore[method-assign,assignment]
 
 
 def has_name(value: Any) -> bool:
@@ -56,6 +66,35 @@ def has_name(value: Any) -> bool:
         return attrgetter(value.__qualname__)(sys.modules[value.__module__]) is value
     except (AttributeError, KeyError):
         return False
+
+
+def _for_child(value: Any) -> Any:
+    """A process that `multiprocessing` spawns has no script to find them in, so it gets them by value, too."""
+    if get_spawning_popen() and isinstance(value, type | FunctionType) and value in _known:
+        _WorkersPickler(stream := io.BytesIO()).dump(value)
+        return pickle.loads, (stream.getvalue(),)
+    return NotImplemented
+
+
+@functools.lru_cache(1024)
+def _source(file: str, code: CodeType) -> list[str]:
+    """The lines of a definition in a notebook's cell, which is no file. Tracebacks, TorchScript and Triton read them."""
+    match linecache.cache.get(file):
+        case (_, None, lines, _):
+            with suppress(TokenError, SyntaxError):
+                return list(inspect.getblock(lines[code.co_firstlineno - 1 :]))
+    return []
+
+
+def _code(marshalled: bytes, source: list[str]) -> CodeType:
+    code: CodeType = marshal.loads(marshalled)
+    if source and values.PICKLER is not Pickler:  # the program has its cells
+        file, start = code.co_filename, code.co_firstlineno - 1
+        lines = linecache.getlines(file)
+        lines = lines + ["\n"] * (start - len(lines))
+        lines[start : start + len(source)] = source
+        linecache.cache[file] = (0, None, lines, file)
+    return code
 
 
 def _cached(function: Any, parameters: dict[str, Any]) -> Any:

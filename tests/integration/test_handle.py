@@ -133,6 +133,30 @@ def test_workers_call_the_program_and_read_its_queue(program):
     """)
 
 
+def test_code_of_a_cell_keeps_its_source_and_reaches_spawned_processes(program):
+    job = program("""
+        import inspect, linecache, logging, multiprocessing
+        logging.basicConfig(level=logging.INFO)
+        lines = ["secret = 1\\n", "def answer(pipe):\\n", "    pipe.send(Answer(inspect.getsource(answer)))\\n"]
+        linecache.cache["<cell>"] = (0, None, lines, "<cell>")
+        exec(compile("".join(lines), "<cell>", "exec"))
+
+        @dataclass
+        class Answer:
+            text: str
+
+        def spawn():
+            ours, theirs = multiprocessing.Pipe()
+            multiprocessing.get_context("spawn").Process(target=answer, args=(theirs,)).start()
+            theirs.close()
+            return ours.recv(), linecache.getline("<cell>", 1)
+
+        with runtime.start(SERVICE) as run:
+            assert run.group("s")[0].call("do", spawn).result() == (Answer("".join(lines[1:])), "\\n")
+    """)
+    assert "Traceback" not in job.err, "an ordinary end is nothing for the program's log"
+
+
 def test_an_elastic_role_by_value_has_its_group_and_tensors_come_back(program):
     program("""
         import torch

@@ -240,6 +240,11 @@ def parse_entry(text: str) -> Entry:
     if not words:
         raise ConfigError(f"entry {text!r} is empty: say {ENTRY_FORMS}")
     first, rest = words[0], tuple(words[1:])
+    unquoted = re.sub(r"""\\.|'[^']*'|"(\\.|[^"\\])*\"""", "_", text)
+    if shell := re.search(r"(?<!\S)(&&?|\|\|?|;|<|[12&]?>>?|2>&1)(?!\S)", unquoted):
+        raise ConfigError(
+            f"entry {text!r}: {shell[0]!r} needs a shell, and none runs an entry: leave it out, or quote it"
+        )
     if first == "-m":
         if not rest or not re.fullmatch(_DOTTED, rest[0]):
             raise ConfigError(f"entry {text!r}: -m needs the dotted name of a module")

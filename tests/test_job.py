@@ -59,6 +59,7 @@ def toml_problems(text: str) -> list[str]:
         ("mod:Cls.create", Entry("object", "mod:Cls.create")),
         ("train.py", Entry("script", "train.py")),
         ("train.py --x 'a b'", Entry("script", "train.py", ("--x", "a b"))),
+        ("t.py '|' \"a > b\" \\; a>b", Entry("script", "t.py", ("|", "a > b", ";", "a>b"))),
         ("./bin/tool 1", Entry("script", "./bin/tool", ("1",))),
         ("'my dir/train.py'", Entry("script", "my dir/train.py")),
         ("-m pkg.mod --x 1", Entry("module", "pkg.mod", ("--x", "1"))),
@@ -81,6 +82,8 @@ def test_an_entry_is_told_by_its_form(text: str, entry: Entry) -> None:
         ("-m", "-m needs the dotted name of a module"),
         ("-m a-b", "-m needs the dotted name of a module"),
         ("train.py 'x", "no closing quotation"),
+        ("train.py && python test.py", "'&&' needs a shell"),
+        ("-m train 'x' > log", "'>' needs a shell"),
         ("pkg.mod:run --x 1", "takes no arguments here (found --x 1)"),
     ],
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -19,6 +20,12 @@ _MOST_FILES, _MOST_BYTES = 64, 1 << 20
 _IMPORT = r"(?m)(?:^|;)[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import[ \t]*(\([^)]*|[ \t][\w., ]*)"
 _SETS_VARIABLE = r"environ(?:\[[^\]\n]*\] *\+?=[^=]| *\|=|\.(?:setdefault|update|pop)\()|del \S*environ|(?:putenv|load_dotenv)\("
 _NEEDS_TORCH = r"(torch\w*|transformers|\w*lightning|accelerate|deepspeed|trl|peft)\b"
+_SLIPS = {
+    r"\r$": "the shell script has Windows line ends: convert it with dos2unix",
+    r"^\s": "is there a space after a \\ at the end of a line?",
+    r"^[\u2010-\u2015\u2212]": "it begins with a typographic dash: type -- anew",
+    r"\.py\s|^python\S*\s": "give the script and each of its arguments as a word of its own, without `python`",
+}
 
 
 def looked_up(job: JobSpec, cwd: str) -> JobSpec:
@@ -51,7 +58,8 @@ def _look_up(role: RoleSpec, folder: str) -> set[str]:
     if entry.form == "script":
         script = os.path.join(folder, entry.target)
         if not os.path.exists(script):
-            raise LookupError(f"script {entry.target}: no such file")
+            name = entry.target if re.fullmatch(r"\S+", entry.target) else repr(entry.target)
+            raise LookupError(f"script {name}: no such file{_slip(entry.target)}")
         if os.path.isdir(script) and not os.path.exists(script := f"{script}/__main__.py"):
             raise LookupError(f"script {entry.target}: a folder without __main__.py")
         return _until_torch([script], os.path.dirname(script))
@@ -63,6 +71,16 @@ def _look_up(role: RoleSpec, folder: str) -> set[str]:
             f"module {module}: no module of that name is found in {os.path.normpath(folder)} (--workdir names another folder), nor installed"
         )
     return _until_torch(files, folder)
+
+
+def _slip(script: str) -> str:
+    """What was probably meant by a script that is not there."""
+    for form, advice in _SLIPS.items():
+        if re.search(form, script):
+            return f"; {advice}"
+    if program := shutil.which(script):
+        return f"; {program} is a command: say --no-python, or give that path if it is written in Python"
+    return ""
 
 
 def files_of(module: str, path: Sequence[str], *, installed: bool = True) -> list[str]:

@@ -3,7 +3,7 @@
 import pytest
 
 from runtime.errors import ConfigError
-from runtime.job import JobSpec, RoleSpec, parse_entry
+from runtime.job import Entry, JobSpec, RoleSpec, parse_entry
 from runtime.job_toml import job_from_table
 from runtime.plan.entries import looked_up
 
@@ -36,6 +36,16 @@ def test_torch_is_preloaded_where_the_entry_leads_to_it(tmp_path, entry, files, 
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert looked_up(job(r=entry), str(tmp_path)).roles["r"].preload == ("torch",) * preloads
+
+
+@pytest.mark.parametrize(
+    ("script", "advice"),
+    [("t.py\r", "Windows"), (" ", "' ': .* space after"), ("\u2013-nnodes=2", "dash"), ("python t.py", "word of its own"), ("env", "--no-python")],
+)  # fmt: skip
+def test_slips_in_a_command_line_are_named(tmp_path, script, advice):
+    role = RoleSpec("r", "simple", Entry("script", script))
+    with pytest.raises(ConfigError, match=advice):
+        looked_up(JobSpec("j", {"r": role}), str(tmp_path))
 
 
 def test_all_that_is_missing_is_named_at_once(tmp_path):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy, deepcopy
 from difflib import get_close_matches
-from functools import reduce
+from functools import cache, reduce
 from itertools import accumulate, chain, pairwise
 from typing import Any, Self
 
@@ -15,6 +16,8 @@ import torch
 from runtime.cluster import packing
 from runtime.errors import MisuseError
 from runtime.given import whole
+
+log = logging.getLogger(__name__)
 
 _BUDGET, _LENGTHS = "max_tokens_per_microbatch", "input_lengths_key"
 _ROUND, _PAD = "sequence_length_round", "sequence_length_pad_multiple"
@@ -88,6 +91,8 @@ class BatchedDataDict(dict[str, Any]):
     def select_indices(self, indices: Any) -> Self:
         """The rows of a list or tensor of numbers, or of a mask."""
         indices = indices.tolist() if hasattr(indices, "tolist") else list(indices)
+        if np.ndim(indices) != 1:
+            raise MisuseError(f"select_indices takes a flat list, not {indices!s:.100}")
         try:
             rows = np.arange(self.size)[indices].tolist()
         except IndexError as error:
@@ -108,11 +113,13 @@ class BatchedDataDict(dict[str, Any]):
         return self.slice(rank * self.size // chunks, (rank + 1) * self.size // chunks)
 
     def repeat_interleave(self, repeats: int) -> Self:
-        """Each row so many times. Items of lists are copied, so that each can be changed by itself."""
+        """Each row so many times. Items of lists and object arrays are copied, so that each can be changed by itself."""
         made = self.select_indices(np.arange(self.size).repeat(whole("repeats", repeats, 0)))
         for key, value in made.items():
             if isinstance(value, list):
                 made[key] = [deepcopy(item) for item in value]
+            elif isinstance(value, np.ndarray) and value.dtype == object:
+                made[key] = np.frompyfunc(deepcopy, 1, 1)(value)
         return made
 
     def reorder_data(self, indices: Any) -> Self:
@@ -233,9 +240,11 @@ class BatchedDataDict(dict[str, Any]):
     def make_microbatch_iterator_for_packable_sequences(self) -> Iterator[Self]:
         """The micro-batches of sequence packing: rows, still padded, whose tokens fit into one sequence."""
         self._lengths()  # raises if there are none
-        ends = accumulate(
-            (end - start for start, end in chain(*self.micro_batch_indices or ())), initial=0
-        )
+        sizes = (end - start for start, end in chain(*self.micro_batch_indices or ()))
+        if (ends := list(accumulate(sizes, initial=0)))[-1] != self.size:
+            raise MisuseError(
+                f"the micro-batches were made for {ends[-1]} rows, and now there are {self.size}: shard it anew"
+            )
         return (self.slice(*rows) for rows in pairwise(ends))
 
     def get_microbatch_iterator_dynamic_shapes_len(self) -> int:
@@ -318,7 +327,25 @@ def _limits(
         raise MisuseError(
             f"row {lengths.index(max(lengths))} has {max(lengths)} tokens; max_tokens_per_microbatch is {budget}"
         )
+    if not packs and _has_tokens_behind(batch[settings["input_key"]], exact):
+        _warn_of_padding(settings["input_key"])
     return lengths, budget, algorithm == "concatenative"
+
+
+def _has_tokens_behind(ids: Any, lengths: list[int]) -> bool:
+    """Whether what follows the lengths of the rows is more than one value."""
+    if getattr(ids, "ndim", 0) != 2:
+        return False
+    behind = ids[np.arange(ids.shape[1]) >= np.array(lengths)[:, None]]
+    return bool((behind != behind[:1]).any())
+
+
+@cache
+def _warn_of_padding(key: str) -> None:
+    log.warning(
+        "%r has more than padding behind its rows' lengths, and dynamic batching cuts that off: pad on the right",
+        key,
+    )
 
 
 def _joined(key: str, parts: list[Any], pad: Any) -> Any:

@@ -137,3 +137,28 @@ def test_named_sharding():
     for layout in ([0, 0], [[0], [1, 2]], [0.5], [[0]], []):
         with pytest.raises(MisuseError):
             NamedSharding(layout, ["dp"])
+
+
+def test_rows_that_are_padded_on_the_left_are_warned_of(caplog):
+    right = torch.tensor([[5, 6, 0, 0], [7, 0, 0, 0]])
+    batch = BatchedDataDict(right=right, array=right.numpy(), left=right.flip(1), lengths=[2, 1])
+    for key in ("right", "array", "left", "left"):
+        limits = {"max_tokens_per_microbatch": 4, "input_key": key, "input_lengths_key": "lengths"}
+        batch.shard_by_batch_size(1, dynamic_batching_args=limits)
+    assert [record.args for record in caplog.records] == [("left",)]
+
+
+def test_repeated_objects_are_copies():
+    twice = BatchedDataDict(info=np.array([{"turns": []}, [1, 2]], object)).repeat_interleave(2)
+    twice["info"][0]["turns"].append("more")
+    assert twice["info"].tolist() == [{"turns": ["more"]}, {"turns": []}, [1, 2], [1, 2]]
+
+
+def test_rows_are_not_lost_by_nested_indices_or_old_micro_batches():
+    with pytest.raises(MisuseError, match="flat"):
+        BatchedDataDict(x=torch.eye(3)).select_indices(torch.tensor([1, 0, 1]).nonzero())
+    limits = {"max_tokens_per_microbatch": 4, "input_lengths_key": "n"}
+    (shard,), _ = rows(4).shard_by_batch_size(1, sequence_packing_args=limits)
+    shard.update(shard.repeat_interleave(2))
+    with pytest.raises(MisuseError, match="made for 4 rows"):
+        shard.make_microbatch_iterator_for_packable_sequences()

@@ -26,9 +26,27 @@ class NoService(MisuseError):
 
 
 class _Current(threading.local):
-    """The key and the strategy with which the results of this thread's item are sent on."""
+    """Of this thread's item: the key and the strategy with which its results are sent on, and the fields of its packet."""
 
     route: tuple[Any, str | None] = None, None
+    packet: tuple[Any, ...] | None = None
+
+
+class _Answer(Future[Any]):
+    """`failed` gets what a callback raises, which a plain future would only log."""
+
+    def __init__(self, failed: Callable[[Exception], None]) -> None:
+        super().__init__()
+        self._failed = failed
+
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        def guarded(future: Future[Any]) -> None:
+            try:
+                fn(future)
+            except Exception as error:  # noqa: BLE001 - the error policy decides
+                self._failed(error)
+
+        super().add_done_callback(guarded)
 
 
 class ServiceCall(NamedTuple):
@@ -60,6 +78,9 @@ class Wiring(NamedTuple):
 class ServiceContext:
     """`name`, `parallel_index`, `parallelism`, `restart_count`, `logger`."""
 
+    _callback_failed: Callable[[tuple[Any, ...] | None, Exception], None]
+    """Set by its task."""
+
     def __init__(self, wiring: Wiring, parallel_index: int = 0, restart_count: int = 0) -> None:
         self.wiring, self.parallel_index, self.restart_count = wiring, parallel_index, restart_count
         self.name, self.parallelism = wiring.node.name, wiring.node.parallelism
@@ -90,7 +111,8 @@ class ServiceContext:
     def call_service_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """The same, as a `concurrent.futures.Future`. It waits while 64 calls of this replica are open."""
         self._service(name)  # an unknown one is raised here, not by the future
-        future, over, route = Future[Any](), Future[None](), self.current.route
+        route, packet, over = self.current.route, self.current.packet, Future[None]()
+        future = _Answer(partial(self._callback_failed, packet))
         args, kwargs = unpack(pack((args, kwargs)))  # as they are now
 
         def answered(_: object) -> None:
@@ -99,7 +121,7 @@ class ServiceContext:
                 self.logger.warning("%s: %s has failed: %r", self.name, name, future.exception())
 
         def run() -> None:
-            self.current.route = route
+            self.current.route, self.current.packet = route, packet
             try:
                 with suppress(Aborted):
                     settle(future, partial(self.call_service, name, *args, **kwargs))

@@ -18,6 +18,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple
 
 from runtime.blocking import Aside
@@ -32,6 +33,19 @@ from runtime.wire import codec
 _LINGER_S, _REPORT_S, _IDLE_S, _BLOCKED_S, _END_S = 0.02, 0.5, 0.005, 2.0, 5.0
 _ERRORS_LOGGED, _SOURCE_ERRORS_IN_A_ROW, _HANGING_CALLS = 3, 100, 32
 _ONE_ITEM = (str, bytes, dict, int, float)
+_ASYNC = (CoroutineType, AsyncGeneratorType)
+
+
+class NotRun(MisuseError):
+    """A call has only made a coroutine or a generator. No error policy passes over that."""
+
+    @classmethod
+    def of(cls, result: Any) -> NotRun:
+        if isinstance(result, GeneratorType):
+            return cls(f"{result.__qualname__}() yields, so it never runs; use flat_map for that")
+        if isinstance(result, CoroutineType):
+            result.close()
+        return cls(f"{result.__qualname__}() is `async def`, so it never runs; services can be")
 
 
 class DeadLetter(NamedTuple):
@@ -66,6 +80,7 @@ class _Task:
         self._late_acks: list[Callable[[], object]] = []
         self._failed_at: Packet | None = None
         self._is_open = False
+        ctx._callback_failed = self._callback_failed
 
     def start(self) -> None:
         """Run it on a thread."""
@@ -103,7 +118,7 @@ class _Task:
         except Aborted:
             self.status = "stopped"
         except BaseException as error:  # noqa: BLE001 - it is raised by `submit`
-            self._fail(error)
+            self._fail(error, self._failed_at)
         finally:
             self.stop()
             try:
@@ -149,17 +164,34 @@ class _Task:
         report = Report((ctx.name, ctx.parallel_index), ctx.restart_count, counts, status, **more)
         ctx.wiring.reports.deliver(report, ctx.aborted)
 
-    def _fail(self, error: BaseException) -> None:
+    def _fail(self, error: BaseException, packet: Packet | None = None) -> None:
         with suppress(Aborted):
             cause = pack(tuple(codec.encode_error(error))) if self.ctx.input_qd.shared else error
-            self._report("failed", letter=self._letter(error), cause=cause)
+            self._report("failed", letter=self._letter(error, packet), cause=cause)
         self.stop()
 
-    def _letter(self, error: BaseException) -> DeadLetter:
+    def _tolerates(self, error: Exception, packet: Packet | None) -> bool:
+        self._errors += 1
+        policy = self._node.on_error
+        if policy == "fail" or isinstance(error, NoService | NotRun):
+            return False
+        if self._errors <= _ERRORS_LOGGED:
+            last = "; more are only counted" if self._errors == _ERRORS_LOGGED else ""
+            self.ctx.logger.warning("%s (on_error=%s): %r%s", self.ctx.name, policy, error, last)
+        if policy == "dead_letter":
+            self._report(letter=self._letter(error, packet))
+        return True
+
+    def _callback_failed(self, fields: tuple[Any, ...] | None, error: Exception) -> None:
+        packet = _packet(*fields) if fields else None
+        if not self._tolerates(error, packet):
+            self._fail(error, packet)
+
+    def _letter(self, error: BaseException, packet: Packet | None) -> DeadLetter:
         trace = "".join(traceback.format_exception(error))
         words = "".join(traceback.format_exception_only(error)).strip()
         words = words.removeprefix(f"{type(error).__module__}.")
-        return DeadLetter(self.ctx.name, self.ctx.parallel_index, self._failed_at, words, trace)
+        return DeadLetter(self.ctx.name, self.ctx.parallel_index, packet, words, trace)
 
     def _beside(self, work: Callable[[], object]) -> None:
         def run() -> None:
@@ -181,7 +213,8 @@ class BaseTask(_Task):
 
     def _hook(self, name: str) -> None:
         """What it yields is sent on, as is what `close` returns, unless that is a status."""
-        items = super()._hook(name)
+        if isinstance(items := super()._hook(name), _ASYNC):
+            raise NotRun.of(items)
         gives = name == "close" and self._node.kind != "sink" and not isinstance(items, bool)
         if gives or inspect.isgenerator(items):
             for item in _several(items, f"{name}()"):
@@ -300,6 +333,7 @@ class BaseTask(_Task):
 
     def _take(self, function: Callable[..., Any], number: int, packets: list[Any]) -> None:
         ctx, kind, send = self.ctx, self._node.kind, self.ctx.router.send
+        unrun = _ASYNC if kind in ("flat_map", "join") else (*_ASYNC, GeneratorType)
         for payload, key, strategy in packets:
             if ctx.aborted.is_set():
                 raise Aborted
@@ -310,9 +344,12 @@ class BaseTask(_Task):
             self._taken += 1
             key, onward = unpack(key), None if strategy == "broadcast" else strategy
             ctx.current.route = key, onward
+            ctx.current.packet = fields = payload, number, key, strategy
             try:
                 item = unpack(payload)
                 result = function(item, key, number) if kind == "join" else function(item)
+                if type(result) in unrun:
+                    raise NotRun.of(result)
                 if kind in ("map", "comap"):
                     send(result, key, onward)
                 elif kind == "filter" and result:
@@ -322,24 +359,16 @@ class BaseTask(_Task):
                 elif kind in ("flat_map", "join"):
                     _send_each(send, _several(result, kind), key, onward)
             except Exception as error:
-                with suppress(Exception):  # else the letter has it as it has travelled
-                    payload = unpack(payload)
-                if not self._tolerates(error, Packet(payload, number, key, strategy)):
+                if not self._tolerates(error, packet := _packet(*fields)):
+                    self._failed_at = packet
                     raise
-        ctx.current.route = None, None
+        ctx.current.route, ctx.current.packet = (None, None), None
 
-    def _tolerates(self, error: Exception, packet: Packet | None) -> bool:
-        self._errors += 1
-        self._failed_at, policy = packet, self._node.on_error
-        if policy == "fail" or isinstance(error, NoService):
-            return False
-        if self._errors <= _ERRORS_LOGGED:
-            last = "; more are only counted" if self._errors == _ERRORS_LOGGED else ""
-            self.ctx.logger.warning("%s (on_error=%s): %r%s", self.ctx.name, policy, error, last)
-        if policy == "dead_letter":
-            self._report(letter=self._letter(error))
-        self._failed_at = None
-        return True
+
+def _packet(payload: Any, *fields: Any) -> Packet:
+    with suppress(Exception):  # else a letter has it as it has travelled
+        payload = unpack(payload)
+    return Packet(payload, *fields)
 
 
 def _several(items: Any, giver: str) -> Any:

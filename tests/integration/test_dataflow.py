@@ -370,6 +370,50 @@ def test_an_object_gets_its_keywords_and_is_flushed(replay):
     assert flushed == [3, 6]
 
 
+def test_what_would_never_run_fails_the_pipeline():
+    class Awaits:
+        async def __call__(self, item):
+            pass
+
+    class Yields:
+        def __call__(self, item):
+            yield item
+
+    class Closes(list):
+        execute = list.append
+
+        def close(self):
+            return Awaits()(None)
+
+    for build in [
+        lambda items: items.sink(Awaits(), on_error="skip"),
+        lambda items: items.sink(Yields()),
+        lambda items: items.sink(Closes),
+        lambda items: items.filter(lambda item: Awaits()(item)).collect(),
+    ]:
+        build((env := LocalEnvironment()).from_collection([1]))
+        with pytest.raises(DataflowError, match="never runs"):
+            env.submit()
+
+
+def test_what_a_callback_raises_follows_the_policy():
+    class Asks:
+        def execute(self, item):
+            answer = self.ctx.call_service_async("s", *item, timeout=None)
+            answer.add_done_callback(
+                lambda _: self.ctx.send_packet(runtime.Packet(answer.result()))
+            )
+
+    def run(policy):
+        (env := LocalEnvironment()).register_service("s", lambda n: 6 // n)
+        items = env.from_collection([[0], [2]]).flat_map(Asks, on_error=policy).collect()
+        return [letter.packet.payload for letter in env.submit().dead_letters], items
+
+    assert run("dead_letter") == ([[0]], [3])
+    with pytest.raises(DataflowError, match=r"Asks .* at \[0\]: ZeroDivisionError"):
+        run("fail")
+
+
 def test_one_source_is_stopped_and_the_other_goes_on():
     env = LocalEnvironment()
     env.from_source(lambda: None, name="idle").collect()

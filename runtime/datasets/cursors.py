@@ -58,6 +58,10 @@ class Cursor:
         """What is left of the epoch, as far as it can be had now. `size`: the batch size."""
         raise NotImplementedError
 
+    def is_spent(self) -> bool:
+        """Whether a loop of this process has got the epoch's last item, and has not come back for more."""
+        return False
+
     def finish(self) -> bool:
         """All tasks are consumed. Goes to the next epoch; False if there are tasks again."""
         self.next_epoch()
@@ -161,6 +165,9 @@ class Ordered(Cursor):
             task = self.task(epoch, first, end if first == firsts[-1] else first + size)
             yield task._replace(start=task.start + taken) if taken else task
             taken = 0
+
+    def is_spent(self) -> bool:
+        return self.mark is not None and not self.steps(self.where()[0], self.size)[0]
 
     def go(self, epoch: int) -> None:
         super().go(epoch)

@@ -62,7 +62,15 @@ class _Progress:
             and get_worker_info() is None
         ):
             self._cursor.go(epoch)
+        if not self._reading:
+            self._leave_spent_epoch()
         return self._cursor
+
+    def _leave_spent_epoch(self) -> None:
+        """A loop that counts its batches, or `zip`, stops before it is told of the end. The next would be empty."""
+        if self._cursor.is_spent() and not self._shared[_USE] and get_worker_info() is None:
+            self._cursor.next_epoch()
+            self._publish()
 
     def _publish(self) -> None:
         where = self._cursor.where() if isinstance(self._cursor, Ordered) else (0, 0)
@@ -107,6 +115,7 @@ class _Progress:
                 "two loops read from one position: make a ShardedDataset for each, and call map or filter on that"
             )
         self._stages = stages
+        self._leave_spent_epoch()
         while True:
             self.move()
             cursor, jumps = self._cursor, self._cursor.jumps

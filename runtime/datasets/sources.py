@@ -77,7 +77,8 @@ def _in_bucket(url: str) -> tuple[dict[str, int], bool]:
     bucket, key = _split(url)
     fixed, folder = re.split(r"[*?\[]", key)[0], f"{key.rstrip('/')}/".lstrip("/")
     sizes = bucket.sizes(fixed)
-    if is_folder := key == fixed and key not in sizes:
+    is_literal = key == fixed or any(name.startswith(folder) for name in sizes)  # as "run[1]"
+    if is_folder := is_literal and key not in sizes:
         names = [
             name
             for name in sizes

@@ -76,6 +76,23 @@ def test_a_resume_goes_on_at_the_right_sample(way, mode):
         assert (head + flat(loop), flat(source)) == epochs
 
 
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_a_loop_that_counts_its_batches_finds_no_epoch_empty(drop_last):
+    def make():
+        return loader(ShardedDataset("n", rank=1, world_size=2, drop_last=drop_last), 5)
+
+    whole, counted, held, resumed = (make() for _ in range(4))
+    for epoch in range(3):
+        expected = flat(whole)
+        assert flat(islice(counted, len(counted))) == flat(resumed) == expected
+        assert counted.dataset.epoch == epoch + 1
+        (resumed := make()).load_state_dict(counted.state_dict())
+        assert flat(islice(loop := iter(held), len(held))) == expected
+        assert held.dataset.epoch == epoch
+    (resumed := make()).load_state_dict(held.state_dict())  # as if saved in the last step
+    assert (resumed.dataset.epoch, flat(resumed), flat(loop)) == (2, [], [])
+
+
 @pytest.mark.parametrize("persistent", [False, True])
 def test_the_workers_of_a_plain_data_loader_follow_the_dataset(persistent):
     dataset = ShardedDataset("n", batch_size=4)
@@ -167,6 +184,9 @@ def test_files_on_s3(s3):
     for path, count in {"d": 103, "d/*.txt": 50, "d/**/*.txt": 103, "d/a.txt": 50}.items():
         DatasetRegistry().register("s", f"{s3.url}/{path}", "text", shard_size=30)
         assert flat(loader(ShardedDataset("s"), 8, num_workers=path.count("*") % 2)) == ALL[:count]
+    s3.client.put_object(Bucket=s3.bucket, Key="d[2]/e.txt", Body="7")
+    DatasetRegistry().register("s", f"{s3.url}/d[2]", "text")
+    assert list(ShardedDataset("s")) == ["7"]
 
 
 def test_ranks_of_a_job_lease_each_sample_once_across_a_kill(write, shell):

@@ -85,7 +85,28 @@ def of_optimizer(optimizer: Any, groups: list[Mapping[str, Any]], keys: list[Any
 
 
 def of_other(thing: Any) -> Way:
-    return _sharded_only(thing.state_dict()), thing.load_state_dict
+    own = thing.state_dict()
+    return _sharded_only(own), lambda state: thing.load_state_dict(_renumbered(state, own))
+
+
+def numbered_as(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
+    """`torch.distributed.checkpoint` makes text of all keys. They are numbers again where those of `own` are."""
+    are_digits = all(isinstance(key, str) and key.removeprefix("-").isdecimal() for key in saved)
+    if are_digits and set(map(type, own)) == {int}:
+        for key in list(saved):
+            saved[int(key)] = saved.pop(key)
+    return saved
+
+
+def _renumbered(state: Any, own: Any) -> Any:
+    """`numbered_as` at every depth, in place."""
+    if isinstance(state, dict) and isinstance(own, Mapping):
+        for key in numbered_as(own, state).keys() & own.keys():
+            _renumbered(state[key], own[key])
+    elif isinstance(state, list) and isinstance(own, list):
+        for pair in zip(state, own, strict=False):
+            _renumbered(*pair)
+    return state
 
 
 def _sharded_only(value: Any) -> Any:

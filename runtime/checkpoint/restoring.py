@@ -12,6 +12,7 @@ import logging
 import pathlib
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
 from math import prod
@@ -199,6 +200,7 @@ class Restoring:
             if isinstance(target, Mapping)
             else dict.fromkeys(saved, target if isinstance(target, Like) else None)
         )
+        saved = objects.numbered_as(own, saved)
         self._refuse_missing(
             [key for key in own if key not in saved and _holds_weights(own[key])], saved, path
         )
@@ -339,7 +341,9 @@ def _copy(into: Any, dtype: Any, row: list[int], columns: list[slice], data: mem
     if isinstance(into, np.ndarray):
         into[...] = np.frombuffer(data, dtype).reshape(into.shape)
     else:
-        into.copy_(import_module("torch").frombuffer(data, dtype=dtype).view(-1, *row)[:, *columns])
+        torch = import_module("torch")
+        with torch.inference_mode() if into.is_inference() else nullcontext():
+            into.copy_(torch.frombuffer(data, dtype=dtype).view(-1, *row)[:, *columns])
 
 
 def _holds_weights(value: Any) -> bool:

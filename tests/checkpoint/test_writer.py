@@ -381,6 +381,29 @@ def test_torch_s_saves_may_overlap_and_keep_an_optimizer_s_moments(tmp_path):
     assert bits(plain(got)["optimizer"]) == bits(plain(saved)["optimizer"])
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_keys_that_torch_has_made_text_of_are_numbers_again(tmp_path):
+    import torch.distributed.checkpoint as dcp
+
+    def state(at):
+        schedules, optimizer = torch.optim.lr_scheduler, torch.optim.SGD([torch.ones(1)])
+        chained = schedules.ChainedScheduler([schedules.MultiStepLR(optimizer, [at])])
+        return {"schedule": chained, "seen": {-1: at}, "names": {"1": at}}
+
+    dcp.save(state(2), storage_writer=(manager := CheckpointManager(tmp_path)).dcp_writer(1))
+    got = manager.restore(state(3))
+    assert got.pop("schedule").state_dict()["_schedulers"][0]["milestones"] == {2: 1}
+    assert got == {"seen": {-1: 2}, "names": {"1": 2}}
+
+
+def test_a_tensor_that_was_made_in_inference_mode_is_filled(tmp_path):
+    save(tmp_path, {"best": torch.ones(2), "last": torch.tensor(3.0)})
+    with torch.inference_mode():
+        state = {"best": torch.zeros(2), "last": torch.tensor(0.0)}
+    CheckpointManager(tmp_path).restore(dict(state))
+    assert [one.tolist() for one in state.values()] == [[1, 1], 3]
+
+
 def test_an_optimizer_that_does_not_fit_and_shared_targets_are_refused(tmp_path):
     save(tmp_path, training(1) | {"best": training(1)["model"]})
     model = training(0)["model"]

@@ -43,6 +43,8 @@ class Ledger:
         self._datasets: dict[str, _Dataset] = {}
         self._scanning: dict[str, str] = {}
         """By dataset, the process that reads its files for all."""
+        self._claims: dict[str, list[Any]] = {}
+        """By dataset, the last claim of a rank that still lives: [process, rank, round, facts]."""
         self._changed: list[list[Any]] = []
         methods = (
             self._claim, self._register, self._scanned, self._describe, self._advance, self._change, self._changes,
@@ -72,6 +74,7 @@ class Ledger:
             for one in some.values()
             if one[1] == peer
         ]
+        self._claims = {name: claim for name, claim in self._claims.items() if claim[0] != peer}
         for name in scans:
             del self._scanning[name]
         for lease in leases:
@@ -94,12 +97,14 @@ class Ledger:
         return {
             "datasets": {n: asdict(d) for n, d in self._datasets.items()},
             "scanning": self._scanning,
+            "claims": self._claims,
             "changed": self._changed,
         }
 
     def load(self, state: dict[str, Any]) -> None:
         self._datasets = {name: _Dataset(**dataset) for name, dataset in state["datasets"].items()}
         self._scanning, self._changed = state["scanning"], state["changed"]
+        self._claims = state["claims"]
 
     def _of(self, message: Message) -> _Dataset:
         if (name := text(message, "dataset")) not in self._datasets:
@@ -117,8 +122,20 @@ class Ledger:
     # -- datasets and members -----------------------------------------------------------------
 
     def _claim(self, message: Message, client: str) -> str:
-        """{facts}. Gives "known"; "yours": the caller is to scan and `register`; or "taken": it is to wait until `scanned`."""
+        """{facts}. Gives "known"; "yours": the caller is to scan and `register`; or "taken": it is to wait until `scanned`.
+
+        One of several ranks adds {rank, round}. Ranks that run the same line have the same round, and must agree:
+        a version for each would let them take slices of different orders."""
         name = text(message, "dataset")
+        if "round" in message:
+            mine = [client, whole(message, "rank"), message["round"], message["facts"]]
+            _, rank, its_round, facts = self._claims.get(name, mine)
+            if rank != mine[1] and its_round == mine[2] and facts != mine[3]:
+                raise MisuseError(
+                    f"ranks {rank} and {mine[1]} register dataset {name!r} with different files or options. "
+                    "All must give the same, also the same seed: the dataset divides the samples among them"
+                )
+            self._claims[name] = mine
         if name in self._datasets and self._datasets[name].facts == message["facts"]:
             return "known"
         return "yours" if self._scanning.setdefault(name, client) == client else "taken"

@@ -23,6 +23,8 @@ from runtime.given import as_json, whole
 
 _urls: dict[str, str | None] = {}
 """By dataset, where this process has last registered it."""
+_said: dict[str, tuple[str, int]] = {}
+"""By dataset, the facts that this process has last given, and how often they have changed."""
 
 
 class ShardAssignment(NamedTuple):
@@ -92,8 +94,8 @@ class DatasetRegistry:
         """Make files, folders or patterns, local or on S3, a dataset: "parquet", "csv", "jsonl", "tfrecord" or "text".
 
         Every rank may call it. One of them reads the files, unless `total_samples` is given, and a bad row is a
-        `DatasetError`. The same facts again change nothing; others make a new version. `options`: `encoding`,
-        `delimiter`, `columns`."""
+        `DatasetError`. The same facts again change nothing; others make a new version, but ranks that disagree are a
+        `MisuseError`. `options`: `encoding`, `delimiter`, `columns`."""
         format = _checked(format, options)
         size = (
             config.read_config().dataset.default_shard_size
@@ -120,7 +122,8 @@ class DatasetRegistry:
         facts, found = hashlib.sha256(_json(index)).hexdigest(), dict[str, Any]()
         # Of the first two ranks one waits at least, so the others need not log a long wait, too.
         quiet = {} if self._link.rank < 2 else {"quiet": True}
-        while (turn := self._ask("claim", dataset=dataset_id, facts=facts)) == "taken":
+        claim = {"dataset": dataset_id, "facts": facts, **self._round(dataset_id, facts)}
+        while (turn := self._ask("claim", **claim)) == "taken":
             self._ask("scanned", dataset=dataset_id, **quiet)
         if turn == "yours":
             try:
@@ -173,6 +176,15 @@ class DatasetRegistry:
             total_samples=index.total, total_shards=index.shards, files=len(index.files), metadata=json.loads(index.metadata),
             **self._ask("statistics", dataset=dataset_id, epoch=epoch),
         )  # fmt: skip
+
+    def _round(self, name: str, facts: str) -> dict[str, Any]:
+        """By this the ledger tells ranks that disagree from ranks that go on to a new version."""
+        before, changes = _said.get(name, (facts, 0))
+        _said[name] = facts, changes + (before != facts)
+        link = link_to(self._url)
+        if link.world == 1:
+            return {}
+        return {"rank": link.rank, "round": f"{config.own_role()} {_said[name][1]}"}
 
     def _look_up(self, name: str) -> Registered:
         found = self._ask("describe", dataset=name, has=self._indexes.get(name, ("",))[0])

@@ -2,16 +2,19 @@
 
 import os
 import random
-from collections import deque
+from collections import defaultdict, deque
 from itertools import count, islice
 
 import msgpack
 import pytest
 
 from runtime.control.ledger import Ledger
+from runtime.coordinator.links import Link
+from runtime.datasets import registry
 from runtime.datasets.cursors import Dynamic, Ordered
 from runtime.datasets.index import Index
 from runtime.datasets.registry import Registered
+from runtime.errors import MisuseError
 from runtime.machine import Call, Later
 
 PEERS = count()
@@ -134,3 +137,26 @@ def test_the_schedules_miss_each_mechanism(monkeypatch, owner, name):
     monkeypatch.setattr(owner, name, nothing)
     with pytest.raises(AssertionError):
         test_what_is_committed_has_each_sample_once_in_each_epoch()
+
+
+def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path, monkeypatch):
+    (tmp_path / "a.txt").write_text("a\nb\n")
+    ledger, memories = Ledger(), defaultdict(dict)
+
+    def register(peer, seed):
+        link = Link()
+        link.rank, link.world = int(peer[2]), 2
+        link.ask = lambda _, message: ledger.handle(message, Call(peer, 0), 0)[0].value
+        monkeypatch.setattr(registry, "link_to", lambda _: link)
+        monkeypatch.setattr(registry, "_said", memories[peer], raising=False)
+        registry.DatasetRegistry().register("d", tmp_path, "text", shuffle=True, seed=seed)
+        return registry.DatasetRegistry().statistics("d").version
+
+    assert [register(peer, seed) for seed in (1, 2) for peer in ("t-0.a", "t-1.a")] == [1, 1, 2, 2]
+    register("t-0.a", 3)
+    with pytest.raises(MisuseError, match=r"ranks 0 and 1 .* the same seed"):
+        register("t-1.a", 4)
+
+    register("t-0.b", 5)
+    ledger.lost("t-0.b", "SIGKILL", 0)
+    assert register("t-1.c", 6) == register("t-0.c", 6) == 5

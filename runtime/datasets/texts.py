@@ -115,15 +115,17 @@ def _rows(lines: Any, delimiter: str) -> Iterator[list[str]]:
 
 
 def _dialect(head: list[str], delimiters: str) -> tuple[str, int]:
-    """The delimiter that gives most rows the same number of cells, and that number."""
+    """The delimiter that gives most rows the same number of cells, and that number: 1 if all but the first are empty."""
     best = 0.0, 1, delimiters[0]
     for delimiter in delimiters:
-        widths: list[int] = []
+        rows: list[list[str]] = []
         with suppress(csv.Error):  # the head may end within quotes
-            widths.extend(map(len, _rows(head, delimiter)))
+            rows.extend(_rows(head, delimiter))
+        widths, is_one = list(map(len, rows)), not any(any(row[1:]) for row in rows)
         for width, count in Counter(width for width in widths if width > 1).most_common(1):
             if 2 * count > len(widths) or widths[0] == width:
-                best = max(best, (count + (widths[0] == width) / 2, width, delimiter))
+                votes = count + (widths[0] == width) / 2
+                best = max(best, (votes, 1 if is_one else width, delimiter))
     return best[2], best[1]
 
 
@@ -135,18 +137,17 @@ def scan_csv(file: IO[bytes], path: str, how: dict[str, Any]) -> Iterator[int]:
     how["delimiter"], width = _dialect(
         head[bool(said) :], how.get("delimiter") or (said[1] if said else usual)
     )
-    lines, last = _Lines(file, path, how), 0
+    lines, last, given = _Lines(file, path, how), 0, how.get("columns")
     rows = _rows(islice(lines, bool(said), None), how["delimiter"])
     try:
-        columns = how["columns"] = how.get("columns") or _header(rows, width, lines)
+        columns = how["columns"] = given or _header(rows, width, lines)
         last = lines.row
         yield lines.end
         unnamed = [number for number, name in enumerate(columns) if number and not name]
         for row in rows:
             if row == list(columns) and (len(row) > 1 or not last):
-                raise lines.error(
-                    "has the names of the columns: remove the row, or leave columns= out"
-                )
+                advice = ", or leave columns= out" if given else ""
+                raise lines.error(f"has the names of the columns: remove the row{advice}")
             if unnamed and any(
                 "".join(row[number : number + 1]).strip(_BLANK) for number in unnamed
             ):
@@ -162,7 +163,9 @@ def scan_csv(file: IO[bytes], path: str, how: dict[str, Any]) -> Iterator[int]:
             yield lines.end
     except csv.Error as error:
         raise lines.error(
-            f'has a quote that is not closed ({error}); within quotes write ""', last + 1
+            f'has a quote that is not closed, or text after it ({error}); within quotes write "". '
+            'If quotes mean nothing in this file, register it as "text" and split its lines',
+            last + 1,
         ) from None
 
 
@@ -191,6 +194,14 @@ def _header(rows: Iterator[list[str]], width: int, lines: _Lines) -> list[str]:
             raise lines.error(
                 f"{names!s:.100} has numbers, or a name twice: is it the names of the columns? Rename them; for a file "
                 "without names, register with columns=[...]"
+            )
+        if width == 1 and not re.fullmatch(r"[\w.-]+", names[0]):
+            log.warning(
+                "%s",
+                lines.error(
+                    f"{names[0]!r:.60} is taken for the name of the only column. If it is a title, remove it; if it is "
+                    "a sample, register with columns=[...]"
+                ),
             )
         return names
     if width > 1:

@@ -155,6 +155,10 @@ class CheckpointManager:
         objects get `load_state_dict()`, and other values are replaced."""
         if isinstance(state, int):
             raise MisuseError(f"restore() takes the state first: write restore(step={state})")
+        if isinstance(state, str | os.PathLike):
+            raise MisuseError(
+                f"restore() takes a state, not the path {state}: CheckpointManager(folder) says where, and step= which"
+            )
         self._wait_for_states()
         state = self._shelf.restore(state, _step_or_none(step), *self._rank_and_world())
         self._count(loads=1)

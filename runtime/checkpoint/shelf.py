@@ -18,6 +18,8 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+_OF_OTHERS = (".pt", ".pth", ".pth.tar", ".bin", ".safetensors")
+
 
 class Shelf:
     """Raises `FileNotFoundError` only for a step that is not there; all that a store says is a `CheckpointError`."""
@@ -84,17 +86,30 @@ class Shelf:
 
     def newest_state(self) -> int:
         if not (states := self.states()):
-            with self.store("list checkpoints") as store:
-                if ".metadata" in store.names():
-                    raise CheckpointError(
-                        f"{self.path} has torch's own format: read it with torch.distributed.checkpoint.load, and save it again"
-                    )
-            if below := ", ".join(self.other_folders()[:4]):
-                log.warning(
-                    "%s has no state, but the folders %s; name= chooses one", self.path, below
-                )
+            self._tell_what_is_there()
             raise self._no_state(None)
         return states[-1]
+
+    def _tell_what_is_there(self) -> None:
+        """Programs take `FileNotFoundError` for their first run, and would train from the beginning without a word."""
+        with self.store("list checkpoints") as store:
+            names = store.names()
+        if ".metadata" in names:
+            raise CheckpointError(
+                f"{self.path} has torch's own format: read it with torch.distributed.checkpoint.load, and save it again"
+            )
+        if PARTS.fullmatch(self.path.rpartition("/")[2]):
+            raise CheckpointError(
+                f"{self.path} is a part of one step: give the folder above it, and choose with step="
+            )
+        if foreign := [name for name in names if name.endswith(_OF_OTHERS)]:
+            log.warning(
+                "%s has no state, and restore() does not read files such as %s: load one yourself, and save() it",
+                self.path,
+                max(foreign),
+            )
+        if below := ", ".join(self.other_folders()[:4]):
+            log.warning("%s has no state, but the folders %s; name= chooses one", self.path, below)
 
     def manifest(self, step: int) -> dict[str, Any]:
         with self.store(f"read step {step}") as store, suppress(FileNotFoundError):

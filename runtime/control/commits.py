@@ -23,7 +23,7 @@ from runtime.machine import Call, Changed, Effect, Later, Message, Reply
 
 GATHER_S = 300.0
 """A save fails if some rank has not begun it so long after the first."""
-EVERY_RANK = "every rank of the role must call save() with the same step, or one with alone=True"
+EVERY_RANK = "every rank of the role must call save() with the same step on the same path, or one with alone=True"
 _SMALLEST_EXTENT = 4 << 20
 _OUTCOMES_KEPT = 4096
 

@@ -463,3 +463,21 @@ async def test_plain_calls_on_the_runtimes_own_loop_are_refused_naming_the_twin(
             manager.wait_sync()
     finally:
         context.install(None)
+
+
+def test_restore_of_a_path_is_refused(tmp_path: Path) -> None:
+    for path in (tmp_path / "step-3.pt", "step-3.pt"):
+        with pytest.raises(MisuseError, match="takes a state, not the path"):
+            CheckpointManager(tmp_path).restore(path)
+
+
+def test_a_folder_that_has_other_checkpoints_does_not_pass_for_a_first_run(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (parts := tmp_path / "checkpoint-3.0123456789ab.parts").mkdir()
+    with pytest.raises(CheckpointError, match="the folder above"):
+        CheckpointManager(parts).restore()
+    (tmp_path / "step-3.pt").touch()
+    with pytest.raises(FileNotFoundError):
+        CheckpointManager(tmp_path).restore()
+    assert "does not read files such as step-3.pt" in caplog.text

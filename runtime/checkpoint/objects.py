@@ -37,9 +37,10 @@ def of_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]
     own._metadata = {
         name: versions.get(uncompiled(f"{name}."), about) for name, about in now.items()
     }
-    odd = sorted(names.keys() ^ keys.keys())
+    sides = {"not saved": names.keys() - keys, "only saved": keys.keys() - names}
+    odd = [f"{side}: {listed(sorted(some), 5)}" for side, some in sides.items() if some]
     if odd and own._metadata == now:  # a module converts what an older version of it has saved
-        raise LookupError(f"and what was saved have different entries: {listed(odd, 5)}")
+        raise LookupError(f"and what was saved have different entries ({'; '.join(odd)})")
 
     def is_fixed(name: str) -> bool:
         varies = (

@@ -415,6 +415,12 @@ def test_an_optimizer_that_does_not_fit_and_shared_targets_are_refused(tmp_path)
             CheckpointManager(tmp_path).restore(state)
 
 
+def test_a_module_that_does_not_fit_is_told_which_side_has_an_entry(tmp_path):
+    save(tmp_path, torch.nn.ParameterDict({"old": torch.ones(1)}))
+    with pytest.raises(CheckpointError, match="not saved: new; only saved: old"):
+        CheckpointManager(tmp_path).restore(torch.nn.ParameterDict({"new": torch.ones(1)}))
+
+
 def test_a_module_may_be_lazy_compiled_in_parts_or_of_a_newer_version(tmp_path):
     compiled, seen = torch.nn.ModuleDict({"_orig_mod": torch.nn.Linear(3, 2)}), []
     save(tmp_path, torch.nn.Sequential(compiled))

@@ -157,6 +157,9 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         state = "cancelled" if self.cancelled() else "done" if self.done() else "pending"
         return f"<Future {state}: {self._describe()}>"
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a future stays in its process; pass its result()")
+
     def __del__(self) -> None:
         if self._unseen and not isinstance(error := super().exception(), Closed):
             logger.warning("nobody asked for the error of %s: %r", self._describe(), error)

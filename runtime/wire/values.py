@@ -281,15 +281,14 @@ def _try_pickle(value: Any) -> BaseException | None:
 
 
 def _unpicklable(value: Any, error: BaseException, what: str) -> MisuseError:
-    """Says which part of `value` it was: goes down into whatever child fails by itself."""
+    """Says which part of `value` it was: goes down into the child that fails in the same way by itself."""
     if isinstance(error, RecursionError):
         return MisuseError(f"{what} cannot be sent: nested too deeply")
     place = what
     for _ in range(32):
         for step, child in _children(value):
-            failure = _try_pickle(child)
-            if failure is not None:
-                value, error, place = child, failure, place + step
+            if repr(_try_pickle(child)) == repr(error):
+                value, place = child, place + step
                 break
         else:
             break

@@ -426,11 +426,12 @@ def _write_error_file(
 
 def finish_program(close_loop: Callable[[], None]) -> None:
     """What a normal interpreter exit does for a program: wait for its threads, run its exit handlers,
-    flush its files; before that, end the loop that its coroutines ran in. May take as long as they do."""
+    finish its files; before that, end the loop that its coroutines ran in. May take as long as they do."""
     try:
         close_loop()
         threading._shutdown()  # type: ignore[attr-defined]  # joins threads that are no daemons
         atexit._run_exitfuncs()
+        _finish_writers()
     except BaseException as error:  # noqa: BLE001 - a Ctrl-C in between must not change the exit code
         logger.warning("the end of the program was interrupted: %r", error)
     flush_files()
@@ -473,8 +474,49 @@ def _stacks() -> str:
     return "".join(text)
 
 
+def _finish_writers() -> None:
+    """Run the destructors of what the program left open for writing: only they give a gzip, zip or Parquet file its end."""
+    found = gc.get_objects()
+    kinds = set(filter(_is_writer, set(map(type, found))))
+    left = {id(item): item for item in found if type(item) in kinds}
+    for stream in sys.stdout, sys.stderr:
+        left.pop(id(stream), None)
+    if left:
+        flush_files()
+    while left:  # each before the one that it writes to
+        held = {
+            id(part) for item in left.values() for part in getattr(item, "__dict__", {}).values()
+        }
+        held |= {key for key, item in left.items() if type(item).__module__ == "tempfile"}
+        for key in left.keys() - held or list(left):
+            _destruct(left.pop(key))
+
+
+def _destruct(item: Any) -> None:
+    try:
+        # Closing a stream that a daemon thread reads, as an HTTP response, would wait for that thread.
+        if not isinstance(item, io.IOBase) or (not item.closed and item.writable()):
+            item.__del__()
+    except Exception as error:  # noqa: BLE001 - the program's own; Python goes on, too
+        name = type(item).__name__
+        logger.warning("a %s that the program left open could not be closed: %r", name, error)
+
+
+def _is_writer(kind: type) -> bool:
+    """Plain files are none: they need a flush only, and that last. The node still needs asyncio's transports."""
+    package = str(getattr(kind, "__module__", "")).partition(".")[0]
+    if package in ("_io", "asyncio") or io.RawIOBase in kind.__mro__:
+        return False
+    writes = package in ("shelve", "tempfile", "wave")
+    return _defines(kind, "__del__") and (writes or _defines(kind, "write"))
+
+
+def _defines(kind: type, name: str) -> bool:
+    return any(name in vars(base) for base in kind.__mro__)  # hasattr would run code of metaclasses
+
+
 def flush_files() -> None:
-    """Flush what the program left open: the process ends without destructors."""
+    """Flush what the program left open: the process ends without the destructors of plain files."""
     # By exact type: isinstance is slow here, and runs code of objects that are proxies.
     kinds = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
     for file in [item for item in gc.get_objects() if type(item) in kinds]:

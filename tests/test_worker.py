@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
+import shelve
 import signal
+import zipfile
 from pathlib import Path
 
 import numpy as np
@@ -230,6 +233,37 @@ def test_a_child_that_the_program_forks_writes_no_error_file(tmp_path: Path) -> 
         """,
     )
     assert (ended.stdout, ended.code, ended.error) == ("1\n", 0, None)
+
+
+def test_files_that_a_program_left_open_get_their_end(tmp_path: Path) -> None:
+    text = """
+        import gzip, io, shelve, tempfile, time, zipfile
+        text = gzip.open("a.gz", "wt"); text.write("text")
+        archive = zipfile.ZipFile("a.zip", "w")
+        member = gzip.GzipFile(fileobj=archive.open("a.gz", "w"), mode="w"); member.write(b"deep")
+        inner = gzip.GzipFile(fileobj=open("b.gz", "wb")); inner.write(b"inner")
+        shelf = shelve.open("shelf", writeback=True); shelf["a"] = []; shelf["a"].append(1)
+        passing = tempfile.NamedTemporaryFile(dir=".", prefix="passing")
+        kept = tempfile.NamedTemporaryFile(dir=".", prefix="kept", delete=False)
+        in_kept = gzip.GzipFile(fileobj=kept, mode="w"); in_kept.write(b"kept")
+        class Response(io.BufferedIOBase):
+            def close(self): time.sleep(60)
+        response = Response()
+        class Broken:
+            def write(self): ...
+            def __del__(self): raise OSError("disk full")
+        broken = Broken()
+    """
+    ended = run_script(tmp_path, text)
+    assert ended.code == 0
+    assert "a Broken that the program left open could not be closed: OSError" in ended.stderr
+    assert gzip.decompress((tmp_path / "a.gz").read_bytes()) == b"text"
+    assert gzip.decompress((tmp_path / "b.gz").read_bytes()) == b"inner"
+    with zipfile.ZipFile(tmp_path / "a.zip") as archive, shelve.open(f"{tmp_path}/shelf") as shelf:
+        assert gzip.decompress(archive.read("a.gz")) == b"deep"
+        assert shelf["a"] == [1]
+    assert gzip.decompress(next(tmp_path.glob("kept*")).read_bytes()) == b"kept"
+    assert not list(tmp_path.glob("passing*"))
 
 
 # -- stop requests ----------------------------------------------------------------------------

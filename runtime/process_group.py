@@ -113,12 +113,12 @@ def _init(spec: WorkerSpec, device: str) -> None:
 
         options["device_id"] = torch.device(device)
     try:
-        dist.init_process_group(
-            backend,
-            init_method="env://",
-            timeout=timedelta(seconds=spec.start_timeout_s),
-            **options,
-        )
+        # Given to `init_process_group`, the limit of the start would be that of every collective, too.
+        limit = timedelta(seconds=spec.start_timeout_s)
+        store, rank, size = next(dist.rendezvous("env://", timeout=limit))
+        store.set_timeout(dist.default_pg_timeout)
+        store = dist.PrefixStore("default_pg", store)
+        dist.init_process_group(backend, store=store, rank=rank, world_size=size, **options)
     except (RuntimeError, ValueError) as error:  # torch's own errors are RuntimeErrors
         master = f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
         raise RendezvousError(

@@ -27,6 +27,7 @@ def torch(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
     fake.cuda.is_available.return_value = True
     fake.cuda.device_count.return_value = _GPUS
     fake.device = str
+    fake.distributed.rendezvous.return_value = iter([(MagicMock(), 0, 1)])
     monkeypatch.setitem(sys.modules, "torch", fake)
     monkeypatch.setitem(sys.modules, "torch.distributed", fake.distributed)
     return fake

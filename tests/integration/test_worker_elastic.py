@@ -28,6 +28,10 @@ class App:
     def teardown(self):
         import torch.distributed as dist
         print("still there:", dist.is_initialized())
+def patience():
+    import torch, torch.distributed as dist
+    gloo = dist.group.WORLD._get_backend(torch.device("cpu"))
+    print(gloo.options._timeout, dist.distributed_c10d._get_default_store().timeout)
 def plain():
     import torch.distributed as dist
     print("none:", dist.is_initialized(), os.environ["WORLD_SIZE"])
@@ -78,6 +82,7 @@ def several(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
         _role("bare", "plain", setup=False),
         _role("ending", "destroys", total=1),
         _role("leaving", "leaves", total=1),
+        _role("patient", "patience", total=1, check=False),
     ]
     (cwd / "job.toml").write_text("".join(roles))
     job = Job(["--timeout", "100", "--job", "job.toml"], cwd=cwd)
@@ -96,6 +101,10 @@ def test_a_function_finds_a_gloo_group_of_its_role(several: Job) -> None:
 def test_a_class_finds_the_group_at_construction_and_still_in_teardown(several: Job) -> None:
     expected = ["('gloo', True, 3.0)"] * 2 + ["still there: True"] * 2
     assert _lines(several, "unchecked") == expected
+
+
+def test_the_limit_of_the_start_is_not_that_of_later_collectives(several: Job) -> None:
+    assert _lines(several, "patient") == ["0:30:00 0:30:00"]
 
 
 def test_a_role_that_says_no_gets_the_environment_only(several: Job) -> None:

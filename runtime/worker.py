@@ -20,7 +20,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -49,6 +49,8 @@ _NODE_CLOSE_S = 3.0
 _OUTLIVE_S = 60.0
 """How long a rank under torchrun, srun or mpirun stays for the items of its queues: nobody can tell it to go."""
 _ALL_DECLARED_S = 5.0
+_STOP_FOLLOWS_S = 2.0
+"""How long after the end of a driver's queue a helper may hear that the job ends."""
 
 
 # -- identity ---------------------------------------------------------------------------------
@@ -240,6 +242,11 @@ class _UserLoop:
 
     def finish(self, result: Any) -> Any:
         """`result`, or what comes of it if it is a coroutine."""
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise MisuseError(
+                f"{result.__name__}() is a generator that nobody reads: put its items into a "
+                "DataQueue, or yield them from an @rpc method"
+            )
         if not inspect.iscoroutine(result):
             return result
         import asyncio
@@ -304,7 +311,7 @@ class _Run:
         context.on_first_use(self._start_for_program)
         if not program.own_node:
             method.listen(self._declared)
-        with process_group.opened(self._spec):
+        with process_group.opened(self._spec), self._ending_with_job():
             entrypoint.run_program(program)
 
     def join_from_program(self, rpc_names: frozenset[str]) -> None:
@@ -395,7 +402,8 @@ class _Run:
                 return
             self._handlers.use_thread()
             peer.run(peer.node.join())
-            self._user_loop.finish(loaded.callable(*arguments))
+            with self._ending_with_job():
+                self._user_loop.finish(loaded.callable(*arguments))
             self._serve_on(peer)
 
     def _run_instance(self, instance: Any, peer: BlockingNode) -> None:
@@ -416,7 +424,8 @@ class _Run:
             if serves:
                 self._serve(peer)
             else:
-                self._user_loop.finish(instance.run())
+                with self._ending_with_job():
+                    self._user_loop.finish(instance.run())
                 self._serve_on(peer)
         except BaseException as error:
             self._report(error)  # before a teardown that may hang
@@ -453,6 +462,17 @@ class _Run:
         return self._worker.job_info.user_config
 
     # -- leaving ------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _ending_with_job(self) -> Iterator[None]:
+        """A driver's queues close just before the helpers are asked to stop. One that meets that has not failed."""
+        try:
+            yield
+        except Closed:
+            helper = not self._spec.job.roles[self._spec.info.role].driver
+            if helper and self._worker.stop_event.wait(_STOP_FOLLOWS_S):
+                raise SystemExit(128 + signal.SIGTERM) from None
+            raise
 
     def _report(self, error: BaseException | None) -> None:
         if error is None or error is self._reported or not entrypoint.is_failure(error):

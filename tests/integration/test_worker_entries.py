@@ -335,3 +335,42 @@ def test_a_serving_worker_finishes_what_waits_before_it_leaves(
     assert job.wait() == 0, job.describe()
     assert _lines(job)[:4] == ["did 0", "did 1", "did 2", "did 3"]
     assert _lines(job)[-1] == "torn down"
+
+
+def test_a_helper_that_fills_the_queue_of_a_driver_ends_quietly_with_the_job(
+    write: Write, launch: Launch
+) -> None:
+    write(
+        "app.py",
+        """
+        from runtime import DataQueue, current_worker
+        def fill():
+            samples, me = DataQueue("samples"), current_worker()
+            me.should_stop  # so no SystemExit comes before the queue's end
+            while True:
+                samples.put(me.actor_info.role)
+        class Filler:
+            def run(self): fill()
+            def teardown(self): print("torn down")
+        def drive():
+            samples, seen = DataQueue("samples", is_master=True, size=1), set()
+            while len(seen) < 2:
+                seen.update(samples.get(1))
+        """,
+    )
+    helpers = [_role(f"app:{name}", name=name.lower(), driver=False) for name in ("fill", "Filler")]
+    write("job.toml", "".join(helpers) + _role("app:drive"))
+    job = launch("--job", "job.toml")
+    assert job.wait() == 0, job.describe()
+    assert "Traceback" not in job.err
+    assert _lines(job) == ["torn down"]
+
+
+def test_an_entry_that_yields_is_refused_instead_of_doing_nothing(
+    write: Write, launch: Launch
+) -> None:
+    write("app.py", "def rollout():\n    yield 1\n")
+    write("job.toml", _role("app:rollout"))
+    job = launch("--job", "job.toml")
+    assert job.wait() == 1
+    assert "rollout() is a generator that nobody reads" in job.err

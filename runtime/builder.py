@@ -82,6 +82,7 @@ class JobBuilder:
             problems.append(f"config: {error}")
         # A name that is no role stays in the list, and is refused there.
         together = [sorted(self._roles.keys() ^ set(but)) for but in self._all_but]
+        together = [names for names in together if len(names) > 1 or set(names) - set(self._roles)]
         table["collocation"] = table["collocation"] + together
         table["roles"] = {name: self._built(name, problems) for name in self._roles}
         return replace(job_from_table(table, problems), config=config)

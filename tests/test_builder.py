@@ -112,6 +112,19 @@ def test_devices_that_the_nodes_do_not_have_are_refused():
     assert "ask for 4 devices" in mistakes(builder.with_collocation_all())[0]
 
 
+def test_collocating_all_roles_of_a_job_of_one_changes_nothing():
+    assert JobBuilder().actor("m:f").with_collocation_all().build().collocations == ()
+    assert (
+        "nobody" in mistakes(JobBuilder().actor("m:f").with_collocation_all("actor", "nobody"))[0]
+    )
+
+
+@pytest.mark.parametrize(("key", "meant"), [("num_gpus", "resource"), ("replicas", "total")])
+def test_a_key_of_other_launchers_leads_to_ours(key, meant):
+    with pytest.raises(ConfigError, match=f"did you mean {meant}"):
+        job_from_toml(f'[roles.a]\nentry = "m:f"\n{key} = 1')
+
+
 def test_collocated_roles_that_fit_their_host_do_so_from_a_file_too():
     job = JobBuilder().actor("m:f").total(4).rollout("m:f").total(4).with_collocation_all().build()
     for same in (job, job_from_toml(job.to_toml())):

@@ -338,6 +338,7 @@ def _entry(values: Mapping[str, Any], program: list[str], problems: list[str]) -
 
 _NO_SCRIPTS = {
     r".*\.toml": "a job file goes after --job",
+    r"[\w.]+:\w+": "a function or class goes after --entry",
     r"(.*/)?python[\d.]*": "leave it out, the launcher starts Python itself; --python PATH chooses another one",
     r"(.*/)?(torchrun|deepspeed|accelerate)": "leave it out, this launcher takes its place",
     r".*\.sh|(.*/)?(ba)?sh": "a program that is no Python script goes after --no-python",

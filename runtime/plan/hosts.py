@@ -187,13 +187,16 @@ def _hosts_of_line(words: Sequence[str]) -> list[Host]:
     hosts = _hosts_of_word(words[0])
     values: dict[str, Any] = {}
     for word in words[1:]:
-        key, equals, text = (f"slots={word}" if word.isdecimal() else word).partition("=")
+        number = re.fullmatch(
+            r"(\d+)(\.0+)?", word
+        )  # pandas writes 8.0 where another cell is empty
+        key, equals, text = (f"slots={number[1]}" if number else word).partition("=")
         key = key.replace("-", "_").lower()
-        if not equals and key not in _KEYS:
+        if not equals:
             raise ValueError(
                 f"{word!r}: write one host a line, as: worker-0 slots=8; titles and comments begin with #"
             )
-        if not equals or key not in _KEYS:
+        if key not in _KEYS:
             raise ValueError(f"{word!r}{nearest(key, _KEYS)}: allowed are {'=, '.join(_KEYS)}=")
         if key in values or (key == "slots" and hosts[0].slots is not None):
             raise ValueError(f"{key} is said twice")

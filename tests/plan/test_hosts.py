@@ -116,6 +116,11 @@ def test_host_files_of_all_dialects_are_read() -> None:
     ]
 
 
+def test_slots_may_have_a_point_and_a_row_of_other_titles_is_called_that() -> None:
+    assert parse_hostfile("host,slots\na,8.0\nb,\n", "hosts.csv") == (Host("a", 8), Host("b"))
+    assert "titles and comments begin with #" in file_refused("host,slots,remarks")[0]
+
+
 def test_every_wrong_line_of_a_host_file_is_named() -> None:
     text = "a slots=0\nb solts=2\n\nc:2 slots=2\na\nd port=99999\ng[1-2] addr=1.2.3.4\na slots=1 # x\nb x"
     text += "\na\ne port=0\ne port=1 port=2\ne python="

@@ -34,6 +34,7 @@ from typing import Any, NamedTuple
 
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.job import Entry
+from runtime.peer import method
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +75,10 @@ def new_main() -> types.ModuleType:
     main = types.ModuleType("__main__")
     vars(main)["__builtins__"] = sys.modules["builtins"]
     sys.modules["__main__"] = main
+    if (
+        "__mp_main__" in sys.modules
+    ):  # its name for spawned children, since multiprocessing was preloaded
+        sys.modules["__mp_main__"] = main
     return main
 
 
@@ -309,6 +314,20 @@ def check_constructor(cls: Callable[..., Any], target: str) -> None:
         ) from None
     except ValueError:  # no signature to look at
         pass
+
+
+def has_stage(entry: Any, name: str) -> bool:
+    """Whether a class entry, or its instance, has `setup`, `run` or `teardown` for us to call. An `@rpc` method of
+    that name which needs arguments is for others."""
+    cls = entry if inspect.isclass(entry) else type(entry)
+    if name not in method.rpc_methods(cls):
+        return getattr(entry, name, None) is not None
+    needs_self = inspect.isfunction(inspect.getattr_static(cls, name))
+    try:
+        inspect.signature(getattr(cls, name)).bind(*[entry] * needs_self)
+    except TypeError:
+        return False
+    return True
 
 
 # -- how it ended -----------------------------------------------------------------------------

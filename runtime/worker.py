@@ -388,7 +388,7 @@ class _Run:
         endpoint = peer.node.endpoint
         if (
             is_class
-            and not hasattr(loaded.callable, "run")
+            and not entrypoint.has_stage(loaded.callable, "run")
             and spec.job.roles[spec.info.role].driver
         ):
             peer.run(peer.node.control.ask("actors", {"op": "serves"}))
@@ -407,7 +407,7 @@ class _Run:
             self._serve_on(peer)
 
     def _run_instance(self, instance: Any, peer: BlockingNode) -> None:
-        serves, endpoint = not hasattr(instance, "run"), peer.node.endpoint
+        serves, endpoint = not entrypoint.has_stage(instance, "run"), peer.node.endpoint
         if method.rpc_methods(type(instance)):
             endpoint.export_instance(None, instance)
         if not serves:
@@ -448,9 +448,8 @@ class _Run:
             self._serve(peer)
 
     def _call_if_there(self, instance: Any, name: str) -> None:
-        function = getattr(instance, name, None)
-        if function is not None:
-            self._user_loop.finish(function())
+        if entrypoint.has_stage(instance, name):
+            self._user_loop.finish(getattr(instance, name)())
 
     def _tear_down_after(self, instance: Any) -> None:
         try:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from runtime import entrypoint
+from runtime import entrypoint, rpc
 from runtime.errors import MisuseError
 from runtime.job import Entry
 from tests.worker_process import write
@@ -22,6 +22,7 @@ def _restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "argv", list(sys.argv))
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
+    monkeypatch.setitem(sys.modules, "__mp_main__", sys.modules["__main__"])
     before = set(sys.modules)
     yield
     for name in set(sys.modules) - before:
@@ -207,3 +208,20 @@ def test_a_misspelt_entry_does_not_load_the_rest_of_a_lazy_module(tmp_path: Path
     )
     with pytest.raises(MisuseError, match="did you mean 'run'"):
         entrypoint.load_target(Entry("object", "ep_lazy:rum"))
+
+
+def test_an_rpc_method_that_needs_arguments_is_no_stage_of_the_entry() -> None:
+    class Actor:
+        @rpc
+        def setup(self, rank: int) -> None: ...
+        @rpc
+        def run(self, steps: int = 1) -> None: ...
+        def teardown(self) -> None: ...
+
+    for entry in Actor, Actor():
+        names = "setup", "run", "teardown", "other"
+        assert [name for name in names if entrypoint.has_stage(entry, name)] == ["run", "teardown"]
+
+
+def test_spawned_children_mean_the_script_by_their_main() -> None:
+    assert entrypoint.new_main() is sys.modules["__mp_main__"]

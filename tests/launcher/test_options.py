@@ -320,7 +320,7 @@ def test_a_home_is_found_where_the_shell_leaves_it(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize(
     ("words", "advice"),
-    [("-np 2 python t.py", "leave it out"), ("run.sh", "--no-python"), ("job.toml", "--job"), ("--use_env t.py", "LOCAL_RANK"),
+    [("-np 2 python t.py", "leave it out"), ("run.sh", "--no-python"), ("job.toml", "--job"), ("pkg.mod:run", "--entry"), ("--use_env t.py", "LOCAL_RANK"),
      ("--num_processes 2 --num_machines 2 t.py", "(?s)-n N.*--nnodes N")],
 )  # fmt: skip
 def test_habits_of_other_launchers_get_advice(words, advice):

@@ -140,14 +140,14 @@ def _take(
 ) -> list[str] | None:
     """Whole devices, then a fraction of one. None: there is not so much.
 
-    Devices that `avoid` counts least go first, and among them those in `near`."""
+    Devices that `avoid` counts least go first, among them those in `near`, then the fullest: others stay whole."""
     own = []
     while amount > 0:
         part = min(1.0, amount)
         fitting = [device for device, room in free.items() if room >= part - 1e-6]
         if not fitting:
             return None
-        own.append(min(fitting, key=lambda device: (avoid[device], device not in near)))
+        own.append(min(fitting, key=lambda d: (avoid[d], d not in near, free[d])))
         free[own[-1]] -= part
         amount -= part
     return own

@@ -162,3 +162,10 @@ def test_a_gang_is_placed_a_few_times_in_a_restart_not_after_each_exit(monkeypat
         ["start"],
         2,
     )
+
+
+def test_a_fraction_leaves_whole_devices_whole():
+    rig = Rig(role("a", 1, accelerator=1), role("b", 1, accelerator=0.5), nodes=[TWO])
+    rig.tell(op="remove", role="a"), rig.exits("a-0", **STOPPED)
+    rig.adds(role("c", 1, accelerator=0.5)), rig.adds(role("d", 1, accelerator=1))
+    assert rig.where() == "b-0@h0:1 c-0@h0:1 d-0@h0:0"

@@ -365,8 +365,6 @@ class _Agent:
 
 async def _on_terminated(tie: Tie, host: str, terminated: asyncio.Event) -> None:
     await terminated.wait()
-    # Who ends all processes of a job, as Slurm does, signals the launcher, too: its word goes first.
-    await asyncio.sleep(_SIGTERM_HEAD_START_S)
     await tie.terminated(f"the agent of {host} got SIGTERM", _SIGTERM_HEAD_START_S)
     await asyncio.Event().wait()
 

@@ -92,10 +92,15 @@ class ControlService(Service):
     async def _on_close(self) -> None:
         if self._driver is not None:
             await self._driver.close()
-        closed = Closed("the control plane has closed")
         for future in [future for futures in self._waiting.values() for future in futures]:
-            if not future.done():
-                future.set_exception(closed)
+            self._refuse(future)
+
+    def _refuse(self, future: asyncio.Future[Any]) -> None:
+        """After the close. If the job may go on under another master, the caller is left to ask that one."""
+        replica = self._master if isinstance(self._master, Replica) else None
+        goes_on = replica and len(replica.voters) > 1 and not replica.master.plane.is_over
+        if not (goes_on or future.done()):
+            future.set_exception(Closed("the control plane has closed"))
 
     async def _beat(self) -> None:
         while True:
@@ -116,7 +121,7 @@ class ControlService(Service):
         """Hand a command to the plane; its answer will settle the future."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         if not self.running:
-            future.set_exception(Closed("the control plane has closed"))
+            self._refuse(future)
             return future
         self._waiting.setdefault(call, []).append(future)
         future.add_done_callback(lambda done: self._forget(call, done))

@@ -110,6 +110,9 @@ class Tie(Service):
         self._cut_off = asyncio.Event()
         self._directed = asyncio.Event()
         """A wanted state has come."""
+        self._may_report = asyncio.Event()
+        """Cleared while workers may be ending because their host does."""
+        self._may_report.set()
         self._moved = asyncio.Event()
         self._answered = 0.0
         """When a heartbeat was last answered."""
@@ -170,6 +173,8 @@ class Tie(Service):
 
     async def ask(self, machine: str, message: Mapping[str, Any]) -> Any:
         """As `ControlClient.ask`. Does not return where this agent is cut off: it ends by that."""
+        if message.get("op") == "exited":
+            await self._may_report.wait()
         try:
             return await self.client.ask(machine, message)
         except (PeerLostError, MisuseError, Closed) as error:
@@ -185,9 +190,12 @@ class Tie(Service):
         if self._node == 0:
             await self.ask("actors", {"op": "begin", **entry, **where})
         else:
+            # A new master tells only the agents that it knows, and a deposed one does not answer.
+            following = self.spawn(self.client.follow(self.client.address), "master")
             self._node = await self.ask(
                 "actors", {"op": "agent", "node": self._node, "joins": entry, **where}
             )
+            following.cancel()
         self.serve(self._beat(), "heartbeat")
         try:
             await _follow(self.client.ask, self._node, self._want)
@@ -197,6 +205,8 @@ class Tie(Service):
     def _want(self, wanted: Mapping[str, Any]) -> None:
         self._supervisor.want(wanted)
         self._stopping = wanted["code"] is not None
+        if self._stopping:
+            self._may_report.set()
         self._directed.set()
 
     async def last_word(self, end: Mapping[str, Any]) -> dict[str, Any]:
@@ -246,7 +256,13 @@ class Tie(Service):
         await self._end_job(reason)
 
     async def terminated(self, reason: str, others_s: float) -> None:
-        """This agent is to end. The job goes on if it can."""
+        """This agent is to end. The job goes on if it can.
+
+        A host that shuts down signals the workers, too: they are lost with it, and have neither failed nor finished."""
+        if not (self._is_alone or self._stopping):
+            self._may_report.clear()
+        # Who ends all processes of a job signals the launcher, too: its word goes first.
+        await asyncio.sleep(others_s)
         await (self._end_job(reason) if self._is_alone else self._resign(reason, others_s))
 
     @property

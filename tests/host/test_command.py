@@ -257,6 +257,20 @@ async def test_an_agent_whose_launcher_is_gone_leaves_and_says_so() -> None:
         assert job.hands[0].ops() == ["start", "stop"]
 
 
+@pytest.mark.parametrize("how", [WELL, {"code": 0, "signal": 15, "cause": "SIGTERM"}])
+async def test_workers_that_end_as_their_host_shuts_down_are_lost_with_it(how) -> None:
+    job = Several(2)
+    job.assignments[0].entry["roles"][0] |= {"nnodes": [1, 2], "max": 0}
+    async with job.running(1):
+        ending = job.conductor.spawn(job.followers[1].terminated("SIGTERM", 0.2), "signal")
+        job.conductor.spawn(job.exits(1, **how), "report")
+        await asyncio.sleep(0.1)
+        await job.exits(0, **WELL if how is WELL else how | {"stopped": True, "seen": 9.0})
+        await ending
+        assert not job.hands[0].ended.done()
+        assert job.hands[0].told[-1]["incarnation"] == 1
+
+
 async def test_the_launcher_may_say_first_why_an_agent_lost_it() -> None:
     job = Several(2)
     async with job.running(1):
@@ -338,6 +352,31 @@ async def test_hearing_of_a_master_late_does_not_lengthen_a_lease(rank):
         await declared.wait()
         await asyncio.sleep(2)
         assert job.hands[rank].ended.done()
+
+
+async def test_a_host_that_reports_to_a_deposed_master_finds_the_new_one():
+    job = Replicated(4)
+    async with job.running(1, 2), AsyncExitStack() as stack:
+        await asyncio.sleep(1)
+        job.cut(0)
+        await asyncio.sleep(4)
+        job.network.heal()
+        await job._follow(stack, 3, job.conductor._service._endpoint)
+        await asyncio.sleep(3)
+        assert [hands.ops() for hands in job.hands] == [["start"]] * 4
+
+
+async def test_a_master_that_is_terminated_leaves_its_callers_to_the_next():
+    job = Replicated(3)
+    async with job.running(1, 2):
+        ask = job.followers[2].client.ask
+        watch = job.followers[2].spawn(ask("kv", {"op": "watch", "key": "k"}), "watch")
+        await asyncio.sleep(1)
+        await job.conductor.terminated("SIGTERM", 0.2)
+        await job.conductor.close()
+        await ask("kv", {"op": "put", "key": "k", "value": 7})
+        assert (await watch)["value"] == 7
+        assert [hands.ended.done() for hands in job.hands] == [True, False, False]
 
 
 async def test_a_key_that_is_renewed_outlives_an_election():

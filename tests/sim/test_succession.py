@@ -1,6 +1,6 @@
 """All machines of a job outlive their masters: replicas must decide as a plane does that is never copied.
 
-The network is perfect here; `test_replica.py` has its faults.
+The network is perfect here; `control/test_replica.py` has its faults.
 """
 
 import random

@@ -246,9 +246,12 @@ async def _stop(arguments: argparse.Namespace) -> int:
 
 
 async def _tell_who_is_left(job: JobEndpoint) -> None:
+    told: list[str] = []
+
     def tell(status: JobStatus) -> bool:
         names = [w.name for role in status.roles.values() for w in role if w.state == "running"]
-        if names:
+        if names and names != told:
+            told[:] = names
             _tell(report.waiting_for(sorted(names)))
         return True
 

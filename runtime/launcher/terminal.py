@@ -104,10 +104,11 @@ class _Terminal:
 
     async def _tell_who_is_left(self) -> None:
         await self._hurry.wait()
+        told: list[str] = []
         while True:
             await asyncio.sleep(_TOLD_EVERY_S)
-            if self._workers:
-                self._say(f"runtime: {report.waiting_for(sorted(self._workers))}\n")
+            if (left := sorted(self._workers)) and left != told:
+                self._say(f"runtime: {report.waiting_for(told := left)}\n")
 
     def _mention(self, text: str) -> None:
         """Unless the user said `-q`."""

@@ -431,6 +431,7 @@ def test_one_ctrl_c_says_whom_it_waits_for_and_kills_them_in_the_end(
     waited = [line for line in said(job).splitlines() if "waiting" in line]
     assert any("trainer-1" in line or "trainer 1" in line for line in waited), job.describe()
     assert not any("trainer-0" in line or "trainer 0" in line for line in waited[-1:])
+    assert len(waited) == len(set(waited))
     assert_no_noise(job)
     job.assert_nothing_left()
 

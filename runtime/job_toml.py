@@ -167,11 +167,11 @@ _ROLE_KEYS: dict[str, _Convert] = {
 }
 _OF_SHAPE = r"^\S+\.(kind|total|per_group|nnodes|nproc_per_node) ="
 """Mistakes after which the other numbers of a role cannot be judged."""
-_MEANT: dict[str, tuple[str, ...]] = (
-    dict.fromkeys(("gpu", "gpus", "num_gpus", "accelerator"), ("accelerator", "resource"))
-    | dict.fromkeys(("replicas", "workers", "num_workers", "count"), ("total",))
-    | {"max_restarts": ("restart",)}
-)
+_MEANT: dict[str, tuple[str, ...]] = {
+    **dict.fromkeys(("gpu", "gpus", "num_gpus", "accelerator"), ("accelerator", "resource")),
+    **dict.fromkeys(("replicas", "workers", "num_workers", "count"), ("total",)),
+    "max_restarts": ("restart",),
+}
 """For the hint after an unknown key."""
 _RESTART_KEYS: dict[str, _Convert] = {"policy": _one_of(Policy), "max": _whole}
 _RESOURCE_KEYS: dict[str, _Convert] = {

@@ -115,9 +115,9 @@ def _init(spec: WorkerSpec, device: str) -> None:
     try:
         # Given to `init_process_group`, the limit of the start would be that of every collective, too.
         limit = timedelta(seconds=spec.start_timeout_s)
-        store, rank, size = next(dist.rendezvous("env://", timeout=limit))
+        store, rank, size = next(dist.rendezvous("env://", timeout=limit))  # type: ignore[attr-defined]
         store.set_timeout(dist.default_pg_timeout)
-        store = dist.PrefixStore("default_pg", store)
+        store = dist.PrefixStore("default_pg", store)  # type: ignore[attr-defined]
         dist.init_process_group(backend, store=store, rank=rank, world_size=size, **options)
     except (RuntimeError, ValueError) as error:  # torch's own errors are RuntimeErrors
         master = f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"

@@ -227,8 +227,11 @@ def _restart(
     failures, counter = _failures_of(job, actors), actors[0]
     first = None if any(actor.displaced for actor in actors) else first_of(failures)
     if first is not None:
-        used_up = counter.restarts >= role.max
-        if (reason := "" if used_up else _hopeless(role, counter, first)) or used_up:
+        if counter.restarts >= role.max:
+            # The job's count includes other roles' restarts, and those that use up none.
+            spent = f"{first.name} has used up its restarts (max = {role.max})"
+            return _give_up(job, role, actors, spent if 0 < role.max < job.restarts else "")
+        if reason := _hopeless(role, counter, first):
             return _give_up(job, role, actors, reason)
         counter.restarts += 1
     _forgive(job, failures)

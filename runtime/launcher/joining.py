@@ -6,6 +6,7 @@ It gets a *welcome* from the first agent, at the door or at the endpoint (`rende
 from __future__ import annotations
 
 import asyncio
+import os
 import pickle
 import socket
 from contextlib import ExitStack, suppress
@@ -129,9 +130,9 @@ async def _at_endpoint(
                 at, options.join or options.job_id, key, options.port_range
             )
         except OSError as error:
-            why = (
-                f"the first node at {at[0]}:{at[1]} ({error.strerror or str(error) or 'no answer'})"
-            )
+            # asyncio's own text is "Connect call failed", whatever the reason.
+            said = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
+            why = f"the first node at {at[0]}:{at[1]} ({said or str(error) or 'no answer'})"
         if clock() >= until:
             raise _NobodyThere(
                 f"waited {limit:g} s for {why}; if that is this node, say --rdzv-conf is_host=1"

@@ -267,7 +267,8 @@ class Session(aio.Service):
             case "begun" if not self._begun:
                 self._begun = True
                 self._maybe_detach()
-                await self._listener(Event("begun", start_text(self.job)))
+                if self._assignment.node_rank == 0:  # else this host has joined, and is master now
+                    await self._listener(Event("begun", start_text(self.job)))
             case "exited" | "message":
                 await self._listener(
                     Event(event["event"], event.get("text", ""), event.get("name", ""))

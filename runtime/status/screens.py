@@ -105,7 +105,7 @@ def list_text(
             item.job.name,
             item.stage,
             lasting(now - item.job.started) + " ago",
-            item.job.names[0] + (f" +{more}" if (more := len(item.job.hosts) - 1) else ""),
+            item.job.names[0] + (f" +{more}" if (more := len(set(item.job.names)) - 1) else ""),
             "" if item.end is None else str(item.end.code),
             " ".join(item.job.command.split()),
         )
@@ -177,7 +177,7 @@ def ended_status(job: JobEndpoint, end: Ended | Missing) -> JobStatus:
         name=job.name,
         started=job.started,
         since=known.at if known else 0.0,
-        hosts=tuple(HostStatus(name, None, None) for name in job.names),
+        hosts=tuple(HostStatus(name, None, None) for name in dict.fromkeys(job.names)),
         reason=end.reason if isinstance(end, Missing) else end.outcome.reason or end.outcome.detail,
         log_dir=job.log_dir,
     )

@@ -355,7 +355,9 @@ def test_a_restart_on_request_uses_up_none():
     assert ops(rig.tell(op="restart", role="a")) == ["stop"]
     assert ops(rig.exits("a-0", **KILLED)) == ["start"]
     assert ops(rig.exits("a-0", **KILLED)) == ["start"]
-    assert end_of(rig.exits("a-0", **KILLED))["code"] == 137
+    end = end_of(rig.exits("a-0", **KILLED))
+    assert (end["code"], end["restarts"]) == (137, 2)
+    assert end["reason"] == "a-0 has used up its restarts (max = 1)"
 
 
 @pytest.mark.parametrize("policy", ["one", "gang"])

@@ -93,6 +93,13 @@ def test_the_list_has_a_line_for_each_job() -> None:
     assert lines[2].endswith("h1 +1  69")
 
 
+def test_a_host_that_has_joined_again_is_named_once() -> None:
+    job = JOB._replace(hosts=HOSTS * 2)
+    ended = screens.ended_status(job, Missing("lost", "gone"))
+    assert [host.host for host in ended.hosts] == ["h1", "h2"]
+    assert "h1 +1" in screens.list_text([Listed(job, "lost")], 2000.0)
+
+
 def test_what_is_left_to_say_of_an_ended_job() -> None:
     failure = Death("t-1", "t", 1, "h2", 7, signal=9, cause="SIGKILL")
     outcome = report.Outcome(137, "failed", "2026-ab", failures=(failure,), restarts=2)

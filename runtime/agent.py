@@ -19,6 +19,7 @@ import secrets
 import signal
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import asdict, replace
@@ -340,6 +341,10 @@ class _Agent:
     def _notify(self, event: dict[str, Any]) -> None:
         if self._detached:
             text = restarting(event) if event["event"] == "restarting" else event.get("text", "")
+            if event["event"] == "exited":
+                text = f"{event['name']} has ended: {text}"
+            if text and event["event"] != "log":  # that has its time
+                text = f"{time.strftime('%F %T')} {text}"
             if text:  # on a thread: its disk may be full, or hang
                 self._log_writer.submit(
                     os.write, 2, f"{text.rstrip()}\n".encode(errors="backslashreplace")

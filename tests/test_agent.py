@@ -55,3 +55,14 @@ def test_the_launcher_imports_neither_torch_nor_zmq_for_a_plan() -> None:
     )
     modules = set(json.loads(done.stdout.splitlines()[-1]))
     assert not {"torch", "zmq", "numpy", "boto3"} & modules
+
+
+async def test_the_log_of_a_detached_agent_says_when_and_who(capfd) -> None:
+    agent = _Agent()
+    agent._detached = True
+    agent._notify({"event": "exited", "name": "w-1", "text": "exit 143"})
+    agent._notify({"event": "message", "text": "host h1 is lost"})
+    await asyncio.to_thread(agent._log_writer.shutdown)
+    lines = [line.split(" ", 2) for line in capfd.readouterr().err.splitlines()]
+    assert [text for _, _, text in lines] == ["w-1 has ended: exit 143", "host h1 is lost"]
+    assert all(time.count(":") == 2 for _, time, _ in lines)

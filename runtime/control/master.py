@@ -23,7 +23,7 @@ class _Question(NamedTuple):
 class Master:
     """A machine that takes the plane's commands, and why{id} -> {why}.
 
-    It answers itself under the name "master": heartbeat{steps}, and heard{} -> {quiet_s by agent, steps by actor}.
+    It answers itself under the name "master": heartbeat{steps} -> {agents}, and heard{} -> {quiet_s by agent, steps by actor}.
     An agent that is silent for `heartbeat_timeout` seconds is lost.
     """
 
@@ -94,7 +94,7 @@ class Master:
         self._steps |= mapping(message, "steps", {})
         if self._seen.pop(client, None) is not None:
             self._seen[client] = now
-        return {}
+        return {"agents": len(self._seen)}
 
     def _ask(self, command: Message, call: Call, now: float) -> list[Effect]:
         self._drop(call)

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from runtime.aio import Service
 from runtime.control.client import ControlClient
 from runtime.control.failures import HOST_LOST
+from runtime.control.leading import VOTERS
 from runtime.control.master import Master
 from runtime.control.plane import Plane, standard_machines
 from runtime.control.replica import ELECTION_S, Replica
@@ -80,7 +81,7 @@ class Tie(Service):
         self._address = endpoint.address.address
         beat = assignment.settings.coordinator
         self._limit = beat.heartbeat_timeout_ms / 1000
-        can_move = assignment.address and not assignment.embedded
+        can_move = self._can_move = assignment.address and not assignment.embedded
         self._election_s = min(ELECTION_S, self._limit / 2)
         master = Master(Plane(standard_machines(assignment.job.driver_role)), self._limit)
         self._replica = Replica(
@@ -115,7 +116,7 @@ class Tie(Service):
         self._may_report.set()
         self._moved = asyncio.Event()
         self._answered = 0.0
-        """When a heartbeat was last answered."""
+        """When the last heartbeat that was answered was sent."""
         self._why = ""
         """Why this host is out of the job; the first reason stays."""
         self._stopping = False
@@ -312,28 +313,31 @@ class Tie(Service):
     async def _beat(self) -> None:
         """Until it is refused, or unanswered for too long. One at a time: each is repeated until then.
 
+        The lease counts from the sending, so it ends here before it does at the master, which counts from the arrival.
         A host that stood still for that long has a moment to find out what it has missed.
         """
         beat = self._assignment.settings.coordinator
         limit, clock = self._limit, asyncio.get_running_loop().time
-        self._answered = clock()
+        self._answered, agents = clock(), 0
         while True:
+            sent = clock()
             try:
-                async with asyncio.timeout_at(max(self._answered + limit, clock() + _THAWED_S)):
+                async with asyncio.timeout_at(max(self._answered + limit, sent + _THAWED_S)):
                     if not self._is_alone:
-                        await self.client.ask(
+                        told = await self.client.ask(
                             "master",
                             {"op": "heartbeat", "steps": self._supervisor.steps(), "quiet": True},
                         )
-                self._answered = clock()
+                        agents = told["agents"]
+                self._answered = max(self._answered, sent)
             except TimeoutError:
                 if clock() >= self._answered + limit:
-                    moves = self.client.view or len(self._replica.voters) > 1
+                    moves = self._can_move and max(agents, len(self._replica.voters)) >= VOTERS
                     no_majority = "; QuorumLost, unless only this host is cut off" if moves else ""
                     self._lose(f"its heartbeat was not answered for {limit:g} s{no_majority}")
             except RuntimeFault as error:
                 self._lose(f"its heartbeat was not taken: {error.reason}")
-            await asyncio.sleep(beat.heartbeat_interval_ms / 1000)
+            await asyncio.sleep(sent + beat.heartbeat_interval_ms / 1000 - clock())
 
     def _lose(self, why: str) -> None:
         if not self._why:

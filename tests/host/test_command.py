@@ -401,3 +401,30 @@ async def test_a_call_whose_time_ends_in_an_election_learns_that_it_took_effect(
             job.cut(0) if reply[1] == answer else settle(call, reply)
         )
         assert await job.followers[3].client.ask("kv", {"op": "put", "key": "k"}, 2.5) == answer
+
+
+async def test_a_late_answer_does_not_lengthen_a_lease():
+    job = Several(2)
+    async with job.running(1):
+        client = job.followers[1].client
+        ask = client.ask
+
+        async def slowly(machine, message):
+            answer = await ask(machine, message)
+            job.part(1)
+            await asyncio.sleep(2)
+            return answer
+
+        client.ask = slowly
+        async with asyncio.timeout(2 * TIMEOUT_S):
+            while job.hands[0].ops() == ["start"]:  # noqa: ASYNC110 - until the verdict
+                await asyncio.sleep(0.01)
+        assert job.hands[1].left == [0.0]
+
+
+async def test_a_host_that_is_no_voter_names_the_lost_quorum_too():
+    job = Replicated(4)
+    async with job.running(1, 2, 3):
+        await asyncio.sleep(2)
+        job.cut(0), job.cut(1)
+        assert "QuorumLost" in (await job.hands[3].ended)["lost"]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import inspect
 import logging
 import os
@@ -58,6 +59,10 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # and nohup this one
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 asks no server but the test's
     config.addinivalue_line("markers", "may_block: this asynchronous test may block its event loop")
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each full collection would look at torch and at all the tests again
 
 
 @pytest.fixture(scope="session", autouse=True)

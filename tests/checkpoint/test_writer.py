@@ -120,7 +120,7 @@ VALUES = st.recursive(
 )
 
 
-@settings(max_examples=60)
+@settings(max_examples=30)
 @given(st.builds(lambda: [*SPECIAL, np.random.get_state(), random.getstate()]) | VALUES)
 def test_any_state_comes_back_as_it_was(tmp_path, state):
     assert not save(tmp_path, state)

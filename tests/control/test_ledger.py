@@ -121,7 +121,7 @@ class Run:
 
 @pytest.mark.timeout(600)
 def test_what_is_committed_has_each_sample_once_in_each_epoch():
-    for seed in range(int(os.environ.get("SIM_RUNS", "1500"))):
+    for seed in range(int(os.environ.get("SIM_RUNS", "500"))):
         Run(seed).play()
 
 

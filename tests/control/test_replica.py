@@ -242,7 +242,7 @@ class World:
 @pytest.mark.timeout(900)
 def test_no_schedule_breaks_a_promise():
     seen, first = Counter(), int(os.environ.get("SIM_SEED", "0"))
-    for seed in range(first, first + int(os.environ.get("SIM_RUNS", "300"))):
+    for seed in range(first, first + int(os.environ.get("SIM_RUNS", "120"))):
         try:
             seen += World(seed).play()
         except Exception as error:

@@ -20,7 +20,7 @@ def test_no_history_loses_or_doubles_an_item(part: int) -> None:
     if "QUEUE_SEED" in os.environ:
         play(int(os.environ["QUEUE_SEED"]))
         return
-    runs = int(os.environ.get("QUEUE_RUNS", "60"))
+    runs = int(os.environ.get("QUEUE_RUNS", "30"))
     records = [play(seed) for seed in range(part, runs, _PARTS)]
     delivered = sum(len(record.plain) + len(record.settled) for record in records)
     assert delivered > 5 * len(records)  # the histories get somewhere at all

@@ -30,7 +30,7 @@ def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
         common.run_job(common.role("driver", "no_such_module:main", driver=True))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "turn",
     [
@@ -52,7 +52,7 @@ def test_the_sides_that_we_are_compared_with_work(
     works(turn, monkeypatch)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "turn",
     [
@@ -81,7 +81,7 @@ def test_our_own_sides_work(turn: Turn, monkeypatch: pytest.MonkeyPatch) -> None
     works(turn, monkeypatch)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_launch_on_hosts_and_what_it_is_compared_with_work(hosts: Hosts, tmp_path: Path) -> None:
     for argv in (launch_hosts.ours, launch_hosts.plain_ssh):
         found = launch_hosts.measure(hosts, argv(tmp_path), tmp_path)

@@ -24,7 +24,7 @@ Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]
 
 TWO = ("--nproc-per-node", "2", "--role", "trainer")
-START_METHODS = ("fork", "spawn")
+START_METHODS = ("fork", pytest.param("spawn", marks=pytest.mark.long))
 
 
 OBEDIENT = (
@@ -86,7 +86,7 @@ def run_simple(write: Write, launch: Launch, body: str, entry: str = "program:ru
 # -- workers that end by themselves --------------------------------------------------------------
 
 
-@pytest.mark.parametrize("method", START_METHODS)
+@pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_a_worker_that_raises_ends_the_job_with_1_and_its_traceback(
     write: Write, launch: Launch, method: str
 ) -> None:

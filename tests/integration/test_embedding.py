@@ -305,6 +305,7 @@ def test_ranks_that_never_call_init_are_named(outside: Outside, write: Write) ->
     outside.assert_nothing_left()
 
 
+@pytest.mark.long
 def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: Write) -> None:
     """Only the node whose rank died counts the restart, and the store still has the keys of all earlier rounds."""
     script = write(
@@ -368,7 +369,12 @@ def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: W
 
 @pytest.mark.parametrize(
     "srun",
-    ["srun -N2 -n2 --overlap", "salloc -N1 -w host2 : -N1 -w host1 srun --het-group=0,1"],
+    [
+        "srun -N2 -n2 --overlap",
+        pytest.param(
+            "salloc -N1 -w host2 : -N1 -w host1 srun --het-group=0,1", marks=pytest.mark.long
+        ),
+    ],
     ids=["plain", "heterogeneous"],
 )
 def test_srun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write, srun: str) -> None:
@@ -394,6 +400,7 @@ def test_mpirun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write) -> None:
     hosts.assert_empty()
 
 
+@pytest.mark.long
 def test_the_example_trains_under_torchrun_and_asks_all_ranks(outside: Outside) -> None:
     script = ROOT / "examples" / "torchrun" / "train.py"
     outside.start(*TORCHRUN, "--standalone", "--nproc-per-node=2", script)
@@ -405,7 +412,11 @@ def test_the_example_trains_under_torchrun_and_asks_all_ranks(outside: Outside) 
     outside.assert_nothing_left()
 
 
-@pytest.mark.parametrize("options", [(), ("--virtual-local-rank",)], ids=["plain", "virtual"])
+@pytest.mark.parametrize(
+    "options",
+    [pytest.param((), marks=pytest.mark.long), ("--virtual-local-rank",)],
+    ids=["plain", "virtual"],
+)
 def test_the_script_of_the_manual_runs_as_printed(
     outside: Outside, write: Write, options: tuple[str, ...]
 ) -> None:

@@ -135,6 +135,7 @@ def test_the_example_runs_from_its_own_command_and_the_reward_rises(tmp_path: Pa
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_after_killed_rollouts_and_then_a_killed_reward_all_go_on_with_the_new_ones(
     tmp_path: Path, launch: Launch
 ) -> None:

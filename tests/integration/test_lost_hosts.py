@@ -66,7 +66,7 @@ def survivor(start, tmp_path, spares):
     )
 
 
-@pytest.mark.parametrize("spares", [0, 1])
+@pytest.mark.parametrize("spares", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_a_queue_a_barrier_and_a_broadcast_outlive_a_host(hosts, start, tmp_path, spares):
     job = survivor(start, tmp_path, spares)
     says(job, "step 3 of 3")

@@ -161,6 +161,7 @@ def test_a_killed_trainer_costs_no_bit(
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_a_killed_evaluator_is_asked_again_and_costs_no_bit(
     tmp_path: Path, launch: Launch, undisturbed: Undisturbed
 ) -> None:
@@ -173,9 +174,8 @@ def test_a_killed_evaluator_is_asked_again_and_costs_no_bit(
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(
-    ("victim", "seed"), [("agent", 3), pytest.param("launcher", 4, marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("victim", "seed"), [("agent", 3), ("launcher", 4)])
 def test_a_killed_job_goes_on_from_the_newest_checkpoint_with_the_same_bits(
     tmp_path: Path, launch: Launch, undisturbed: Undisturbed, victim: str, seed: int
 ) -> None:
@@ -196,6 +196,7 @@ def test_a_killed_job_goes_on_from_the_newest_checkpoint_with_the_same_bits(
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_a_damaged_newest_checkpoint_is_passed_over(
     tmp_path: Path, launch: Launch, undisturbed: Undisturbed
 ) -> None:

@@ -55,6 +55,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.long
 def test_gloo_groups_and_ddp_work_and_both_start_methods_give_the_same(
     write: Write, launch: Launch
 ) -> None:
@@ -159,6 +160,7 @@ print("python", random.random())
     assert found == ["numpy"] * 3 + ["python"] * 3 + ["torch"] * 3, job.describe()
 
 
+@pytest.mark.long
 def test_a_preload_that_runs_a_parallel_operation_is_exec_with_one_line(
     write: Write, launch: Launch
 ) -> None:

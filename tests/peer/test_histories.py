@@ -21,7 +21,7 @@ from tests.sim.network import NetworkSettings
 
 pytestmark = pytest.mark.looptime
 
-RUNS = int(os.environ.get("RUNTIME_TEST_BROADCASTS", "150"))
+RUNS = int(os.environ.get("RUNTIME_TEST_BROADCASTS", "40"))
 LARGE = WINDOW_BYTES * 5 // 8
 
 

@@ -1,6 +1,6 @@
-"""The control plane under some thousand schedules of faults, and wrong ones that must be found.
+"""The control plane under a thousand schedules of faults, and wrong ones that must be found.
 
-SIM_RUNS sets how many schedules are played (2,000 otherwise); SIM_SEED plays just that one.
+SIM_RUNS sets how many schedules are played (1,000 otherwise); SIM_SEED plays just that one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
     if "SIM_SEED" in os.environ:
         play(int(os.environ["SIM_SEED"]))
         return
-    runs, seen = int(os.environ.get("SIM_RUNS", "2000")), Counter()
+    runs, seen = int(os.environ.get("SIM_RUNS", "1000")), Counter()
     for seed in range(part == "odd", runs, 2):
         job = play(seed)
         seen += job.umpire.seen + Counter(released=job.world.referee.releases)

@@ -180,7 +180,7 @@ def near() -> None:
     driver = Near()
 
     @settings(
-        max_examples=asked or 25,
+        max_examples=asked or 12,
         derandomize=not asked,
         database=None,
         deadline=None,

@@ -197,6 +197,7 @@ def test_the_state_may_change_and_grow_at_once(tmp_path):
         CheckpointManager("/proc/no").save(1, 1).durable.result()
 
 
+@pytest.mark.long
 def test_fsdp_resumes_on_other_ranks_also_under_torchrun(shell):
     train = ROOT / "examples/fsdp/train.py"
     out = shell(

@@ -267,6 +267,7 @@ def away(hosts: Hosts, tmp_path: Path) -> Away:
     return Away(hosts, tmp_path)
 
 
+@pytest.mark.long
 def test_a_detached_job_of_three_hosts_is_seen_and_killed_though_an_agent_hangs(
     hosts: Hosts, away: Away
 ) -> None:

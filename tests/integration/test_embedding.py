@@ -186,6 +186,7 @@ def outside(tmp_path: Path) -> Iterator[Outside]:
     job.close()
 
 
+@pytest.mark.long
 def test_three_restarts_in_a_row_under_torchrun(outside: Outside, write: Write) -> None:
     """The process group comes not at all, before `init`, after it. Rank 0 serves the store: that of the agents keeps
     gloo's old addresses, which torch itself does not survive."""
@@ -234,6 +235,7 @@ def test_mpirun_on_one_host_needs_nothing(outside: Outside, write: Write) -> Non
     outside.assert_nothing_left()
 
 
+@pytest.mark.long
 def test_the_agent_outlives_the_rank_that_started_it_and_ranks_outlive_the_agent(
     outside: Outside, write: Write
 ) -> None:
@@ -390,6 +392,7 @@ def test_srun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write, srun: str) 
     hosts.assert_empty()
 
 
+@pytest.mark.long
 def test_mpirun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write) -> None:
     need(shutil.which("mpirun"), "openmpi-bin")
     script = write("train.py", PLAIN)

@@ -115,6 +115,7 @@ def assert_learnt(out: Path) -> None:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_the_example_runs_from_its_own_command_and_the_reward_rises(tmp_path: Path) -> None:
     run = ROOT / "examples/grpo/run.py"
     done = subprocess.run(

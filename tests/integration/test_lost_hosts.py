@@ -1,6 +1,6 @@
 """Hosts lose power, and the job goes on: on fewer, on a spare, on one that joins. Nodes that are started by hand.
 
-RUNTIME_TEST_MOMENTS=n also cuts the power at n seeded moments of a job's start and work.
+Among the long tests, RUNTIME_TEST_MOMENTS=n cuts the power at n seeded moments of a job's start and work.
 """
 
 import os
@@ -83,6 +83,7 @@ def test_a_queue_a_barrier_and_a_broadcast_outlive_a_host(hosts, start, tmp_path
 
 
 @pytest.mark.parametrize("seed", range(1 + int(os.environ.get("RUNTIME_TEST_MOMENTS", "0"))))
+@pytest.mark.long
 def test_the_power_may_fail_at_any_moment(hosts, start, tmp_path, seed):
     draw = random.Random(seed + 1)
     after, spares, host = (

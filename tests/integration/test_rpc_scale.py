@@ -27,7 +27,7 @@ def role(name: str, entry: str, total: int, driver: bool) -> str:
     )
 
 
-@pytest.fixture(scope="module", params=["auto", "zmq"])
+@pytest.fixture(scope="module", params=["auto", pytest.param("zmq", marks=pytest.mark.long)])
 def transport(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

@@ -178,6 +178,7 @@ def test_a_plain_script_finds_torchruns_environment_and_no_torch(
     ]
 
 
+@pytest.mark.long
 def test_a_group_that_cannot_form_names_the_rank_and_its_host(write: Write, launch: Launch) -> None:
     # Rank 1 is led to a port where nobody listens; rank 0 waits in vain. Both ends are bounded.
     write(

@@ -90,6 +90,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 def test_data_loaders_fork_and_spawn_their_workers_in_forked_workers(
     write: Write, launch: Launch
 ) -> None:
@@ -100,6 +101,7 @@ def test_data_loaders_fork_and_spawn_their_workers_in_forked_workers(
     job.assert_nothing_left()
 
 
+@pytest.mark.long
 def test_parallel_matmul_runs_with_as_many_threads_as_the_role_says(
     write: Write, launch: Launch
 ) -> None:

@@ -8,7 +8,6 @@ import threading
 import time
 from _thread import start_new_thread
 from collections.abc import Callable
-from contextlib import suppress
 from types import FrameType
 
 from runtime import entrypoint
@@ -18,12 +17,16 @@ _STOPPED = 128 + signal.SIGTERM
 _STUCK_S = 0.3
 
 
+class _CtrlC(SystemExit, KeyboardInterrupt):
+    """Scripts that save on `KeyboardInterrupt` catch it. Uncaught, it ends the program without a traceback."""
+
+
 class StopRequest:
     """SIGTERM, as the program sees it.
 
-    Nobody looks at `should_stop`: the main thread gets `SystemExit(143)`; if it is stuck in code that
-    does not return to the interpreter, a helper thread ends the process instead. Somebody does look:
-    they decide, until the agent's patience ends.
+    Nobody looks at `should_stop`: the main thread gets `SystemExit(143)`, which after Ctrl-C is a
+    `KeyboardInterrupt` as well; if it is stuck in code that does not return to the interpreter, a helper
+    thread ends the process instead. Somebody does look: they decide, until the agent's patience ends.
     """
 
     def __init__(self, grace_s: float, deadline_link: str = "") -> None:
@@ -38,10 +41,15 @@ class StopRequest:
     @property
     def deadline(self) -> float | None:
         """When the process is killed, as its agent has written down; else a guess."""
-        if self._deadline is not None:
-            with suppress(OSError):
-                return float(os.readlink(self._link))
-        return self._deadline
+        return self._deadline and (self._agents_note()[0] or self._deadline)
+
+    def _agents_note(self) -> tuple[float, int]:
+        """The deadline, and the exit code of the job that is being stopped. Zeros if the agent did not send the signal."""
+        try:
+            deadline, code = os.readlink(self._link).split()
+        except OSError:
+            return 0.0, 0
+        return float(deadline), int(code)
 
     def watch(self) -> None:
         """The program looks for the request, so SIGUSR1 is one, too.
@@ -94,7 +102,8 @@ class StopRequest:
         if self._instead is not None:
             self._instead()
         elif first and not self.watched:
-            raise SystemExit(_STOPPED)
+            by_ctrl_c = self._agents_note()[1] == 128 + signal.SIGINT
+            raise (_CtrlC if by_ctrl_c else SystemExit)(_STOPPED)
 
     def _request(self) -> None:
         if self.requested:

@@ -101,8 +101,6 @@ class Supervisor(aio.Service):
         """Take the newest wanted state (`control.answers.wanted`); earlier ones may have been skipped."""
         peers = {worker["peer"] for role in wanted["roles"].values() for worker in role["workers"]}
         self._done = {peer: self._done.get(peer, "") for peer in peers}
-        warnings = (n for n in spawn.WARNING_SIGNALS if 128 + n == wanted["code"])
-        number = next(warnings, signal.SIGTERM)
         for name, role in wanted["roles"].items() if not self._left else ():
             changed = [w for w in role["workers"] if w["want"] != self._done[w["peer"]]]
             if new := [worker for worker in changed if worker["want"] == "run"]:
@@ -112,7 +110,7 @@ class Supervisor(aio.Service):
                     self._report_unstarted([worker])
                 elif worker["want"] == "stop":
                     logger.info("asking %s to stop: %s", worker["name"], role["why"])
-                    self._ask_to_stop(worker["name"], role["grace_s"], number)
+                    self._ask_to_stop(worker["name"], role["grace_s"], wanted["code"] or 0)
                 else:
                     self._kill(worker["name"])
                 self._done[worker["peer"]] = worker["want"]
@@ -217,11 +215,14 @@ class Supervisor(aio.Service):
 
     # -- stopping -----------------------------------------------------------------------------
 
-    def _ask_to_stop(self, name: str, grace_s: float, number: int = signal.SIGTERM) -> None:
+    def _ask_to_stop(self, name: str, grace_s: float, code: int = 0) -> None:
+        """`code`: what the job is going to exit with, which names the signal that has stopped it."""
         if process := self._processes.get(name):
             if process.watch.exit is None:
+                note = f"{time.monotonic() + grace_s} {code}"
                 with suppress(OSError):
-                    os.symlink(str(time.monotonic() + grace_s), deadline_link(process.spec.address))
+                    os.symlink(note, deadline_link(process.spec.address))
+                number = code - 128 if code - 128 in spawn.WARNING_SIGNALS else signal.SIGTERM
                 process.asked = spawn.ask_to_stop(process.watch.pid, number)
             process.kill_timer = asyncio.get_running_loop().call_later(
                 grace_s, self._too_slow, name, grace_s

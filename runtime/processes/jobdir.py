@@ -64,7 +64,8 @@ def saves_socket(job_dir: str) -> str:
 
 
 def deadline_link(address: str) -> str:
-    """Of the worker that listens at `address`: a link whose target is the `time.monotonic()` at which it is killed."""
+    """Of the worker that listens at `address`: a link whose target is the `time.monotonic()` at which it is killed, and
+    the exit code of the job (0: none yet)."""
     return address.removeprefix("ipc://") + ".stop"
 
 

@@ -419,6 +419,30 @@ def test_one_ctrl_c_lets_the_workers_leave_and_ends_with_130(write: Write, launc
     job.assert_nothing_left()
 
 
+SAVES_WHEN_INTERRUPTED = """
+import os, time
+try:
+    print("ready", flush=True)
+    time.sleep(600)
+except KeyboardInterrupt:
+    print("saved", flush=True)
+    if os.environ["RANK"] == "0":
+        raise
+"""
+
+
+@pytest.mark.parametrize(("number", "saves"), [(signal.SIGINT, 2), (signal.SIGTERM, 0)])
+def test_only_ctrl_c_is_a_keyboard_interrupt_in_the_workers(
+    write: Write, launch: Launch, number: signal.Signals, saves: int
+) -> None:
+    job = launch(*TWO, write("train.py", SAVES_WHEN_INTERRUPTED))
+    job.wait_for_text("ready", 2)
+    job.signal(number)
+    assert job.wait(15) == 128 + number
+    assert job.out.count("saved") == saves
+    assert "Traceback" not in job.err
+
+
 def test_one_ctrl_c_says_whom_it_waits_for_and_kills_them_in_the_end(
     write: Write, launch: Launch
 ) -> None:

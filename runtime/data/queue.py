@@ -278,6 +278,7 @@ class DataQueue(Generic[T]):
         if why is not None:
             waited = request.timeout or 0.0
             raise Timeout(f"no items within {waited:g} s: {why}", waited)
+        self._place.read_here = True
         items, unreadable = [], []
         for place, item in enumerate(encoded):
             lease = (request.id, place)

@@ -24,6 +24,10 @@ def _lines(job: Job) -> list[str]:
 
 
 def _run(launch: Launch, write: Write, roles: str, **programs: str) -> list[str]:
+    return _lines(_finished(launch, write, roles, **programs))
+
+
+def _finished(launch: Launch, write: Write, roles: str, **programs: str) -> Job:
     write("job.toml", roles)
     for name, text in programs.items():
         write(
@@ -34,7 +38,7 @@ def _run(launch: Launch, write: Write, roles: str, **programs: str) -> list[str]
     assert job.wait(70) == 0, job.describe()
     assert "Traceback" not in job.err
     job.assert_nothing_left()
-    return _lines(job)
+    return job
 
 
 def test_what_was_put_is_there_although_its_producer_is_killed_right_after(
@@ -288,5 +292,8 @@ def test_owners_whose_items_nobody_wants_do_not_wait_for_each_other(
     owner = """
 queue = DataQueue("q" + os.environ["RANK"], is_master=True)
 queue.put(1, 2, 3)
+if os.environ["RANK"] == "1":
+    queue.get()
 """
-    assert _run(launch, write, _role("owner", "owner", total=2), owner=owner) == []
+    job = _finished(launch, write, _role("owner", "owner", total=2), owner=owner)
+    assert re.findall(r"\d items of queue \S+", job.err) == ["3 items of queue 'q0'"]

@@ -63,7 +63,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 130
     except RuntimeFault as error:
         for line in str(error).splitlines():
-            sys.stderr.write(f"runtime.launch: error: {line}\n")
+            sys.stderr.write(f"{_name().removeprefix('python -m ')}: error: {line}\n")
         return getattr(error, "code", USAGE)
     finally:
         while _early:
@@ -86,7 +86,7 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
 
     options = parse_options(argv, os.environ)
     if options.help:
-        _print(help_text())
+        _print(help_text(command=_name()))
         return 0
     colour = os.isatty(1) and os.isatty(2) and "NO_COLOR" not in os.environ
     facts = look_around(options)
@@ -113,6 +113,12 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
     # Not asyncio.run: it would wait for a thread that sits in a stuck disk.
     with closing(asyncio.new_event_loop()) as loop:
         return loop.run_until_complete(in_terminal(run))
+
+
+def _name() -> str:
+    """This command, spelt as the user has."""
+    installed = sys.argv[0].endswith("peer-runtime")
+    return "peer-runtime launch" if installed else "python -m runtime.launch"
 
 
 def _print(text: str) -> None:

@@ -392,10 +392,10 @@ def _contradictions(values: Mapping[str, Any]) -> list[str]:
 # Help
 
 _USAGE = """\
-usage: python -m runtime.launch [options] script.py [its arguments]
-       python -m runtime.launch [options] -m pkg.mod [its arguments]
-       python -m runtime.launch [options] --entry pkg.mod:function_or_class
-       python -m runtime.launch [options] --job job.toml
+usage: {command} [options] script.py [its arguments]
+       {command} [options] -m pkg.mod [its arguments]
+       {command} [options] --entry pkg.mod:function_or_class
+       {command} [options] --job job.toml
 
 Starts the workers of a job, watches them, and exits as they did. Options end
 where the program begins. Each option is also read from RUNTIME_<OPTION>, then
@@ -403,13 +403,13 @@ from PET_<OPTION>; - and _ are alike.
 """
 
 
-def help_text(width: int = 100) -> str:
+def help_text(width: int = 100, command: str = "python -m runtime.launch") -> str:
     """What `--help` prints, for a terminal of `width` columns."""
     import textwrap
 
     width = max(60, width)
     indent = 30
-    lines = [_USAGE.rstrip()]
+    lines = [_USAGE.format(command=command).rstrip()]
     for title, flags in GROUPS.items():
         lines += ["", f"{title}:"]
         for flag in flags:

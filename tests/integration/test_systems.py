@@ -86,6 +86,27 @@ def test_without_a_home_a_job_runs_and_is_found(write, shell, tmp_path):
     assert out.endswith("[default 0] hello\n")
 
 
+def test_an_unknown_user_runs_a_job_beside_a_read_only_tmp(write, shell):
+    need_root()
+    write("t.py", "import os; print('hello', os.getuid())")
+    out = shell("""unshare -m sh -ec '
+        mount -t tmpfs none /mnt; cp t.py /mnt; cd /mnt
+        mount --bind /tmp /tmp; mount -o remount,ro,bind /tmp
+        env -u HOME -u XDG_RUNTIME_DIR TMPDIR=/mnt unshare --map-user=54321 peer-runtime launch t.py
+        ls'
+    """)
+    assert "logs in /mnt/runtime-home-54321-" in out
+    assert "[default 0] hello 54321" in out
+    assert "~" not in out
+
+
+@pytest.mark.parametrize("command", ["peer-runtime launch", "python -m runtime.launch"])
+def test_help_and_errors_name_the_command_that_was_typed(shell, command):
+    out = shell(f"{command} --help; {command} --bogus t.py", 2)
+    assert out.startswith(f"usage: {command} [options]")
+    assert f"\n{command.removeprefix('python -m ')}: error: " in out
+
+
 def test_on_a_full_disk_a_good_job_is_finished_and_its_log_has_a_mark(write, shell):
     need_root()
     write("t.py", LOUD)

@@ -65,10 +65,6 @@ class Driver(Service):
         """Post that the caller gave up."""
         self._post(partial(self._machine.cancelled, call))
 
-    def lost(self, peer: str, cause: str) -> None:
-        """Post that a process is gone for good."""
-        self._post(partial(self._machine.lost, peer, cause))
-
     def _post(self, entry: _Entry) -> None:
         self._inbox.append(entry)
         self._arrived.set()

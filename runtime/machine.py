@@ -109,3 +109,19 @@ class Machine(Driven, Protocol):
     def load(self, state: dict[str, Any]) -> None:
         """Take over a state that `dump` gave."""
         ...
+
+
+class Waitless:
+    """A base for machines that keep no call and set no deadline."""
+
+    def tick(self, now: float) -> list[Effect]:
+        return []
+
+    def deadline(self) -> float | None:
+        return None
+
+    def cancelled(self, call: Call, now: float) -> list[Effect]:
+        return []
+
+    def why(self, call: Call) -> str | None:
+        return None

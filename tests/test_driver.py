@@ -78,14 +78,13 @@ async def test_a_refused_message_without_a_caller_is_logged(
     assert "refused refuse: no" in caplog.text
 
 
-async def test_cancelled_and_lost_stand_in_line_with_messages() -> None:
+async def test_a_cancellation_stands_in_line_with_messages() -> None:
     machine = _Alarm()
     async with Driver(machine, lambda _: None) as driver:
         driver.handle({"op": "a"})
         driver.cancelled(Call("c", 1))
-        driver.lost("p", "SIGKILL")
         await asyncio.sleep(1)
-    assert machine.heard == [("a", 0), ("cancelled", Call("c", 1)), ("lost", "p", "SIGKILL")]
+    assert machine.heard == [("a", 0), ("cancelled", Call("c", 1))]
 
 
 async def test_it_sleeps_until_the_deadline_and_then_ticks() -> None:

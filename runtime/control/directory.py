@@ -11,7 +11,7 @@ from typing import Any
 
 from runtime.control.messages import Operation, asked, flag, operation, text
 from runtime.errors import MisuseError
-from runtime.machine import Call, Changed, Effect, Later, Message, Reply
+from runtime.machine import Call, Changed, Effect, Later, Message, Reply, Waitless
 
 
 @dataclass(slots=True)
@@ -20,7 +20,7 @@ class _Name:
     value: Any
 
 
-class NameDirectory:
+class NameDirectory(Waitless):
     """The machine "directory".
 
     Operations: register{name, value, last?} -> {} (a second living owner: `MisuseError`; `last`: from now on nobody owns
@@ -43,21 +43,9 @@ class NameDirectory:
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         return operation("directory", self._operations, message)(message, call, now)
 
-    def tick(self, now: float) -> list[Effect]:
-        return []
-
-    def deadline(self) -> float | None:
-        return None
-
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
-        return []
-
     def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
         self._names = {name: item for name, item in self._names.items() if item.owner != peer}
         return []
-
-    def why(self, call: Call) -> str | None:
-        return None
 
     def dump(self) -> dict[str, Any]:
         return {

@@ -12,7 +12,7 @@ from typing import Any
 
 from runtime.control.messages import asked, listed, operation, text, whole
 from runtime.errors import LeaseLost, MisuseError, nearest
-from runtime.machine import Call, Changed, Effect, Later, Message, Reply
+from runtime.machine import Call, Changed, Effect, Later, Message, Reply, Waitless
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class _Dataset:
     """In ordered mode, each rank's committed position."""
 
 
-class Ledger:
+class Ledger(Waitless):
     """Each operation is a method. All but those on workers name a `dataset`."""
 
     questions = ("scanned", "describe", "changes", "unleased", "snapshot", "statistics", "reached")
@@ -80,18 +80,6 @@ class Ledger:
         for lease in leases:
             lease[1] = ""
         return [Changed("ledger")] if scans or leases else []
-
-    def tick(self, now: float) -> list[Effect]:
-        return []
-
-    def deadline(self) -> float | None:
-        return None
-
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
-        return []
-
-    def why(self, call: Call) -> str | None:
-        return None
 
     def dump(self) -> dict[str, Any]:
         return {

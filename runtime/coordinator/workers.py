@@ -10,12 +10,12 @@ from typing import Any
 
 from runtime.control.messages import asked, listed, operation, text, whole
 from runtime.errors import MisuseError
-from runtime.machine import Call, Changed, Effect, Emit, Later, Message, Reply
+from runtime.machine import Call, Changed, Effect, Emit, Later, Message, Reply, Waitless
 
 _LARGEST_WORLD = 65_536
 
 
-class Workers:
+class Workers(Waitless):
     """A rank is a dict of `state`, `worker_id`, `peer` and what it has said of itself.
 
     It is "expected" until it first registers, then "running", then "gone". When one worker comes back, the others that are gone
@@ -48,18 +48,6 @@ class Workers:
             if one.get("peer") == peer:
                 self._set(rank, one | {"state": "gone", "cause": f"{one['worker_id']}: {cause}"})
         return self._effects()
-
-    def tick(self, now: float) -> list[Effect]:
-        return []
-
-    def deadline(self) -> float | None:
-        return None
-
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
-        return []
-
-    def why(self, call: Call) -> str | None:
-        return None
 
     def dump(self) -> dict[str, Any]:
         return {"ranks": self._ranks, "absent": self._absent}

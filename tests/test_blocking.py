@@ -28,6 +28,7 @@ from tests.control.cluster import ask_own, begin
 from tests.sim.network import MemoryNetwork
 
 AGENT = "agent-0.0000aaaa"
+PYTHONS_OWN = gc.get_threshold()  # no node has begun yet
 ME = ActorInfo("trainer-0", "trainer", 0)
 
 
@@ -138,7 +139,7 @@ def test_starting_again_is_nothing_and_shortens_the_switch_interval(peer: Blocki
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [((700, 10, 10), (10_000, 10, 10)), ((5_000, 7, 7), (5_000, 7, 7))]
+    ("before", "after"), [(PYTHONS_OWN, (10_000, *PYTHONS_OWN[1:])), ((5_000, 7, 7), (5_000, 7, 7))]
 )
 def test_the_garbage_collector_looks_less_often_unless_somebody_has_set_it(
     before: tuple[int, int, int], after: tuple[int, int, int]

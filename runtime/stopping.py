@@ -14,7 +14,7 @@ from runtime import entrypoint
 from runtime.processes import spawn
 
 _STOPPED = 128 + signal.SIGTERM
-_STUCK_S = 0.3
+_NUDGE_S, _STUCK_S = 0.05, 0.3
 
 
 class _CtrlC(SystemExit, KeyboardInterrupt):
@@ -31,7 +31,7 @@ class StopRequest:
 
     def __init__(self, grace_s: float, deadline_link: str = "") -> None:
         self._grace_s, self._link = grace_s, deadline_link
-        self._seen = False
+        self._seen = self._nudged = False
         self.event = threading.Event()
         self.requested = False
         self._deadline: float | None = None
@@ -50,6 +50,9 @@ class StopRequest:
         except OSError:
             return 0.0, 0
         return float(deadline), int(code)
+
+    def _by_ctrl_c(self) -> bool:
+        return self._agents_note()[1] == 128 + signal.SIGINT
 
     def watch(self) -> None:
         """The program looks for the request, so SIGUSR1 is one, too.
@@ -102,8 +105,7 @@ class StopRequest:
         if self._instead is not None:
             self._instead()
         elif first and not self.watched:
-            by_ctrl_c = self._agents_note()[1] == 128 + signal.SIGINT
-            raise (_CtrlC if by_ctrl_c else SystemExit)(_STOPPED)
+            raise (_CtrlC if self._by_ctrl_c() else SystemExit)(_STOPPED)
 
     def _request(self) -> None:
         if self.requested:
@@ -127,11 +129,22 @@ class StopRequest:
                 self._request()  # the program's own handler has it, in place of SIGTERM
 
     def _end_if_stuck(self) -> None:
-        limit = time.monotonic() + _STUCK_S
-        while not self._seen and time.monotonic() < limit:
-            time.sleep(0.01)
-        if self._seen:
+        if self._seen or self._nudged or self._seen_within(_NUDGE_S):
+            return
+        # The signal may have gone to another thread, or come just before a system call. Then that call goes on waiting.
+        self._nudged = True
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+        if self._seen_within(_STUCK_S - _NUDGE_S):
             return
         self._request()
-        if not self.watched and self._instead is None:
+        if self.watched or self._instead is not None:
+            return
+        # A script that saves on KeyboardInterrupt may be in the middle of a long backward pass.
+        if not (self._by_ctrl_c() and self._seen_within(self._grace_s / 2)):
             entrypoint.end_now(_STOPPED)
+
+    def _seen_within(self, seconds: float) -> bool:
+        limit = time.monotonic() + seconds
+        while not self._seen and time.monotonic() < limit:
+            time.sleep(0.01)
+        return self._seen

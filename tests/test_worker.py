@@ -288,6 +288,21 @@ def test_a_program_that_ignores_should_stop_gets_a_system_exit(tmp_path: Path) -
     assert ended.error is None
 
 
+def test_a_sleeping_program_cleans_up_although_another_thread_got_the_signal(
+    tmp_path: Path,
+) -> None:
+    text = """
+        import signal, threading, time
+        threading.Timer(0.2, signal.raise_signal, [signal.SIGTERM]).start()
+        try:
+            time.sleep(60)
+        finally:
+            print("cleaned up")
+    """
+    ended = run_script(tmp_path, text)
+    assert (ended.code, ended.stdout) == (143, "cleaned up\n")
+
+
 def test_a_program_that_looks_at_should_stop_decides_itself(tmp_path: Path) -> None:
     text = """
         import time, runtime

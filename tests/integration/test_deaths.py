@@ -420,9 +420,11 @@ def test_one_ctrl_c_lets_the_workers_leave_and_ends_with_130(write: Write, launc
 
 
 SAVES_WHEN_INTERRUPTED = """
-import os, time
+import ctypes, os, time
 try:
     print("ready", flush=True)
+    if os.environ["RANK"] == "1":
+        ctypes.CDLL(None).system(b"sleep 2")  # as a backward pass, which no signal interrupts
     time.sleep(600)
 except KeyboardInterrupt:
     print("saved", flush=True)

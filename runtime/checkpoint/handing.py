@@ -21,7 +21,7 @@ from concurrent import futures
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime import config
+from runtime import config, syscalls
 from runtime.aio import first_done
 from runtime.checkpoint import unseen
 from runtime.control.commits import EVERY_RANK
@@ -133,7 +133,7 @@ class _Memory:
             raise OSError(
                 f"a copy of the state needs {size / 2**30:.1f} GiB of memory, and {free / 2**30:.1f} are free"
             )
-        self.fd = os.memfd_create("checkpoint")
+        self.fd = syscalls.memfd_create("checkpoint")
         weakref.finalize(self, os.close, self.fd).atexit = False
         os.ftruncate(self.fd, size)
         self.view, self.is_new = memoryview(mmap.mmap(self.fd, size)), True

@@ -53,7 +53,11 @@ def test_a_python_as_condas_runs_a_job(write, shell):
         "sitecustomize.py",
         "import os\nfor name in ('pidfd_open', 'memfd_create', 'MFD_CLOEXEC'): vars(os).pop(name, 0)",
     )
-    write("t.py", "import os; print(hasattr(os, 'pidfd_open'))")
+    write(
+        "t.py",
+        "import os, runtime\nsaves = runtime.CheckpointManager('saves')\n"
+        "saves.save(hasattr(os, 'pidfd_open'), 1).committed.result()\nprint(saves.restore())",
+    )
     assert shell("PYTHONPATH=$PWD peer-runtime launch -q t.py") == "[default 0] False\n"
 
 

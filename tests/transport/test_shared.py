@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from runtime import syscalls
 from runtime.errors import WireError
 from runtime.transport import shared
 from runtime.transport.allowance import Allowances
@@ -149,7 +150,7 @@ def test_with_few_descriptors_left_the_memory_is_mapped_without_one(
 
 def test_a_descriptor_that_cannot_be_mapped_is_refused() -> None:
     with pytest.raises(WireError, match="no memory"):
-        receive(os.memfd_create("empty"), lambda again: None)
+        receive(syscalls.memfd_create("empty"), lambda again: None)
 
 
 def test_an_interpreter_that_ends_with_views_says_nothing() -> None:

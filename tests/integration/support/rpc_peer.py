@@ -124,7 +124,8 @@ async def serve(folder: Path, name: str, incarnation: str) -> None:
     async with Endpoint(transport, directory=directory, role="p", rank=int(name[2:])) as endpoint:
         endpoint.export_instance(None, Server())
         context.install(context.Context(asyncio.get_running_loop(), endpoint, directory))
-        (folder / name).write_text(incarnation)
+        (folder / f"{name}.new").write_text(incarnation)
+        (folder / f"{name}.new").replace(folder / name)  # a caller must never read it empty
         print("ready", flush=True)
         ended = asyncio.Event()
         loop = asyncio.get_running_loop()

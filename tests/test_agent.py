@@ -40,6 +40,7 @@ async def test_what_other_threads_log_goes_to_the_launcher_from_the_loop() -> No
     agent._loop = asyncio.get_running_loop()
     agent._channel = Sent()  # type: ignore[assignment]
     await asyncio.to_thread(agent._log, "disk full\n")
+    await asyncio.sleep(0)  # a thread that was done at once has not let the loop run
     agent._log("here\n")
     assert sent == [(threading.get_ident(), text) for text in ("disk full\n", "here\n")]
 

@@ -291,8 +291,7 @@ class DataQueue(Generic[T]):
             else:
                 items.append(Leased(self, lease, value) if request.arguments[-1] else value)
         if unreadable:
-            counts = f"{len(unreadable)} of {len(encoded)}"
-            text = f"queue {self._name!r}: {counts} items cannot be read here and are lost: {unreadable[0]}"
+            text = f"queue {self._name!r}: {len(unreadable)} of {len(encoded)} items cannot be read here and are lost: {unreadable[0]}"
             if not items:
                 raise MisuseError(text)
             logger.error(text)

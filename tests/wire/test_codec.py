@@ -173,7 +173,7 @@ def test_cycles_and_depth() -> None:
     assert got[0] is got
     deep = _nested(200)
     assert _through(deep) == deep
-    for value, pickle in ((loop, False), (_nested(5000), False), (_nested(5000), True)):
+    for value, pickle in ((loop, False), (_nested(5000), False), (_nested(200_000), True)):
         with pytest.raises(MisuseError, match="too deeply"):
             codec.encode(value, pickle=pickle)
 

@@ -19,8 +19,6 @@ class QueueName:
 
     def __init__(self, context: Context, name: str, method: str) -> None:
         self._context, self._name, self._method = context, name, method
-        self.read_here = False
-        """This process has got items. If it is the owner, it has chosen to leave the rest."""
 
     async def find(self) -> PeerAddress:
         """Its owner; waits until there is one. Raises `Closed` where there will be none."""
@@ -46,7 +44,9 @@ class QueueName:
             await owner.drained.wait()
             await self._ask("register", value=None, last=True)
         except asyncio.CancelledError:
-            if not self.read_here and (left := owner.statistics()["depth"]):
+            left = owner.statistics()["depth"]
+            # An owner that reads from its queue has chosen to leave the rest.
+            if left and self._context.endpoint.peer not in owner.consumers:
                 logger.warning(
                     "%d items of queue %r are lost: nobody has got them", left, self._name
                 )

@@ -104,6 +104,8 @@ class QueueOwner:
         self._settled: dict[Any, None] = {}
         """Leased items that are dealt with or were given back, lately."""
         self.closed = False
+        self.consumers: set[str] = set()
+        """The living processes that have asked for items."""
         self._in = self._out = self._dropped = self._came_back = 0
         self._put_rate, self._get_rate = _Rate(), _Rate()
         self.drained = asyncio.Event()
@@ -174,6 +176,7 @@ class QueueOwner:
         peer, _ = call
         if peer in self._dead:
             raise Closed(f"{peer} is dead")
+        self.consumers.add(peer)
         get = _Get(call, most, least, min_version, lease)
         self._get_rate.note(self._out)
         self._gets[get] = None
@@ -271,6 +274,7 @@ class QueueOwner:
     def lost(self, peer: str, cause: str) -> None:
         """A process is dead: what it was given and has not taken for good comes back."""
         _remember(self._dead, peer)
+        self.consumers.discard(peer)
         for key in [key for key in self._held if key[0] == peer]:
             self.give_back(*key)
 

@@ -278,7 +278,6 @@ class DataQueue(Generic[T]):
         if why is not None:
             waited = request.timeout or 0.0
             raise Timeout(f"no items within {waited:g} s: {why}", waited)
-        self._place.read_here = True
         items, unreadable = [], []
         for place, item in enumerate(encoded):
             lease = (request.id, place)
@@ -291,7 +290,8 @@ class DataQueue(Generic[T]):
             else:
                 items.append(Leased(self, lease, value) if request.arguments[-1] else value)
         if unreadable:
-            text = f"queue {self._name!r}: {len(unreadable)} of {len(encoded)} items cannot be read here and are lost: {unreadable[0]}"
+            counts = f"{len(unreadable)} of {len(encoded)}"
+            text = f"queue {self._name!r}: {counts} items cannot be read here and are lost: {unreadable[0]}"
             if not items:
                 raise MisuseError(text)
             logger.error(text)

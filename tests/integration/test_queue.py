@@ -293,7 +293,7 @@ def test_owners_whose_items_nobody_wants_do_not_wait_for_each_other(
 queue = DataQueue("q" + os.environ["RANK"], is_master=True)
 queue.put(1, 2, 3)
 if os.environ["RANK"] == "1":
-    queue.get()
+    DataQueue("q1").get()
 """
     job = _finished(launch, write, _role("owner", "owner", total=2), owner=owner)
     assert re.findall(r"\d items of queue \S+", job.err) == ["3 items of queue 'q0'"]

@@ -8,6 +8,8 @@ import threading
 import time
 from _thread import start_new_thread
 from collections.abc import Callable
+from contextlib import suppress
+from traceback import walk_stack
 from types import FrameType
 
 from runtime import entrypoint
@@ -105,7 +107,9 @@ class StopRequest:
         if self._instead is not None:
             self._instead()
         elif first and not self.watched:
-            raise (_CtrlC if self._by_ctrl_c() else SystemExit)(_STOPPED)
+            # pdb would catch a KeyboardInterrupt, and prompt again.
+            in_pdb = any(f.f_globals.get("__name__") == "pdb" for f, _ in walk_stack(frame))
+            raise (_CtrlC if self._by_ctrl_c() and not in_pdb else SystemExit)(_STOPPED)
 
     def _request(self) -> None:
         if self.requested:
@@ -139,9 +143,13 @@ class StopRequest:
         self._request()
         if self.watched or self._instead is not None:
             return
-        # A script that saves on KeyboardInterrupt may be in the middle of a long backward pass.
-        if not (self._by_ctrl_c() and self._seen_within(self._grace_s / 2)):
-            entrypoint.end_now(_STOPPED)
+        if self._by_ctrl_c():
+            # A script that saves on KeyboardInterrupt may be in the middle of a long backward pass.
+            if self._seen_within(self._grace_s / 2):
+                return
+            with suppress(OSError):
+                os.write(2, b"runtime: stuck in C code; leaving without a KeyboardInterrupt\n")
+        entrypoint.end_now(_STOPPED)
 
     def _seen_within(self, seconds: float) -> bool:
         limit = time.monotonic() + seconds

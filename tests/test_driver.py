@@ -43,10 +43,6 @@ class _Alarm:
         self.heard.append(("cancelled", call))
         return []
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
-        self.heard.append(("lost", peer, cause))
-        return []
-
     def why(self, call: Call) -> str | None:
         return None
 

@@ -293,8 +293,8 @@ def test_a_sleeping_program_cleans_up_although_another_thread_got_the_signal(
 ) -> None:
     text = """
         import signal, threading, time
-        threading.Timer(0.2, signal.raise_signal, [signal.SIGTERM]).start()
         try:
+            threading.Timer(0.2, signal.raise_signal, [signal.SIGTERM]).start()
             time.sleep(60)
         finally:
             print("cleaned up")

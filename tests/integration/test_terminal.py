@@ -45,6 +45,15 @@ def test_rank_0_stops_at_a_breakpoint_and_the_others_go_on(write, launch):
     assert "--stdin default-1" in job.out
 
 
+def test_ctrl_c_at_a_breakpoint_ends_the_worker_in_order(write, launch):
+    script = "import atexit\natexit.register(print, 'in order')\nbreakpoint()\nx = 1"
+    job = launch("-n", "1", write("t.py", script), terminal=True)
+    job.wait_for_text("(Pdb) ")
+    job.press_ctrl_c()
+    assert job.wait() == 130
+    assert "in order" in job.out, job.describe()
+
+
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
 def test_closed_streams_do_no_harm(write, shell, closed):
     write("t.py", "print('hello')")

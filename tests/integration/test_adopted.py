@@ -11,13 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from runtime import syscalls
 from runtime.host.adopted import how_it_ended
 from runtime.processes.spawn import Exit
 
 
 def _ended(code: str) -> tuple[subprocess.Popen[bytes], int]:
     process = subprocess.Popen([sys.executable, "-S", "-c", code])
-    pidfd = os.pidfd_open(process.pid)
+    pidfd = syscalls.pidfd_open(process.pid)
     assert select.select([pidfd], [], [], 20)[0]
     return process, pidfd
 

@@ -33,6 +33,8 @@ Sink = Callable[[Stream, bytes], Awaitable[None]]
 
 _CHUNK = 256 * 1024
 _TAIL_BYTES = 64 * 1024
+_C_STACK = (b"Current thread's C stack trace", b'  Binary file "')
+"""What Python 3.14 prints last at a crash. Among the last lines it would displace the program's own stack."""
 _UNFINISHED_INTERVAL_S = 1.0
 _LONGEST_PROMPT = 4096
 LONGEST_LINE = 16 * 1024 * 1024
@@ -162,7 +164,8 @@ class Tail:
     def lines(self, count: int = 50) -> list[str]:
         """At most `count`, oldest first; undecodable bytes are shown as escapes."""
         states = map(_last_state, b"".join(self._chunks).rstrip().split(b"\n"))
-        return [state.decode(errors="backslashreplace") for state in states if state][-count:]
+        kept = [state for state in states if state and not state.startswith(_C_STACK)]
+        return [state.decode(errors="backslashreplace") for state in kept[-count:]]
 
 
 class Capture:

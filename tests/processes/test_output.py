@@ -108,6 +108,15 @@ def test_no_byte_is_lost_however_the_stream_is_cut(pieces: list[bytes]) -> None:
     assert shown == b"".join(b"[a 0] " + line + b"\n" for line in expected.split(b"\n")[:-1])
 
 
+def test_a_tail_leaves_out_the_c_stack_of_a_crash() -> None:
+    tail = Tail()
+    tail.feed(
+        b'  File "t.py", line 4\n\nCurrent thread\'s C stack trace (most recent call first):\n'
+    )
+    tail.feed(b'  Binary file "/lib/libc.so.6", at +0x3c050 [0x7fce8607d050]\n' * 32)
+    assert tail.lines(3) == ['  File "t.py", line 4']
+
+
 def test_a_tail_keeps_the_last_lines_and_little_memory() -> None:
     tail = Tail()
     for number in range(100_000):

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import Any
 
-from runtime.data.owner import QueueOwner
+from runtime.data.owner import Served
 from runtime.errors import Closed, MisuseError
 from runtime.peer.context import Context
 from runtime.peer.directory import PeerAddress
@@ -36,17 +36,17 @@ class QueueName:
             endpoint.retract(self._method)  # so that this one may be when that is dead
             raise
 
-    async def hand_over(self, owner: QueueOwner) -> None:
+    async def hand_over(self, served: Served) -> None:
         """The program that owns it has returned: nobody may put any more, and what is there is still given to consumers. Who
         asks later hears of the end."""
+        owner = served.owner
         owner.close("is closed: the program that owned it has returned")
         try:
             await owner.drained.wait()
             await self._ask("register", value=None, last=True)
         except asyncio.CancelledError:
-            left = owner.statistics()["depth"]
             # An owner that reads from its queue has chosen to leave the rest.
-            if left and self._context.endpoint.peer not in owner.consumers:
+            if not served.read_here and (left := owner.statistics()["depth"]):
                 logger.warning(
                     "%d items of queue %r are lost: nobody has got them", left, self._name
                 )

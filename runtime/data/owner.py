@@ -104,8 +104,6 @@ class QueueOwner:
         self._settled: dict[Any, None] = {}
         """Leased items that are dealt with or were given back, lately."""
         self.closed = False
-        self.consumers: set[str] = set()
-        """The living processes that have asked for items."""
         self._in = self._out = self._dropped = self._came_back = 0
         self._put_rate, self._get_rate = _Rate(), _Rate()
         self.drained = asyncio.Event()
@@ -176,7 +174,6 @@ class QueueOwner:
         peer, _ = call
         if peer in self._dead:
             raise Closed(f"{peer} is dead")
-        self.consumers.add(peer)
         get = _Get(call, most, least, min_version, lease)
         self._get_rate.note(self._out)
         self._gets[get] = None
@@ -274,7 +271,6 @@ class QueueOwner:
     def lost(self, peer: str, cause: str) -> None:
         """A process is dead: what it was given and has not taken for good comes back."""
         _remember(self._dead, peer)
-        self.consumers.discard(peer)
         for key in [key for key in self._held if key[0] == peer]:
             self.give_back(*key)
 
@@ -407,13 +403,15 @@ class Served:
 
     def __init__(self, endpoint: Endpoint, method: str, owner: QueueOwner) -> None:
         """Raises `MisuseError` where this process has one by that name."""
-        self._owner = owner
+        self.owner, self._peer = owner, endpoint.peer
+        self.read_here = False
+        """The owner's own process has asked for items."""
         endpoint.export(method, self._asked, raw=True)
         endpoint.on_lost(owner.lost)
 
     async def _asked(self, request: Encoded) -> Encoded:
         (operation, *arguments), items = codec.part(request)
-        owner, call = self._owner, current_call()
+        owner, call = self.owner, current_call()
         answer: Any = None
         given: list[Encoded] = []
         try:
@@ -421,6 +419,7 @@ class Served:
                 case "put":
                     answer = await owner.put(items, *arguments)
                 case "get":
+                    self.read_here |= call.peer == self._peer
                     answer, given = await owner.get((call.peer, call.id), *arguments)
                 case "took":
                     owner.took(call.peer, *arguments)

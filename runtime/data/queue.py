@@ -130,11 +130,11 @@ class DataQueue(Generic[T]):
         if is_master:
             owner = QueueOwner(name, size, max_bytes, lease_s)
             try:
-                Served(endpoint, method, owner)
+                served = Served(endpoint, method, owner)
             except MisuseError:
                 raise MisuseError(f"queue {name!r} is owned by this process already") from None
             self._register()
-            self._context.before_leaving.append(partial(self._place.hand_over, owner))
+            self._context.before_leaving.append(partial(self._place.hand_over, served))
 
     @property
     def name(self) -> str:

@@ -14,9 +14,9 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from concurrent.futures._base import FINISHED, PENDING, RUNNING
+from concurrent.futures._base import CANCELLED, FINISHED, PENDING, RUNNING
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar, cast
 
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.peer.mailbox import Mailbox
@@ -30,6 +30,7 @@ U = TypeVar("U")
 
 SAY_AFTER_S = 10.0
 """A wait says once what it waits for after this long."""
+_SETTLING_S = 1.0
 
 
 class Pending(Coroutine[Any, Any, T]):
@@ -66,6 +67,11 @@ class Pending(Coroutine[Any, Any, T]):
 class Future(concurrent.futures.Future[T], Pending[T]):
     """What a call gives: a `concurrent.futures.Future` that can be awaited, too."""
 
+    # Whoever asks or waits takes no lock that `settle` needs. A signal handler may run at any step of the main
+    # thread, and raise or wait for the loop: with the lock held, the loop would stand still for good.
+
+    _done_callbacks: list[Callable[[Future[T]], object]]
+
     def __init__(
         self,
         mailbox: Mailbox,
@@ -77,6 +83,8 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         super().__init__()
         self._mailbox, self._calls = mailbox, calls
         self._describe, self._abandon = describe, abandon
+        self._fate: dict[None, object] = {}
+        """The first entry decides, in one atomic step: `CANCELLED`, or the token of a `settle`."""
         self._told_of_cancel = False
         """So are those in `concurrent.futures.wait`."""
         self._unseen = False
@@ -88,6 +96,10 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         """Has it a result or an error, or was it cancelled?"""
         # No lock: the state is set last.
         return self._state not in (PENDING, RUNNING)
+
+    def cancelled(self) -> bool:
+        """Was it given up?"""
+        return self.done() and self._state != FINISHED
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise what the call failed with.
@@ -101,11 +113,8 @@ class Future(concurrent.futures.Future[T], Pending[T]):
             self._wait(timeout)
         if self._state == FINISHED and self._exception is None:
             return self._result  # type: ignore[return-value]
-        self._unseen = False
         try:
-            return super().result()
-        except concurrent.futures.CancelledError:
-            raise concurrent.futures.CancelledError(f"cancelled: {self._describe()}") from None
+            raise cast("BaseException", self.exception())
         except Closed:
             end_left_over()
             raise
@@ -119,13 +128,17 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         self._unseen = False
         if self.cancelled():
             raise concurrent.futures.CancelledError(f"cancelled: {self._describe()}")
-        return super().exception()
+        return self._exception
 
     def cancel(self) -> bool:
         """Give the call up: a queued one never starts, an `async` handler is cancelled over there.
         False when it is done already."""
-        if self.done() or not super().cancel():
+        if self.done():
             return False
+        if self._fate.setdefault(None, CANCELLED) is not CANCELLED:
+            self._done_within(_SETTLING_S)  # so that False means done
+            return False
+        super().cancel()
         with self._condition:  # two threads may cancel it
             if not self._told_of_cancel:
                 self._told_of_cancel = self.set_running_or_notify_cancel() is False
@@ -137,7 +150,12 @@ class Future(concurrent.futures.Future[T], Pending[T]):
     def add_done_callback(self, callback: Callable[[Future[T]], object]) -> None:
         """Call `callback(self)` once it is done: at once if it is, else on the thread that settles
         it (mostly the peer loop's: be quick). What it raises is logged."""
-        super().add_done_callback(partial(_call_back, callback))
+        entry = partial(_call_back, callback)
+        if not self.done():
+            self._done_callbacks.append(entry)
+            if not self.done() or not self._take_back(entry):
+                return
+        entry(self)
 
     def __await__(self) -> Generator[Any, None, T]:
         if not self.done():
@@ -161,23 +179,36 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         raise TypeError("a future stays in its process; pass its result()")
 
     def __del__(self) -> None:
-        if self._unseen and not isinstance(error := super().exception(), Closed):
+        if self._unseen and not isinstance(error := self._exception, Closed):
             logger.warning("nobody asked for the error of %s: %r", self._describe(), error)
 
     # -- settling -----------------------------------------------------------------------------
 
     def settle(self, value: Any = None, error: BaseException | None = None) -> bool:
         """Set the result or the error. False when it was settled (cancelled, mostly) before."""
-        unseen, self._unseen = self._unseen, error is not None
-        try:
-            if error is None:
-                self.set_result(value)
-            else:
-                self.set_exception(error)
-        except concurrent.futures.InvalidStateError:
-            self._unseen = unseen
+        if self._fate.setdefault(None, token := object()) is not token:
             return False
-        self._done_callbacks.clear()  # type: ignore[attr-defined]  # what they hold may hold us
+        self._unseen = error is not None
+        if error is None:
+            self.set_result(value)
+        else:
+            self.set_exception(error)
+        return True
+
+    def _invoke_callbacks(self) -> None:
+        """Called by the base class once it is done. Each is called by the thread that takes it from the list."""
+        while self._done_callbacks:
+            try:
+                entry = self._done_callbacks.pop(0)
+            except IndexError:  # it was taken back just now
+                return
+            entry(self)
+
+    def _take_back(self, entry: Callable[[Future[T]], object]) -> bool:
+        try:
+            self._done_callbacks.remove(entry)
+        except ValueError:
+            return False
         return True
 
     def then(self, change: Callable[[T], U]) -> Future[U]:
@@ -231,11 +262,22 @@ class Future(concurrent.futures.Future[T], Pending[T]):
             raise Timeout(f"no result within {timeout:g} s: {self._describe()}", waited)
 
     def _done_within(self, seconds: float | None) -> bool:
+        asleep = threading.Lock()
+        asleep.acquire()
+
+        def wake(_: object) -> None:
+            asleep.release()
+
+        self._done_callbacks.insert(0, wake)  # before callbacks, which may be slow
         try:
-            super().exception(seconds)
-        except (concurrent.futures.CancelledError, concurrent.futures.TimeoutError):
-            return self.done()
-        return True
+            if not self.done():
+                asleep.acquire(
+                    timeout=-1 if seconds is None else min(seconds, threading.TIMEOUT_MAX)
+                )
+        finally:
+            if self._done_callbacks:
+                self._take_back(wake)
+        return self.done()
 
     def _wake_up(self) -> asyncio.Future[None]:
         """What is done, on the running loop, when this is."""

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
+import itertools
+import sys
+import threading
 from typing import Any
 
 import pytest
@@ -13,6 +17,7 @@ from runtime.peer import context
 from runtime.peer import future as futures
 from runtime.peer.future import Future
 from runtime.peer.group import RoleGroup
+from runtime.peer.mailbox import Mailbox
 from tests.peer.support import World, settle, until
 from tests.peer.workers import FEW_S, blocking
 
@@ -247,3 +252,45 @@ async def test_calls_of_a_thread_start_in_order_with_few_wake_ups(job: World) ->
     await blocking(many)
     assert seen == list(range(1000))
     assert wakes < 1000
+
+
+def _times_out(future: Future[int]) -> None:
+    with contextlib.suppress(Timeout, concurrent.futures.CancelledError):
+        future.result(0.001)
+
+
+@pytest.mark.parametrize(
+    "use", [_times_out, Future.cancel, Future.cancelled, lambda future: future.then(str)]
+)
+async def test_a_signal_handler_may_wait_for_the_loop_at_any_step_of_its_thread(use: Any) -> None:
+    """Python runs signal handlers where a function begins and after a call of C code. A profile function is called there."""
+    mailbox = Mailbox(asyncio.get_running_loop())
+
+    def interrupted_at(step: int) -> bool:
+        future: Future[int] = Future(mailbox, (), str, lambda _: None)
+        steps, loop_goes_on, seen, calls = itertools.count(), threading.Event(), [], []
+
+        def handler(frame: Any, event: str, argument: Any) -> None:
+            if event in ("call", "c_return") and next(steps) == step:
+                mailbox.post(future.settle, 1)
+                mailbox.post(loop_goes_on.set)
+                seen.append(loop_goes_on.wait(FEW_S))
+
+        future.add_done_callback(calls.append)
+        sys.setprofile(handler)
+        try:
+            made = use(future)
+        finally:
+            sys.setprofile(None)
+        if seen:
+            assert (seen, calls) == ([True], [future])
+            assert future.cancelled() or future.result() == 1
+            assert made is not True or future.cancelled()
+            assert not isinstance(made, Future) or made.result(0) == "1"
+        return bool(seen)
+
+    step = 0
+    while await blocking(interrupted_at, step):
+        step += 1
+    assert step > 0
+    mailbox.close()

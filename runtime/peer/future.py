@@ -64,6 +64,18 @@ class Pending(Coroutine[Any, Any, T]):
         """For event loops: nobody awaits it any more. It goes on."""
 
 
+class _Unseen:
+    """Logs the error of a future that goes away unasked. Futures that succeed have no destructor, since Python drops
+    what a signal handler raises in one: Ctrl-C, or the request to stop."""
+
+    def __init__(self, describe: Callable[[], str], error: BaseException | None) -> None:
+        self._describe, self.error = describe, error
+
+    def __del__(self) -> None:
+        if self.error is not None:
+            logger.warning("nobody asked for the error of %s: %r", self._describe(), self.error)
+
+
 class Future(concurrent.futures.Future[T], Pending[T]):
     """What a call gives: a `concurrent.futures.Future` that can be awaited, too."""
 
@@ -87,8 +99,7 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         """The first entry decides, in one atomic step: `CANCELLED`, or the token of a `settle`."""
         self._told_of_cancel = False
         """So are those in `concurrent.futures.wait`."""
-        self._unseen = False
-        """It has failed, and nobody has asked."""
+        self._unseen: _Unseen | None = None
 
     # -- asking -------------------------------------------------------------------------------
 
@@ -125,7 +136,8 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         """Wait, and return the error instead of raising it; None when the call succeeded."""
         if not self.done():
             self._wait(timeout)
-        self._unseen = False
+        if self._unseen is not None:
+            self._unseen.error = None
         if self.cancelled():
             raise concurrent.futures.CancelledError(f"cancelled: {self._describe()}")
         return self._exception
@@ -178,20 +190,17 @@ class Future(concurrent.futures.Future[T], Pending[T]):
     def __reduce__(self) -> NoReturn:
         raise TypeError("a future stays in its process; pass its result()")
 
-    def __del__(self) -> None:
-        if self._unseen and not isinstance(error := self._exception, Closed):
-            logger.warning("nobody asked for the error of %s: %r", self._describe(), error)
-
     # -- settling -----------------------------------------------------------------------------
 
     def settle(self, value: Any = None, error: BaseException | None = None) -> bool:
         """Set the result or the error. False when it was settled (cancelled, mostly) before."""
         if self._fate.setdefault(None, token := object()) is not token:
             return False
-        self._unseen = error is not None
         if error is None:
             self.set_result(value)
         else:
+            if not isinstance(error, Closed):
+                self._unseen = _Unseen(self._describe, error)
             self.set_exception(error)
         return True
 

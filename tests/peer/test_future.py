@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import gc
 import itertools
 import sys
 import threading
+import weakref
 from typing import Any
 
 import pytest
@@ -294,3 +296,16 @@ async def test_a_signal_handler_may_wait_for_the_loop_at_any_step_of_its_thread(
         step += 1
     assert step > 0
     mailbox.close()
+
+
+async def test_no_code_that_could_swallow_ctrl_c_runs_when_a_good_future_goes(job: World) -> None:
+    future: Future[int] = Future(job._open[0].mailbox, (), str, lambda _: None)
+    future.settle(1)
+    gone, events = weakref.ref(future), []
+    gc.disable()  # the collector would run the destructors of others
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    del future
+    sys.setprofile(None)
+    gc.enable()
+    assert gone() is None
+    assert "call" not in events

@@ -244,10 +244,12 @@ for wait in (queue.get, lambda: queue.put(*range(9)), nobodys.get):
 while queue.statistics().waiting_producers == 0:
     time.sleep(0.01)
 print("ends")
+import atexit; atexit.register(os.mkdir, "ended")
 """
     owner = """
 queue = DataQueue("q", is_master=True, size=2)
-time.sleep(1)
+while not os.path.exists("ended"):
+    time.sleep(0.01)
 """
     roles = _role("owner", "owner") + _role("program", "program")
     assert _run(launch, write, roles, owner=owner, program=program) == ["ends"]
@@ -267,13 +269,16 @@ for _ in DataQueue("q"):
     got += 1
     time.sleep(0.003)
 print("got", got)
+os.mkdir("drained")
 try:
     DataQueue("q").put(1, timeout=10)
 except Closed as error:
     print(error)
 """
     late = """
-time.sleep(3)
+while not os.path.exists("drained"):
+    time.sleep(0.01)
+time.sleep(0.5)  # mostly the owner has gone by then
 print("late", list(DataQueue("q")))
 """
     roles = _role("owner", "owner") + _role("consumer", "consumer") + _role("late", "late")

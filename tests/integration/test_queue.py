@@ -301,4 +301,5 @@ if os.environ["RANK"] == "1":
     DataQueue("q1").get()
 """
     job = _finished(launch, write, _role("owner", "owner", total=2), owner=owner)
+    assert _lines(job) == []
     assert re.findall(r"\d items of queue \S+", job.err) == ["3 items of queue 'q0'"]

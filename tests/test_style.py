@@ -1,6 +1,6 @@
-"""Style as a test: sizes, nesting, parameters, docstrings, and tests that mirror the package.
+"""Style as a test: nesting, parameters, docstrings, and tests that mirror the package.
 
-The numbers are those of `docs/contributing/design.md`. A function is counted without its docstring, a parameter without `self`.
+There is no limit on lines, since such limits make code dense. `self` counts as no parameter.
 """
 
 from __future__ import annotations
@@ -10,11 +10,10 @@ import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from statistics import median
 
 ROOT = Path(__file__).parent.parent
-MAX_FILE, MAX_CLASS, MAX_FUNCTION, MAX_NESTING, MAX_PARAMETERS = 600, 300, 60, 4, 6
-MAX_MEDIAN_FUNCTION = 8
+MAX_NESTING = 4
+MAX_PARAMETERS = 6
 
 PACKAGE = sorted((ROOT / "runtime").rglob("*.py"))
 AROUND = sorted(
@@ -62,16 +61,6 @@ def has_decorator(node: Function, name: str) -> bool:
     return any(isinstance(d, ast.Name) and d.id == name for d in node.decorator_list)
 
 
-def length(node: Function | ast.ClassDef) -> int:
-    """Lines of a function or class, without its docstring and decorators."""
-    assert node.end_lineno is not None
-    lines = node.end_lineno - node.lineno + 1
-    first = node.body[0]
-    if ast.get_docstring(node) is not None and first.end_lineno is not None:
-        lines -= first.end_lineno - first.lineno + 1
-    return lines
-
-
 def nesting(node: ast.AST) -> int:
     """How deep blocks lie in each other; an elif lies no deeper than its if, functions start anew."""
     deepest = 0
@@ -100,22 +89,9 @@ def body(source: str) -> Function:
 
 def test_the_measures_measure() -> None:
     deep = "def f(a, /, b, *args, c, **kw):\n  '''d'''\n  if a:\n    pass\n  elif b:\n    for x in c:\n      with x: pass"
-    assert (nesting(body(deep)), length(body(deep)), parameters(body(deep), False)) == (3, 6, 3)
+    assert (nesting(body(deep)), parameters(body(deep), False)) == (3, 3)
     assert nesting(body("def f():\n  def g():\n    if x: pass\n  return [y for y in x]")) == 0
     assert nesting(body("def f():\n  if a: pass\n  else:\n    if b: pass\n    c()")) == 2
-
-
-def test_no_file_class_or_function_is_too_large() -> None:
-    large = []
-    for path in PACKAGE + AROUND:
-        lines = len(path.read_text().splitlines())
-        large += [f"{name(path)}: {lines} lines"] if lines > MAX_FILE else []
-        for node in ast.walk(tree(path)):
-            if isinstance(node, ast.ClassDef | Function):
-                cap = MAX_CLASS if isinstance(node, ast.ClassDef) else MAX_FUNCTION
-                lines = length(node)
-                large += [f"{name(path)}: {node.name}: {lines} lines"] if lines > cap else []
-    assert large == [], "\n".join(large)
 
 
 def test_no_function_of_the_package_is_nested_too_deep() -> None:
@@ -141,10 +117,6 @@ def test_no_function_of_the_package_takes_too_many_parameters() -> None:
         if f"{path.stem}.{function.name}" not in WIDE
     }
     assert {key: count for key, count in counts.items() if count > MAX_PARAMETERS} == {}
-
-
-def test_functions_are_short_in_the_median() -> None:
-    assert median(length(f) for path in PACKAGE for f, _ in functions(path)) <= MAX_MEDIAN_FUNCTION
 
 
 def test_every_file_says_what_it_is_for() -> None:

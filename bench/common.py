@@ -201,7 +201,7 @@ def job_tree(
     """The launcher's process of a job of `roles`, with all below it. `hosts`, as "name:slots,…": as many agents of this
     machine pose as hosts; what they and their workers say to each other goes by TCP and is encrypted."""
     (cwd / "job.toml").write_text(roles)
-    program = "tests.integration.support.several" if hosts else "runtime.launch"
+    program = "tests.support.several" if hosts else "runtime.launch"
     argv = [sys.executable, "-m", program, "--log-dir", str(cwd / "logs"), *options]
     return tree([*argv, "--job", "job.toml"], cwd=cwd, env=environment(PRETENDED_HOSTS=hosts))
 

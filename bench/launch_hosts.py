@@ -17,7 +17,7 @@ from pathlib import Path
 
 from bench import common
 from bench.common import Goal, Side
-from tests.integration.support.hosts import Hosts, find_testbed
+from tests.support.hosts import Hosts, find_testbed
 
 HOSTS = ("host1", "host2", "host3")
 FROM = "host4"

@@ -26,13 +26,20 @@ from pathlib import Path
 import pytest
 from blockbuster import BlockBuster
 
-from tests.integration.support.processes import (
+from tests.support.fixtures import launch, shell, write
+from tests.support.hosts import hosts, testbed
+from tests.support.processes import (
     Process,
     all_pids,
     look_at,
     orphaned_shared_memory,
     shared_memory,
 )
+from tests.support.s3 import s3, s3_server
+
+__all__ = ["hosts", "launch", "s3", "s3_server", "shell", "testbed", "write"]
+
+_FOLDERS_OF_REAL_PROCESSES = {"smoke", "integration", "hosts", "examples", "gpu"}
 
 _GRACE_S = float(os.environ.get("RUNTIME_TEST_GRACE_S", "5.0"))
 """How long threads, sockets and children that are on their way out may take."""
@@ -160,7 +167,17 @@ async def _no_task_left() -> AsyncIterator[None]:
 
 
 def _may_block(node: pytest.Item) -> bool:
-    return "integration" in node.path.parts or node.get_closest_marker("may_block") is not None
+    if node.get_closest_marker("may_block") is not None:
+        return True
+    return _find_folder(node) in _FOLDERS_OF_REAL_PROCESSES
+
+
+def _find_folder(node: pytest.Item) -> str | None:
+    """Return the name of the folder below `tests/` that holds a test."""
+    tests = Path(__file__).parent
+    if not node.path.is_relative_to(tests):
+        return None
+    return node.path.relative_to(tests).parts[0]
 
 
 def _lasts(thread: threading.Thread) -> bool:

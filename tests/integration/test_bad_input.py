@@ -11,7 +11,7 @@ import pytest
 
 from runtime import launch as launcher
 from runtime.errors import ConfigError
-from tests.integration.support.job import Job
+from tests.support.job import Job
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]

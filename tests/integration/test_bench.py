@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from bench import common, group, launch_hosts, overload, queue, rpc, tensor
-from tests.integration.support.hosts import Hosts
+from tests.support.hosts import Hosts
 
 Turn = Callable[[], Mapping[str, float]]
 
-_PROGRAMS = "tests.integration.support.bench_programs"
+_PROGRAMS = "tests.support.bench_programs"
 
 
 def test_the_processes_of_a_turn_hand_over_figures_when_all_have_ended() -> None:
@@ -30,7 +30,6 @@ def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
         common.run_job(common.role("driver", "no_such_module:main", driver=True))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "turn",
     [
@@ -52,7 +51,6 @@ def test_the_sides_that_we_are_compared_with_work(
     works(turn, monkeypatch)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "turn",
     [
@@ -81,7 +79,6 @@ def test_our_own_sides_work(turn: Turn, monkeypatch: pytest.MonkeyPatch) -> None
     works(turn, monkeypatch)
 
 
-@pytest.mark.long
 def test_a_launch_on_hosts_and_what_it_is_compared_with_work(hosts: Hosts, tmp_path: Path) -> None:
     for argv in (launch_hosts.ours, launch_hosts.plain_ssh):
         found = launch_hosts.measure(hosts, argv(tmp_path), tmp_path)

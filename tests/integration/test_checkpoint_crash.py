@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support.needs import need
+from tests.support.needs import need
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -58,7 +58,7 @@ def run_program(
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     ("kills", "compression"),
-    [(100, "none"), *(pytest.param(200, how, marks=pytest.mark.long) for how in ("none", "gzip"))],
+    [(100, "none"), (200, "none"), (200, "gzip")],
 )
 def test_of_many_kills_none_leaves_a_torn_checkpoint_or_loses_a_durable_one(
     tmp_path: Path, kills: int, compression: str

@@ -8,8 +8,8 @@ from textwrap import dedent
 import pytest
 
 from runtime import CheckpointError, CheckpointManager
-from tests.integration.support.hosts_job import HostsJob
-from tests.integration.support.job import ROOT
+from tests.support.hosts_job import HostsJob
+from tests.support.job import ROOT
 
 HEAD = """
 import os, signal, subprocess, time, psutil, runtime
@@ -197,7 +197,6 @@ def test_the_state_may_change_and_grow_at_once(tmp_path):
         CheckpointManager("/proc/no").save(1, 1).durable.result()
 
 
-@pytest.mark.long
 def test_fsdp_resumes_on_other_ranks_also_under_torchrun(shell):
     train = ROOT / "examples/fsdp/train.py"
     out = shell(

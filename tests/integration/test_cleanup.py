@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support import processes
-from tests.integration.support.job import Job
-from tests.integration.support.programs import SLEEP_FOR_LONG, WRITE_PID
+from tests.support import processes
+from tests.support.job import Job
+from tests.support.programs import SLEEP_FOR_LONG, WRITE_PID
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]
@@ -126,7 +126,6 @@ def test_workers_have_sessions_of_their_own_and_the_agent_is_their_parent(
     assert job.wait() == 0
 
 
-@pytest.mark.slow
 def test_the_agent_never_loads_torch_and_stays_below_45_mb(write: Write, launch: Launch) -> None:
     job = launch(*TWO, write("train.py", wait_for_go("import torch")))
     job.worker_pid(0)

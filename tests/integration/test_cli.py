@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.support.hosts import Hosts
-from tests.integration.support.job import ROOT, Job
+from tests.support.hosts import Hosts
+from tests.support.job import ROOT, Job
 
 STEPS = """
 import os, sys, time
@@ -267,7 +267,6 @@ def away(hosts: Hosts, tmp_path: Path) -> Away:
     return Away(hosts, tmp_path)
 
 
-@pytest.mark.long
 def test_a_detached_job_of_three_hosts_is_seen_and_killed_though_an_agent_hangs(
     hosts: Hosts, away: Away
 ) -> None:
@@ -311,7 +310,6 @@ sys.exit"""
     assert lines == ["[default 0 host2] ends 0", "[default 1 host3] ends 1"]
 
 
-@pytest.mark.long
 def test_a_host_that_is_cut_off_is_named_when_the_job_is_stopped(hosts: Hosts, away: Away) -> None:
     away.detach(STEPS, "--hosts", "host1,host2,host3")
     hosts.cut("host3")

@@ -8,8 +8,8 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.integration.support.job import Job
-from tests.integration.support.programs import WRITE_PID
+from tests.support.job import Job
+from tests.support.programs import WRITE_PID
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]

@@ -15,7 +15,7 @@ import runtime
 from runtime import DataflowError, LocalEnvironment, MisuseError, Timeout
 from runtime.dataflow import BaseTask, JobManager, QueueDescriptor, TaskFactory
 from runtime.wire import values
-from tests.integration.support.job import ROOT
+from tests.support.job import ROOT
 
 HEAD = """
 import itertools, os, sys, threading, time
@@ -461,7 +461,6 @@ def test_the_parts_by_themselves():
     )
 
 
-@pytest.mark.long
 def test_the_example_gives_the_same_in_both(shell):
     local, remote = (
         shell(f"python {ROOT}/examples/stream/words.py {option}") for option in ("--local", "")

@@ -15,16 +15,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support import processes
-from tests.integration.support.job import Job
-from tests.integration.support.programs import SLEEP_FOR_LONG, WRITE_PID, simple_role
-from tests.integration.support.screen import assert_first_failure, assert_no_noise, box, said
+from tests.support import processes
+from tests.support.job import Job
+from tests.support.programs import SLEEP_FOR_LONG, WRITE_PID, simple_role
+from tests.support.screen import assert_first_failure, assert_no_noise, box, said
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]
 
 TWO = ("--nproc-per-node", "2", "--role", "trainer")
-START_METHODS = ("fork", pytest.param("spawn", marks=pytest.mark.long))
+START_METHODS = ("fork", "spawn")
 
 
 OBEDIENT = (
@@ -554,7 +554,6 @@ def test_a_daemon_holding_the_output_does_not_hold_up_the_end(write: Write, laun
     job.assert_nothing_left()
 
 
-@pytest.mark.slow
 def test_a_worker_killed_while_the_others_wait_in_an_all_reduce_is_named_first(
     write: Write, launch: Launch
 ) -> None:

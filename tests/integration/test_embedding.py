@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support import processes
-from tests.integration.support.hosts import Hosts
-from tests.integration.support.job import MARKER, ROOT, Job
-from tests.integration.support.needs import need
+from tests.support import processes
+from tests.support.hosts import Hosts
+from tests.support.job import MARKER, ROOT, Job
+from tests.support.needs import need
 
 pytestmark = pytest.mark.timeout(180)  # torch is imported two to eight times in a test
 
@@ -186,7 +186,6 @@ def outside(tmp_path: Path) -> Iterator[Outside]:
     job.close()
 
 
-@pytest.mark.long
 def test_three_restarts_in_a_row_under_torchrun(outside: Outside, write: Write) -> None:
     """The process group comes not at all, before `init`, after it. Rank 0 serves the store: that of the agents keeps
     gloo's old addresses, which torch itself does not survive."""
@@ -235,7 +234,6 @@ def test_mpirun_on_one_host_needs_nothing(outside: Outside, write: Write) -> Non
     outside.assert_nothing_left()
 
 
-@pytest.mark.long
 def test_the_agent_outlives_the_rank_that_started_it_and_ranks_outlive_the_agent(
     outside: Outside, write: Write
 ) -> None:
@@ -307,7 +305,6 @@ def test_ranks_that_never_call_init_are_named(outside: Outside, write: Write) ->
     outside.assert_nothing_left()
 
 
-@pytest.mark.long
 def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: Write) -> None:
     """Only the node whose rank died counts the restart, and the store still has the keys of all earlier rounds."""
     script = write(
@@ -373,9 +370,7 @@ def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: W
     "srun",
     [
         "srun -N2 -n2 --overlap",
-        pytest.param(
-            "salloc -N1 -w host2 : -N1 -w host1 srun --het-group=0,1", marks=pytest.mark.long
-        ),
+        "salloc -N1 -w host2 : -N1 -w host1 srun --het-group=0,1",
     ],
     ids=["plain", "heterogeneous"],
 )
@@ -392,7 +387,6 @@ def test_srun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write, srun: str) 
     hosts.assert_empty()
 
 
-@pytest.mark.long
 def test_mpirun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write) -> None:
     need(shutil.which("mpirun"), "openmpi-bin")
     script = write("train.py", PLAIN)
@@ -403,7 +397,6 @@ def test_mpirun_on_two_hosts_needs_nothing(hosts: Hosts, write: Write) -> None:
     hosts.assert_empty()
 
 
-@pytest.mark.long
 def test_the_example_trains_under_torchrun_and_asks_all_ranks(outside: Outside) -> None:
     script = ROOT / "examples" / "torchrun" / "train.py"
     outside.start(*TORCHRUN, "--standalone", "--nproc-per-node=2", script)
@@ -417,7 +410,7 @@ def test_the_example_trains_under_torchrun_and_asks_all_ranks(outside: Outside) 
 
 @pytest.mark.parametrize(
     "options",
-    [pytest.param((), marks=pytest.mark.long), ("--virtual-local-rank",)],
+    [(), ("--virtual-local-rank",)],
     ids=["plain", "virtual"],
 )
 def test_the_script_of_the_manual_runs_as_printed(

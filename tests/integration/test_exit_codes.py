@@ -1,7 +1,7 @@
 """The launcher's exit code is the job's: 0, else the first failing worker's own.
 
 What is killed or cut short is in `test_deaths.py`, what is refused in `test_bad_input.py`; more ways in which
-a script can end are in `tests/test_worker.py`.
+a script can end are in `tests/integration/test_worker.py`.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support.job import Job
-from tests.integration.support.programs import simple_role
-from tests.integration.support.screen import assert_first_failure, assert_no_noise
+from tests.support.job import Job
+from tests.support.programs import simple_role
+from tests.support.screen import assert_first_failure, assert_no_noise
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.integration.support.job import ROOT
+from tests.support.job import ROOT
 
 LEAKS = """
     import asyncio, os, socket, subprocess, threading, time

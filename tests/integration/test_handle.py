@@ -9,8 +9,8 @@ from textwrap import dedent
 
 import pytest
 
-from tests.integration.support.driving import PRELUDE
-from tests.integration.support.job import ROOT
+from tests.support.driving import PRELUDE
+from tests.support.job import ROOT
 
 STARTS = "100" if os.environ.get("RUNTIME_TEST_LONG") else "12"
 
@@ -403,7 +403,7 @@ def test_the_repl_drives_a_job(program):
 def test_a_jupyter_kernel_drives_a_job_over_cells_and_an_interrupt(program):
     program("""
         from jupyter_client import KernelManager
-        from tests.integration.support.driving import PRELUDE
+        from tests.support.driving import PRELUDE
         kernel, shown = KernelManager(), []
         kernel.start_kernel()
         client = kernel.client()

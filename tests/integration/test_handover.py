@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support.job import Job
+from tests.support.job import Job
 
 LONG = "RUNTIME_TEST_HANDOVERS"
-PROGRAM = "tests.integration.support.handover_program"
-SEVERAL = "tests.integration.support.several"
+PROGRAM = "tests.support.handover_program"
+SEVERAL = "tests.support.several"
 
 
 @pytest.mark.parametrize(

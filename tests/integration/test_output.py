@@ -13,8 +13,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.integration.support.job import Job
-from tests.integration.support.screen import PREFIX, assert_no_noise
+from tests.support.job import Job
+from tests.support.screen import PREFIX, assert_no_noise
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]
@@ -57,7 +57,6 @@ def flood(rank: int, count: int, times: int = 1) -> list[bytes]:
     return [f"{rank}:{i:06d} {text}".encode() for i in range(count)]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_of_eight_workers_with_100000_lines_each_no_line_is_torn_lost_or_out_of_order(
     write: Write, launch: Launch
@@ -217,7 +216,6 @@ def test_stdout_may_be_a_file(write: Write, launch: Launch, tmp_path: Path) -> N
     assert lines_by_rank(target.read_bytes()) == {r: flood(r, 5000) for r in (0, 1)}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_slow_reader_holds_the_workers_up_and_loses_nothing(write: Write, launch: Launch) -> None:
     """40 MB that nobody reads for a while: the workers wait, and the launcher and agent do not grow."""

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.integration.support.job import Job
+from tests.support.job import Job
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]

@@ -24,9 +24,9 @@ from runtime.peer.endpoint import Endpoint
 from runtime.peer.group import RoleGroup
 from runtime.peer.proxy import create_rpc_proxy
 from runtime.transport.sockets import SocketTransport
-from tests.integration.support.rpc_peer import FileDirectory, Server
+from tests.support.rpc_peer import FileDirectory, Server
 
-_PROGRAM = Path(__file__).parent / "support" / "rpc_peer.py"
+_PROGRAM = Path(__file__).parents[1] / "support" / "rpc_peer.py"
 _ROOT = Path(__file__).parents[2]
 
 
@@ -119,8 +119,7 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("each", [1250, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("each", [1250, 10_000])
 async def test_thousands_of_calls_of_8_callers_get_their_own_answers(
     peers: Peers, me: Endpoint, each: int
 ) -> None:
@@ -178,7 +177,7 @@ async def test_a_killed_caller_cancels_what_runs_for_it(peers: Peers, me: Endpoi
         "from pathlib import Path\n"
         "from runtime.peer.endpoint import Endpoint\n"
         "from runtime.transport.sockets import SocketTransport\n"
-        "from tests.integration.support.rpc_peer import FileDirectory\n"
+        "from tests.support.rpc_peer import FileDirectory\n"
         "async def main(folder):\n"
         "    transport = SocketTransport('p-7.1', f'ipc://{folder}/p-7.1')\n"
         "    async with Endpoint(transport, directory=FileDirectory(folder)) as endpoint:\n"

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from tests.integration.support.job import ROOT, Job
+from tests.support.job import ROOT, Job
 
-_PROGRAM = Path(__file__).parent / "support" / "api_program.py"
+_PROGRAM = Path(__file__).parents[1] / "support" / "api_program.py"
 
 _JOB = """
 [roles.driver]

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from tests.integration.support.job import Job
-from tests.integration.support.screen import assert_no_noise
+from tests.support.job import Job
+from tests.support.screen import assert_no_noise
 
 Launch = Callable[..., Job]
 Results = dict[str, dict[str, Any]]
 
-_PROGRAM = Path(__file__).parent / "support" / "rpc_program.py"
+_PROGRAM = Path(__file__).parents[1] / "support" / "rpc_program.py"
 AT_ONCE_S = 5.0
 """Much less than any wait that would have to run out, and enough for a busy machine."""
 
@@ -192,7 +192,6 @@ def test_10000_interleaved_calls_of_8_callers_each_get_their_own_answer(
     job.assert_nothing_left()
 
 
-@pytest.mark.slow
 def test_64_mib_and_bfloat16_tensors_come_back_bit_for_bit(launch: Launch, tmp_path: Path) -> None:
     shutil.copy(_PROGRAM, tmp_path)
     text = role("caller", "tensors", driver=True) + role("server", "Server")

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from tests.integration.support.job import Job
+from tests.support.job import Job
 
 Results = dict[str, dict[str, Any]]
 
-_PROGRAM = Path(__file__).parent / "support" / "scale_program.py"
+_PROGRAM = Path(__file__).parents[1] / "support" / "scale_program.py"
 
 
 def role(name: str, entry: str, total: int, driver: bool) -> str:
@@ -27,7 +27,7 @@ def role(name: str, entry: str, total: int, driver: bool) -> str:
     )
 
 
-@pytest.fixture(scope="module", params=["auto", pytest.param("zmq", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["auto", "zmq"])
 def transport(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

@@ -35,10 +35,10 @@ from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import Authenticator, SocketTransport, mint
 from runtime.wire import frames
-from tests.contracts.transport_contract import Inbox
-from tests.integration.support import strangers
-from tests.integration.support.hosts import Hosts
-from tests.integration.support.strangers import GREETING, HANDSHAKE_S, HOST, Health, Visited
+from tests.support import strangers
+from tests.support.hosts import Hosts
+from tests.support.strangers import GREETING, HANDSHAKE_S, HOST, Health, Visited
+from tests.support.transport_contract import Inbox
 
 KEYS = mint()
 SSH = {"0.0.0.0"}

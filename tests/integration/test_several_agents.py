@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support.job import Job
-from tests.integration.support.programs import SLEEP_FOR_LONG, WRITE_PID
-from tests.integration.support.screen import box
+from tests.support.job import Job
+from tests.support.programs import SLEEP_FOR_LONG, WRITE_PID
+from tests.support.screen import box
 
 Write = Callable[[str, str], Path]
 Start = Callable[..., Job]
@@ -35,7 +35,7 @@ def start(launch: Callable[..., Job]) -> Start:
             "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": str(int(TIMEOUT_S * 1000)),
         }
         env |= settings.pop("env", {})  # type: ignore[arg-type,operator]
-        more = {"program": "tests.integration.support.several", "env": env, **settings}
+        more = {"program": "tests.support.several", "env": env, **settings}
         return launch("--nnodes", "3", "--role", "trainer", *options, **more)
 
     return start

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.integration.support.job import Job
+from tests.support.job import Job
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]

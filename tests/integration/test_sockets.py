@@ -21,9 +21,7 @@ from runtime.transport.base import Record
 from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import SocketTransport
 from runtime.wire import frames
-from tests.contracts.transport_contract import Inbox, echo
-
-pytestmark = pytest.mark.integration
+from tests.support.transport_contract import Inbox, echo
 
 CHILD = """
 import asyncio, sys

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from tests.integration.support.needs import need, need_root
+from tests.support.needs import need, need_root
 
 LOUD = "for n in range(30_000): print(n, 'x' * 100)"
 AFTER_END = "peer-runtime status --watch > /dev/null"

@@ -9,7 +9,7 @@ import textwrap
 
 import pytest
 
-from tests.integration.support.screen import box
+from tests.support.screen import box
 
 WAITS = """
     import os, time, runtime, numpy

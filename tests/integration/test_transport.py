@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support.job import Job
+from tests.support.job import Job
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]

@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.integration.support.job import Job
+from tests.support.job import Job
 
 _OFFERS = '''
 from runtime import FutureSequence, RoleGroup, remote

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support.job import FRAME_OF_OURS, Job
+from tests.support.job import FRAME_OF_OURS, Job
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]
@@ -178,7 +178,6 @@ def test_a_plain_script_finds_torchruns_environment_and_no_torch(
     ]
 
 
-@pytest.mark.long
 def test_a_group_that_cannot_form_names_the_rank_and_its_host(write: Write, launch: Launch) -> None:
     # Rank 1 is led to a port where nobody listens; rank 0 waits in vain. Both ends are bounded.
     write(

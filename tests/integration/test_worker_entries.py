@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support.job import FRAME_OF_OURS, Job
+from tests.support.job import FRAME_OF_OURS, Job
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]

@@ -5,7 +5,7 @@ from textwrap import dedent
 
 import pytest
 
-from tests.integration.support.job import ROOT
+from tests.support.job import ROOT
 
 HEAD = """
 import asyncio, functools, os, socket, time, runtime
@@ -181,7 +181,6 @@ def test_nodes_on_hosts(hosts, write, tmp_path):
     hosts.python("host1", script, timeout=120)
 
 
-@pytest.mark.long
 def test_the_example_learns(shell):
     first, *_, last = map(
         float, re.findall(r"mean reward (.*)", shell("python -m examples.grpo.one_program 60"))

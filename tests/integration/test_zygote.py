@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.support.job import Job
+from tests.support.job import Job
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 Write = Callable[[str, str], Path]
 Launch = Callable[..., Job]
@@ -55,7 +55,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.long
 def test_gloo_groups_and_ddp_work_and_both_start_methods_give_the_same(
     write: Write, launch: Launch
 ) -> None:
@@ -90,7 +89,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.long
 def test_data_loaders_fork_and_spawn_their_workers_in_forked_workers(
     write: Write, launch: Launch
 ) -> None:
@@ -101,7 +99,6 @@ def test_data_loaders_fork_and_spawn_their_workers_in_forked_workers(
     job.assert_nothing_left()
 
 
-@pytest.mark.long
 def test_parallel_matmul_runs_with_as_many_threads_as_the_role_says(
     write: Write, launch: Launch
 ) -> None:
@@ -121,7 +118,6 @@ print(how, torch.get_num_threads(), os.environ["OMP_NUM_THREADS"], bool(a.isfini
     assert said(job) == {"forked 2 2 True"}, job.describe()
 
 
-@pytest.mark.long
 def test_torch_compile_works_in_a_forked_worker(write: Write, launch: Launch) -> None:
     script = write(
         "train.py",
@@ -162,7 +158,6 @@ print("python", random.random())
     assert found == ["numpy"] * 3 + ["python"] * 3 + ["torch"] * 3, job.describe()
 
 
-@pytest.mark.long
 def test_a_preload_that_runs_a_parallel_operation_is_exec_with_one_line(
     write: Write, launch: Launch
 ) -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from runtime.errors import ConfigError
 from runtime.transport.base import Record
-from tests.contracts.transport_contract import Inbox, TransportContract, echo
 from tests.sim.network import MemoryNetwork, NetworkSettings
+from tests.support.transport_contract import Inbox, TransportContract, echo
 
 pytestmark = pytest.mark.looptime
 

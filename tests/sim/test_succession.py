@@ -17,8 +17,8 @@ from runtime.control.plane import Plane, standard_machines
 from runtime.control.replica import Replica
 from runtime.errors import RuntimeFault
 from runtime.machine import Call, Emit, Fail, Reply, Send
-from tests.control.rig import KILLED, role
 from tests.sim.mutants import mutated
+from tests.unit.control.rig import KILLED, role
 
 HOSTS, MOVES = 6, 3
 

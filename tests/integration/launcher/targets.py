@@ -1,4 +1,4 @@
-"""What workers of the tests in this folder run: named to them as "tests.launcher.targets:name"."""
+"""What workers of the tests in this folder run: named to them as "tests.integration.launcher.targets:name"."""
 
 from __future__ import annotations
 

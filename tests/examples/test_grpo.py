@@ -1,0 +1,170 @@
+"""The second example as a user runs it, small: the reward rises, also when its processes are killed."""
+
+from __future__ import annotations
+
+import csv
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from examples.grpo.settings import FAST
+from tests.support.job import ROOT, Job
+
+Launch = Callable[..., Job]
+
+STEPS = 40
+SETTINGS = {**FAST, "steps": STEPS, "groups": 32, "print_every": 1, "checkpoint_every": 5}
+WARM = 0.3
+LEARNT = 0.5
+"""The warm-up ends at 0.38 with this seed; 40 steps of GRPO give about 0.65."""
+
+NOTED = """
+import os
+from pathlib import Path
+
+from examples.grpo.reward import Reward
+from examples.grpo.rollout import Rollout
+from examples.grpo.train import Trainer
+from runtime import current_worker
+
+
+def note(what, text=""):
+    me = current_worker().actor_info
+    name = f"{what}.{me.role}.{me.rank}.{me.restart_count}"
+    Path(name + ".new").write_text(text)
+    os.replace(name + ".new", name)
+
+
+class NotedTrainer(Trainer):
+    def __init__(self):
+        note("pid", str(os.getpid()))
+        super().__init__()
+
+
+class NotedReward(Reward):
+    def __init__(self):
+        note("pid", str(os.getpid()))
+        super().__init__()
+
+
+class NotedRollout(Rollout):
+    def __init__(self):
+        note("pid", str(os.getpid()))
+        super().__init__()
+
+    def sample_groups(self, problems):
+        version = self.newest[0]
+        super().sample_groups(problems)
+        note("sampled", str(version))
+"""
+
+
+def write_job(cwd: Path) -> Path:
+    """The example's own job file with other settings, and workers that write down what they do."""
+    text = (ROOT / "examples" / "grpo" / "job.toml").read_text()
+    config = {**SETTINGS, "seed": 0, "out": str(cwd / "out")}
+    lines = "".join(f"{key} = {value!r}\n" for key, value in config.items())
+    text = re.sub(r"\[config\].*?\n\n", f"[config]\n{lines}\n", text, flags=re.DOTALL)
+    text = re.sub(r'"examples\.grpo\.\w+:(\w+)"', r'"noted:Noted\1"', text)
+    (cwd / "noted.py").write_text(NOTED)
+    file = cwd / "job.toml"
+    file.write_text(text)
+    return file
+
+
+def start(launch: Launch, cwd: Path) -> Job:
+    # torch keeps a cache in the temporary directory, which is to be empty after a job.
+    return launch(
+        "--job", write_job(cwd), env={"TORCHINDUCTOR_CACHE_DIR": str(cwd / "torch-cache")}
+    )
+
+
+def noted(job: Job, what: str, timeout: float = 60.0) -> int:
+    job.wait_for_files(what, timeout=timeout)
+    return int((job.cwd / what).read_text())
+
+
+def kill(job: Job, *actors: str) -> None:
+    job.processes()  # so that what is left of them is known
+    for actor in actors:
+        os.kill(noted(job, f"pid.{actor}.0"), signal.SIGKILL)
+
+
+def at_step(job: Job, step: int) -> None:
+    job.wait_until(
+        lambda: re.search(rf"step +{step}/{STEPS} ", job.out), f"step {step}", timeout=120
+    )
+
+
+def curve(out: Path) -> list[tuple[int, float]]:
+    rows = csv.DictReader((out / "curve.csv").read_text().splitlines())
+    return [(int(row["step"]), float(row["mean_reward"])) for row in rows]
+
+
+def assert_learnt(out: Path) -> None:
+    (first, warm), *_, (last, learnt) = curve(out)
+    assert (first, last) == (0, STEPS)
+    assert WARM <= warm < LEARNT < learnt
+    assert (out / "curve.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.timeout(240)
+def test_the_example_runs_from_its_own_command_and_the_reward_rises(tmp_path: Path) -> None:
+    run = ROOT / "examples/grpo/run.py"
+    done = subprocess.run(
+        [sys.executable, run, "--fast", "--steps", str(STEPS), "--out", tmp_path / "out"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert re.search(
+        r"\[trainer 0\] step 40/40  samples 0\.\d+  mean reward 0\.\d+  [\d,]+ samples/s  0:00 left",
+        done.stdout,
+    )
+    assert f"{STEPS * 1024:,} samples used" in done.stdout
+    assert_learnt(tmp_path / "out")
+
+
+@pytest.mark.timeout(240)
+def test_after_killed_rollouts_and_then_a_killed_reward_all_go_on_with_the_new_ones(
+    tmp_path: Path, launch: Launch
+) -> None:
+    job = start(launch, tmp_path)
+    at_step(job, 10)
+    # Both: the trainers are soon without samples then, and give out no weights by themselves any more.
+    kill(job, "rollout.0", "rollout.1")
+    for rank in (0, 1):
+        assert noted(job, f"sampled.rollout.{rank}.1") >= 10
+    kill(job, "reward.0")  # and the queue that it serves
+    assert job.wait(120) == 0, job.describe()
+    for actor in ("trainer.0.1", "rollout.0.2", "rollout.1.2"):
+        assert not (tmp_path / f"pid.{actor}").exists()
+    assert (tmp_path / "pid.reward.0.1").exists()
+    assert_learnt(tmp_path / "out")
+    job.assert_nothing_left()
+
+
+@pytest.mark.timeout(240)
+def test_after_a_killed_trainer_the_gang_goes_on_from_the_last_checkpoint(
+    tmp_path: Path, launch: Launch
+) -> None:
+    job = start(launch, tmp_path)
+    at_step(job, 20)
+    kill(job, "trainer.1")
+    assert job.wait(150) == 0, job.describe()
+    again = re.search(rf"steps ([1-9]\d*) to {STEPS}", job.out)
+    assert again is not None
+    assert int(again[1]) >= 15
+    assert not (tmp_path / "pid.rollout.0.1").exists()
+    assert noted(job, "sampled.rollout.0.0") > STEPS  # a version of the second gang
+    assert_learnt(tmp_path / "out")
+    job.assert_nothing_left()

@@ -1,0 +1,159 @@
+"""Hosts lose power, and the job goes on: on fewer, on a spare, on one that joins. Nodes that are started by hand.
+
+Among the long tests, RUNTIME_TEST_MOMENTS=n cuts the power at n seeded moments of a job's start and work.
+"""
+
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from tests.support.hosts_job import LAUNCHER, HostsJob
+from tests.support.job import ROOT
+
+BEATS = {
+    "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
+    "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "4000",
+}
+COUNTS = """
+import os, sys, time, runtime
+runtime.barrier("all")
+print("attempt {RUNTIME_INCARNATION}: {RANK} of {WORLD_SIZE}".format_map(os.environ), *sys.argv[1:])
+assert "RUNTIME_JOB_KEY" not in os.environ
+while not os.path.exists(os.path.dirname(__file__) + "/enough"):
+    time.sleep(0.02)
+"""
+
+
+@pytest.fixture
+def start(hosts, tmp_path):
+    """Run a launcher on a host; each but the first has a folder of its own."""
+    jobs = []
+    (tmp_path / "t.py").write_text(COUNTS)
+
+    def start(line, on="host1", **env):
+        (cwd := tmp_path / str(len(jobs) or "")).mkdir(exist_ok=True)
+        words = line.replace("t.py", str(tmp_path / "t.py")).split()
+        jobs.append(HostsJob(hosts, *words, cwd=cwd, launcher=on, env=BEATS | env))
+        return jobs[-1]
+
+    yield start
+    for job in jobs:
+        job.close()
+
+
+def says(job, pattern):
+    job.wait_until(lambda: re.search(pattern, job.out + job.err), pattern, 120)
+
+
+def finish(first, *others):
+    (first.cwd / "enough").touch()
+    for job in (first, *others):
+        assert job.wait() == 0, job.describe()
+
+
+def survivor(start, tmp_path, spares):
+    from tests.support.survivor import JOB
+
+    (tmp_path / "job.toml").write_text(JOB)
+    return start(
+        f"--hosts host[1-{3 + spares}] --spares {spares} --connect-timeout 15 --job job.toml"
+    )
+
+
+@pytest.mark.parametrize("spares", [0, 1])
+def test_a_queue_a_barrier_and_a_broadcast_outlive_a_host(hosts, start, tmp_path, spares):
+    job = survivor(start, tmp_path, spares)
+    says(job, "step 3 of 3")
+    hosts.kill("host2")  # it has the queue
+    says(job, "host host2 is lost")
+    says(job, f"step 5 of {2 + spares} in attempt 1")
+    finish(job)
+    starts = re.findall(r"\[(\w+ \d) (host\d)\] up", job.out)
+    assert sorted(who for who, _ in starts[9:]) == sorted(
+        w for w, host in starts if host == "host2"
+    )
+    assert ({host for _, host in starts[9:]} == {"host4"}) == bool(spares)
+    job.assert_nothing_left()
+
+
+@pytest.mark.parametrize("seed", range(1 + int(os.environ.get("RUNTIME_TEST_MOMENTS", "0"))))
+def test_the_power_may_fail_at_any_moment(hosts, start, tmp_path, seed):
+    draw = random.Random(seed + 1)
+    after, spares, host = (
+        12 * draw.random() ** 1.5,
+        draw.randint(0, 1),
+        draw.choice(["host2", "host3"]),
+    )
+    job = survivor(start, tmp_path, spares)
+    time.sleep(after)
+    hosts.kill(host)
+    says(job, f"host {host} is lost")
+    before = job.out.count("] step")
+    job.wait_until(lambda: job.out.count("] step") > before + 5, "it trains", 120)
+    finish(job)
+    assert re.findall(r"step \d+ of (\d)", job.out)[-1] == str(2 + spares)
+    job.assert_nothing_left()
+
+
+def test_a_host_joins_a_detached_job_and_commands_know_it(hosts, start, tmp_path):
+    job = start("--hosts host1:1,host2:1 --join-timeout 100 --detach --name j t.py")
+    assert job.wait() == 0, job.describe()
+    env = {"HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
+
+    def shows(command, text):
+        for _ in range(100):
+            if text in (out := hosts.python("host1", "-m", "runtime", command, env=env).stdout):
+                return out
+        raise AssertionError(out)
+
+    shows("logs", "1 of 2")
+    hosts.kill("host2")
+    with hosts.popen(
+        "host3", sys.executable, "-m", "runtime", "join", "j", env=env, stderr=subprocess.PIPE
+    ) as new:
+        try:
+            assert "[default 1 host2] attempt 0" in shows(
+                "logs", "[default 1 host3] attempt 1: 1 of 2"
+            )
+            shows("status", "lost: host unreachable")
+            shows("stop", "nothing of it is left on host1, host3")
+            assert new.wait(30) == 143
+        finally:
+            new.kill()
+
+
+def test_nodes_by_hand_come_and_go_and_need_the_key(start):
+    env = {
+        "PET_NNODES": "2:3",
+        "PET_RDZV_ENDPOINT": "host1",
+        "PET_RDZV_CONF": "last_call_timeout=0",
+        "RUNTIME_JOB_KEY": "k",
+    }
+    second = start("t.py second", "host2", **env)
+    first = start("--nproc-per-node 2 t.py", **env)
+    says(second, "attempt 0: 2 of 3 second")
+    stranger = start("t.py", "host4", **env | {"RUNTIME_JOB_KEY": ""})
+    assert (stranger.wait(), "RUNTIME_JOB_KEY is set on the first" in stranger.err) == (2, True)
+    third = start("t.py", "host3", **env)
+    says(third, "attempt 1: 3 of 4")
+    third.kill("host3", LAUNCHER, signal.SIGTERM)
+    says(second, "attempt 2: 2 of 3")
+    assert third.wait() == 143, third.describe()
+    finish(second, first)
+    second.assert_nothing_left()
+
+
+def test_with_static_ranks_every_node_ends_as_the_job_does(start, tmp_path):
+    (tmp_path / "t.py").write_text("import os, sys; sys.exit(7 * (os.environ['RANK'] == '2'))")
+    order = {"host2": 2, "host1": 0, "host3": 1}
+    for job in [
+        start(f"--nnodes 3 --node-rank {n} --master-addr host1 t.py", host)
+        for host, n in order.items()
+    ]:
+        assert (job.wait(60), "rank 2 on host2" in job.box) == (7, True)

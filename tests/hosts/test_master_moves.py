@@ -1,0 +1,162 @@
+"""The master's host loses power or its cable. RUNTIME_TEST_MOMENTS=n tries n more seeded moments."""
+
+import json
+import os
+import random
+import re
+import time
+
+import pytest
+
+from tests.support.hosts_job import HostsJob
+
+BEATS = {
+    "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
+    "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "6000",
+}
+WORKER = """
+import os, pathlib, runtime
+from runtime import kv
+
+me, checkpoints = runtime.current_worker().actor_info, runtime.CheckpointManager("c", keep_last_n=2)
+state = checkpoints.restore() if checkpoints.list_checkpoints_sync() else {"step": 0}
+while not state.get("last"):
+    for _ in range(10):
+        with runtime.lock("counter") as fence:
+            n, version, _ = kv.get_entry("n")
+            kv.put("n", (n or 0) + 1, if_version=version)
+            os.mkdir(f"acked/n{n}"), os.mkdir(f"acked/fence{fence}")  # each only once
+        runtime.barrier("counted")
+    if me.rank == 0:
+        kv.put("last", os.path.exists("enough"))
+        if os.path.exists("fail"):
+            os.remove("fail"), os._exit(1)
+    runtime.barrier("decided")
+    state = {"step": state["step"] + 1, "last": kv.get("last")}
+    checkpoints.save(state, state["step"]).committed.result()
+    assert runtime.latest_checkpoint().step == state["step"]
+    pathlib.Path(f"{me.world_size} ranks, master {runtime.master().host}").write_text(str(me.restart_count))
+"""
+
+
+@pytest.fixture
+def start(hosts, tmp_path):
+    jobs = []
+    (tmp_path / "t.py").write_text(WORKER)
+    (tmp_path / "acked").mkdir()
+
+    def start(line, on="host5", **env):
+        jobs.append(
+            HostsJob(
+                hosts,
+                *line.split(),
+                "--connect-timeout=30",
+                "t.py",
+                cwd=tmp_path,
+                launcher=on,
+                env=BEATS | env,
+            )
+        )
+        return jobs[-1]
+
+    yield start
+    for job in jobs:
+        job.close()
+
+
+def runs(job, ranks, master="*"):
+    """Waits for a step of so many ranks; gives the master's host."""
+    for old in job.cwd.glob("* ranks, *"):
+        old.unlink()
+    until = time.monotonic() + 90
+    while not (found := list(job.cwd.glob(f"{ranks} ranks, master {master}"))):
+        assert time.monotonic() < until, job.describe()
+        time.sleep(0.02)
+    return found[0].name.split()[-1]
+
+
+@pytest.mark.parametrize("seed", range(1 + int(os.environ.get("RUNTIME_TEST_MOMENTS", "0"))))
+def test_a_detached_job_outlives_two_masters(hosts, start, tmp_path, seed):
+    job, dice = (
+        start(f"--hosts host[1-4] --nnodes 2:4 --max-restarts 2 --detach --name moves{seed}"),
+        random.Random(seed),
+    )
+    assert job.wait() == 0
+    for ranks in (4, 3):
+        master = runs(job, ranks)
+        if dice.random() < 0.4:
+            (tmp_path / "fail").touch()  # in a restart
+        time.sleep(dice.random())
+        hosts.kill(master)
+    master = runs(job, 2)
+
+    def command(*words):
+        return hosts.python(
+            "host5",
+            "-m",
+            "runtime",
+            *words,
+            f"moves{seed}",
+            env={"HOME": str(tmp_path)},
+            timeout=90,
+        ).stdout
+
+    status = json.loads(command("status", "--json"))
+    assert [host["host"] for host in status["hosts"] if host["master"]] == [master]
+    assert master in [host["host"] for host in status["hosts"] if host["voter"]]
+    assert "nothing of it is left" in command("stop")
+    assert "stopped by" in command("status")
+    assert not [
+        log
+        for log in tmp_path.rglob("stderr*")
+        if re.search("FileExists|VersionConflict|Assertion", log.read_text())
+    ]
+
+
+def test_a_master_that_was_cut_off_comes_back_and_no_worker_restarts(hosts, start, tmp_path):
+    job = start(
+        "--hosts host1,host2 --witness host3", RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS="60000"
+    )
+    runs(job, 2)
+    for other in ("host2", "host3"):
+        hosts.cut("host1", other)
+    job.wait_until(lambda: "the master is on" in job.err, "an election", 60)
+    hosts.heal()
+    runs(job, 2, "host[23]")
+    (tmp_path / "enough").touch()
+    assert job.wait() == 0, job.describe()
+    assert {mark.read_text() for mark in tmp_path.glob("* ranks, *")} == {"0"}
+    job.assert_nothing_left()
+
+
+def test_two_voters_at_once_end_the_job(hosts, start):
+    job = start("--hosts host[1-3] --nnodes 1:3")
+    runs(job, 3)
+    hosts.freeze("host1")
+    for host in ("host2", "host1"):
+        hosts.kill(host)
+    assert job.wait() == 69
+    assert "QuorumLost" in job.box
+    job.assert_nothing_left()
+
+
+def test_a_lock_is_free_after_a_death_a_timeout_and_a_cancellation(write, shell):
+    write(
+        "t.py",
+        """
+        import asyncio, os, pytest, runtime
+        if os.environ["RANK"] == "1":
+            with runtime.lock("l"):
+                runtime.barrier("held"), runtime.barrier("tried"), os._exit(0)
+        runtime.barrier("held")
+        with pytest.raises(runtime.Timeout, match="held by default-1"), runtime.lock("l", timeout=0.1):
+            pass
+        async def take(seconds):
+            async with asyncio.timeout(seconds), runtime.lock_async("l") as number:
+                return number
+        pytest.raises(TimeoutError, asyncio.run, take(0.1))
+        runtime.barrier("tried")
+        assert [asyncio.run(take(60)) for _ in range(2)] == [2, 3]
+    """,
+    )
+    shell("peer-runtime launch -n 2 t.py")

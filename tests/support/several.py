@@ -1,0 +1,28 @@
+"""A launch on several agents of this machine that pretend to be hosts: `-m tests.support.several`.
+
+PRETENDED_HOSTS is "name:slots,…"; each has an address of its own in 127.0.0.0/8 and a folder of its own. All but ssh
+is as between hosts: TCP, keys, one agent each.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from runtime import launch
+from runtime.launcher import addresses, dial, prepare
+from runtime.plan.plan import Host
+
+
+async def _choose(links, *_) -> addresses.Chosen:
+    own = {link.host.name: f"127.0.0.{n}" for n, link in enumerate(links, 2)}
+    # Whoever connects from this machine comes from 127.0.0.1, wherever it goes.
+    return addresses.Chosen(own, dict.fromkeys(own, "lo"), ("127.0.0.1", *own.values()))
+
+
+if __name__ == "__main__":
+    words = [word.partition(":") for word in os.environ["PRETENDED_HOSTS"].split(",")]
+    prepare._named_hosts = lambda *_: tuple(Host(name, int(slots)) for name, _, slots in words)
+    dial.greeting.check = lambda *_: []  # they are all one machine
+    addresses.choose_addresses = _choose
+    launch.command(["--hosts=pretended", "--arena=0", *sys.argv[1:]])

@@ -1,0 +1,119 @@
+"""The work of the control plane at a start grows with the number of workers, not with its square.
+
+`python -m tests.unit.control.test_master 512 5120` prints counts and times.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from runtime.control.master import Master
+from runtime.control.plane import Plane, standard_machines
+from runtime.machine import Call, Fail, Reply
+
+
+class Start:
+    """Workers join one after another, eight to a host. Each listens for news, asks for the last worker and
+    arrives at a barrier."""
+
+    def __init__(self, size: int) -> None:
+        self.questions = self.answers = 0
+        self.heard: Counter[str] = Counter()
+        """How often a watcher was told of each actor."""
+        self._plane = Master(Plane(standard_machines("guest")))
+        self._plane.plane.journal = []
+        self._open: dict[str, dict[int, str]] = {}
+        roles = [{"name": "t", "total": size, "policy": "one", "max": 1}]
+        nodes = [{"name": f"h{n}", "slots": 8} for n in range(size // 8)]
+        self.ask("agent-0", "begin", roles=roles, nodes=nodes, settings={}, address="a")
+        for node in range(1, size // 8):
+            self.ask(f"agent-{node}", "agent", node=node, address="a")
+        for rank in range(size):
+            peer = f"t-{rank}.00000000"
+            self.ask(f"agent-{rank // 8}", "heartbeat", "master")
+            self.ask(peer, "news", since=1, wait=True)
+            self.ask(peer, "get", "kv", key="k")
+            self.ask(peer, "join", address="mem://x")
+            self.ask(peer, "resolve", name=f"t-{size - 1}")
+            self.ask(peer, "arrive", "barrier", name="ready")
+
+    def ask(self, client: str, op: str, machine: str = "actors", **fields: Any) -> None:
+        self.questions += 1
+        unanswered, message = self._open.setdefault(client, {}), {"op": op, **fields}
+        command = {"op": "ask", "machine": machine, "message": message, "open": list(unanswered)}
+        unanswered[self.questions] = op
+        self._plane.deadline()  # as the driver does before each entry
+        for effect in self._plane.handle(command, Call(client, self.questions), 0.0):
+            assert not isinstance(effect, Fail), effect
+            if isinstance(effect, Reply):
+                self._answered(effect.call, effect.value)
+
+    def _answered(self, call: Call, value: Any) -> None:
+        self.answers += 1
+        if self._open[call.client].pop(call.id) == "news":
+            self.heard.update(
+                [*value["ended"], *(role for role, hosts in value["roles"].items() if hosts)]
+            )
+            self.ask(call.client, "news", since=value["version"], wait=True)
+
+    @property
+    def entries(self) -> int:
+        return len(self._plane.plane.journal)
+
+
+def lines_run(work: Callable[[int], object], size: int) -> int:
+    """A measure of work that does not depend on the machine's load."""
+    lines = 0
+
+    def count(*_: object) -> Any:
+        nonlocal lines
+        lines += 1
+        return count
+
+    before = sys.gettrace()
+    sys.settrace(count)
+    try:
+        work(size)
+    finally:
+        sys.settrace(before)
+    return lines
+
+
+def test_only_hosts_joins_and_arrivals_are_entries() -> None:
+    assert Start(32).entries == 4 + 32 + 32
+
+
+def test_ten_times_the_workers_are_ten_times_the_work() -> None:
+    assert lines_run(Start, 320) < 10.3 * lines_run(Start, 32)
+
+
+def test_ten_times_the_keys_are_ten_times_the_work() -> None:
+    def put(keys: int) -> None:
+        start = Start(8)
+        for key in range(keys):
+            start.ask("agent-0", "put", "kv", key=str(key))
+
+    assert lines_run(put, 1000) < 10 * lines_run(put, 100)
+
+
+def test_a_death_with_its_restart_is_one_entry_and_all_hear_of_it() -> None:
+    start = Start(32)
+    before = start.entries
+    start.ask("agent-0", "exited", peer="t-3.00000000", signal=9)
+    assert (start.entries - before, start.heard) == (1, {"t-3.00000000": 31})
+    start.ask("agent-0", "attach", host="h0", owner=False)
+    assert start.heard["guest"] == 31
+
+
+if __name__ == "__main__":
+    for workers in map(int, sys.argv[1:]):
+        began = time.process_time()
+        made = Start(workers)
+        took = time.process_time() - began
+        print(
+            f"{workers} workers: {made.questions} questions, {made.answers} answers, {took:.2f} s"
+        )

@@ -106,7 +106,7 @@ def _where(spec: WorkerSpec) -> str:
 def _init(spec: WorkerSpec, device: str) -> None:
     import torch.distributed as dist
 
-    backend = "gloo" if device == "cpu" else "nccl"
+    backend = "gloo" if device == "cpu" else "cpu:gloo,cuda:nccl"
     options: dict[str, Any] = {}
     if device != "cpu":
         import torch

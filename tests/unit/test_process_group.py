@@ -47,8 +47,8 @@ def _spec(
 @pytest.mark.parametrize(
     ("said", "has_gpus", "backend", "found"),
     [
-        (None, True, "nccl", "GPU"),
-        ("GPU", True, "nccl", "GPU"),
+        (None, True, "cpu:gloo,cuda:nccl", "GPU"),
+        ("GPU", True, "cpu:gloo,cuda:nccl", "GPU"),
         ("CPU", True, "gloo", "CPU"),
         (None, False, "gloo", "CPU"),
     ],
@@ -66,8 +66,8 @@ def test_the_worker_finds_out_what_it_computes_on(
     with process_group.opened(spec):
         (call,) = torch.distributed.init_process_group.call_args_list
     assert call.args == (backend,)
-    assert call.kwargs.get("device_id") == ("cuda:2" if backend == "nccl" else None)
-    assert torch.cuda.set_device.call_args_list == ([((2,),)] if backend == "nccl" else [])
+    assert call.kwargs.get("device_id") == ("cuda:2" if found == "GPU" else None)
+    assert torch.cuda.set_device.call_args_list == ([((2,),)] if found == "GPU" else [])
     assert process_group.device_type(spec.job) == found
 
 

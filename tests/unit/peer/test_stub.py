@@ -134,8 +134,8 @@ def test_a_provider_of_another_signature_is_refused_naming_both(
 ) -> None:
     with pytest.raises(
         MisuseError,
-        match=rf"@rpc\(plain\): tests\.peer\.test_stub\.{provider.__name__}\(.*"
-        r"its stub tests\.peer\.test_stub\.plain\(x: 'int', \*, y: ",
+        match=rf"@rpc\(plain\): tests\.unit\.peer\.test_stub\.{provider.__name__}\(.*"
+        r"its stub tests\.unit\.peer\.test_stub\.plain\(x: 'int', \*, y: ",
     ):
         rpc(plain)(provider)
 

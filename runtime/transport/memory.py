@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+from contextlib import suppress
 
 from runtime.errors import WireError
 
@@ -18,5 +19,6 @@ def allocate(size: int) -> memoryview:
         made = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     except (OSError, OverflowError) as error:
         raise WireError("no memory", f"for a buffer of {size} bytes: {error}") from None
-    made.madvise(mmap.MADV_HUGEPAGE)
+    with suppress(OSError):  # only advice, which a kernel without huge pages refuses
+        made.madvise(mmap.MADV_HUGEPAGE)
     return memoryview(made)

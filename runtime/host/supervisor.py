@@ -24,6 +24,7 @@ from runtime import aio
 from runtime.control.failures import Death
 from runtime.errors import RuntimeFault
 from runtime.host.exits import above_memory_limit, oom_kills, wall_clock, with_error_file
+from runtime.host.leftovers import Leftovers
 from runtime.host.ports import PortChooser
 from runtime.host.progress import read, reported
 from runtime.host.starting import Control, Starting
@@ -32,6 +33,7 @@ from runtime.plan.assignment import Assignment
 from runtime.plan.plan import WorkerSpec
 from runtime.processes import spawn
 from runtime.processes.disks import on_disk
+from runtime.processes.family import Family
 from runtime.processes.jobdir import deadline_link
 from runtime.processes.output import Capture, Outputs
 from runtime.processes.starter import Starter
@@ -50,10 +52,13 @@ class _Process:
     spec: WorkerSpec
     capture: Capture
     watch: Watch
+    family: Family
     oom_kills: int
     kill_timer: asyncio.TimerHandle | None = None
     asked: Sequence[spawn.ProcessInfo] = ()
     killed_for: str = ""
+    dismissed: bool = False
+    """Whether it was asked to stop, or killed."""
     seen: float = 0.0
     """Wall clock when its end was seen."""
 
@@ -81,6 +86,7 @@ class Supervisor(aio.Service):
         )
         self.arena = self._starting.arena
         self._ports = PortChooser(assignment.port_range)
+        self._leftovers = Leftovers(self, self._warn)
         self._done: dict[str, str] = {}
         """By process, the last thing that was done for it: "port", "run", "stop" or "kill"."""
         self._left = False
@@ -194,19 +200,21 @@ class Supervisor(aio.Service):
         """Start some actors of one role. What cannot be started is reported as having failed."""
         prepared, pids, kills = [], [], oom_kills()
         try:
+            names = [worker["name"] for worker in wanted["workers"]]
+            await self._leftovers.make_room(names, layout["roles"])
             assignment = await self._starting.assignment_of(wanted["added"])
             role = assignment.job.roles[name]
             prepared = self._starting.prepare(assignment, role, wanted, layout)
             pids = await self._starting.processes(role, prepared)
         except (OSError, RuntimeFault) as error:
-            self._notify({"event": "message", "text": f"cannot start {name}: {error}"})
+            self._warn(f"cannot start {name}: {error}")
             return self._report_unstarted(wanted["workers"], error)
         finally:
             for unused in prepared[len(pids) :]:
                 self._starting.release(unused.spec)
         for pid, (spec, capture, _) in zip(pids, prepared, strict=True):
             capture.pid = pid
-            process = _Process(spec, capture, Watch(pid, self._exited), kills)
+            process = _Process(spec, capture, Watch(pid, self._exited), Family(pid), kills)
             self._processes[spec.info.name] = process
             self._tails[spec.info.name, spec.incarnation] = capture
             started = {"name": spec.info.name, "pid": pid, "incarnation": spec.incarnation}
@@ -218,6 +226,7 @@ class Supervisor(aio.Service):
     def _ask_to_stop(self, name: str, grace_s: float, code: int = 0) -> None:
         """`code`: what the job is going to exit with, which names the signal that has stopped it."""
         if process := self._processes.get(name):
+            process.dismissed = True
             if process.watch.exit is None:
                 note = f"{time.monotonic() + grace_s} {code}"
                 with suppress(OSError):
@@ -237,12 +246,16 @@ class Supervisor(aio.Service):
         }
         if grace_s in flags and name in self._processes:
             text = f"{name} has not stopped within {grace_s:g} s ({flags[grace_s]}) and is killed"
-            self._notify({"event": "message", "text": text})
+            self._warn(text)
         self._kill(name)
+
+    def _warn(self, text: str) -> None:
+        self._notify({"event": "message", "text": text})
 
     def _kill(self, name: str) -> None:
         if process := self._processes.get(name):
-            spawn.kill_session(process.watch.pid)
+            process.dismissed = True
+            process.family.kill()
             process.asked = ()
         elif task := self._starts.get(name):
             task.cancel()
@@ -298,14 +311,28 @@ class Supervisor(aio.Service):
         name, incarnation, cause = death.name, death.incarnation, death.cause
         report = {"op": "exited", **asdict(death), "stopped": process.kill_timer is not None}
         report |= {"at": death.at - self._ahead_s, "seen": process.seen - self._ahead_s}
-        if death.exit_code:
-            spawn.kill_session(process.watch.pid)
+        report["peer"] = process.spec.peer
+        ending = None
+        if death.exit_code or process.dismissed:
+            ending = self._leftovers.end(process.spec.info, process.family)
+        else:
+            self._leftovers.keep(process.spec.info, process.family)
         self._notify({"event": "exited", "name": name, "text": cause})
         logger.info("%s has ended: %s", name, cause)
         if not death.exit_code:
             self._tails.pop((name, incarnation), None)
         self.spawn(self._last_output(process.capture), f"last output of {name}")
-        await self._ask("actors", {**report, "peer": process.spec.peer})
+        if ending is not None and process.dismissed:
+            # Whoever has removed a role takes the report to mean that its GPUs are free.
+            self.spawn(self._tell_after(ending, report), f"report of {name}")
+        else:
+            # A failure is told at once, since others wait for it. The next start waits instead.
+            await self._ask("actors", report)
+
+    async def _tell_after(self, ending: asyncio.Task[None], report: dict[str, Any]) -> None:
+        await asyncio.wait([ending])
+        if not self._left:
+            await self._ask("actors", report)
 
     async def _last_output(self, capture: Capture) -> None:
         await capture.wait(_LAST_OUTPUT_S)

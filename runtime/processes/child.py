@@ -27,7 +27,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from runtime import syscalls
-from runtime.processes import spawn
+from runtime.processes import family, spawn
 
 _ADOPTION_S = 10.0
 
@@ -126,6 +126,7 @@ def _wait_for_adoption(agent_pid: int) -> None:
 
 def become(order: Order) -> int:
     """Take on environment, directory, streams and seeds; run the function; give its exit code."""
+    family.take_mark()
     _default_signals()
     spawn.offer_to_oom_killer()
     _name_process(order.title)

@@ -24,7 +24,7 @@ ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)
 """The folder that the package lies in."""
 _PR_SET_PDEATHSIG = 1
 _TRACKER = b"from multiprocessing.resource_tracker import main"
-_TRACKER_S = 1.0
+TRACKER_S = 1.0
 _SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "busybox")
 _PR_SET_CHILD_SUBREAPER = 36
 _WORKER_OOM_SCORE = 500
@@ -346,11 +346,11 @@ def reap_orphans(known: Iterable[int] = ()) -> None:
 def kill_session(session: int) -> None:
     """SIGKILL for every descendant of ours that belongs to `session`, but for resource trackers."""
     for info in descendants():
-        if info.session == session and not _is_tracker(info.pid):
+        if info.session == session and not is_tracker(info.pid):
             send_signal(info.pid, signal.SIGKILL)
 
 
-def _is_tracker(pid: int) -> bool:
+def is_tracker(pid: int) -> bool:
     """Whether this is the process that removes the shared memory and the semaphores of a Python program
     once all who used them are gone (`multiprocessing`). It ends by itself then; killed, it removes none.
     """
@@ -375,7 +375,7 @@ def kill_descendants(timeout: float = 3.0) -> list[ProcessInfo]:
     while left := descendants():
         waited = time.monotonic() - start
         for info in left:
-            if waited > _TRACKER_S or not _is_tracker(info.pid):
+            if waited > TRACKER_S or not is_tracker(info.pid):
                 send_signal(info.pid, signal.SIGKILL)
         reap_orphans()
         if waited > timeout:

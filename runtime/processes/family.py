@@ -1,0 +1,92 @@
+"""Find and end a worker's family: the worker and every process that it has started.
+
+Sessions and parents do not show who started a process: a daemon leaves its session, and its
+parent exits. So each worker takes a mark, which all its descendants inherit. The mark is the soft
+value of RLIMIT_LOCKS. Linux has not enforced that limit since 2.4.25, it survives fork, exec and
+setsid, and the agent can read it. An environment variable would not do: /proc shows the fork
+server's environment for a forked worker, and `setproctitle` (vLLM uses it) overwrites it there.
+
+Every worker imports this module before anything else, so it must stay light.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+from contextlib import suppress
+
+from runtime.processes import spawn
+
+_RLIMIT_LOCKS = 10  # Python's `resource` has no name for it
+_PID_BITS = 22  # Linux has at most 2**22 pids
+
+
+def take_mark() -> None:
+    """Mark this process as the head of a family. Where that is refused, its session has to do."""
+    with suppress(OSError, ValueError):
+        _, hard = resource.getrlimit(_RLIMIT_LOCKS)
+        resource.setrlimit(_RLIMIT_LOCKS, (_make_mark(os.getpid()), hard))
+
+
+def _make_mark(pid: int) -> int:
+    # With the time of its start, the mark differs from that of a later process with the same pid.
+    info = spawn.look_at(pid)
+    started = 0 if info is None else info.started
+    return (started << _PID_BITS) | pid
+
+
+def _read_mark(pid: int) -> int | None:
+    try:
+        soft, _ = resource.prlimit(pid, _RLIMIT_LOCKS)
+    except OSError:  # it is gone, or runs as another user
+        return None
+    return soft
+
+
+class Family:
+    """The family of `head`, a child of this process that has not been reaped yet."""
+
+    def __init__(self, head: int) -> None:
+        self._head = head
+        self._mark = _make_mark(head)
+        self._known: set[tuple[int, int]] = set()
+
+    def find(self) -> list[spawn.ProcessInfo]:
+        """Return the members that exist, with zombies.
+
+        A process looks like a zombie as soon as its first thread has ended, while its other
+        threads may still hold its memory and devices. It is gone when it can be reaped.
+        """
+        members: list[spawn.ProcessInfo] = []
+        own_mark = _read_mark(os.getpid())
+        # We adopt all orphans, so each member is our child or the child of another member.
+        pending = [(pid, False) for pid in spawn.children(os.getpid())]
+        while pending:
+            pid, has_member_above = pending.pop()
+            info = spawn.look_at(pid)
+            if info is None:
+                continue
+            if has_member_above or self._is_member(info, own_mark):
+                members.append(info)
+                # A member that has changed its mark must still be found when its parent has died.
+                self._known.add((info.pid, info.started))
+                pending += [(child, True) for child in spawn.children(pid)]
+        return members
+
+    def _is_member(self, info: spawn.ProcessInfo, own_mark: int | None) -> bool:
+        if (info.pid, info.started) in self._known:
+            return True
+        mark = _read_mark(info.pid)
+        if mark == self._mark:
+            return True
+        is_unmarked = mark is None or mark == own_mark
+        return is_unmarked and info.session == self._head
+
+    def kill(self, *, spare_trackers: bool = True) -> list[spawn.ProcessInfo]:
+        """Send SIGKILL to all members, and return those that were found."""
+        members = self.find()
+        for info in members:
+            if not (spare_trackers and spawn.is_tracker(info.pid)):
+                spawn.send_signal(info.pid, signal.SIGKILL)
+        return members

@@ -13,7 +13,10 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Iterator
+from concurrent.futures import Future
+from concurrent.futures import wait as wait_for_futures
 from contextlib import suppress
+from functools import partial
 from itertools import islice, repeat
 from multiprocessing.connection import Connection, wait
 from multiprocessing.reduction import ForkingPickler
@@ -27,6 +30,7 @@ from torch.utils.data import IterableDataset
 from torch.utils.data._utils import pin_memory, worker
 
 from runtime.errors import DatasetError, Timeout
+from runtime.peer.threads import ThreadRunner
 
 log = logging.getLogger(__name__)
 
@@ -41,10 +45,17 @@ _SETTINGS = (
 )
 
 
+Answer = tuple[str, Any]
+"""("batch", the batch), ("error", what was raised), or ("end", None)."""
+
+
 class _Helper:
     """One place in the round. `asked`: the requests that are not answered; `given`: the batches of this loop so far."""
 
-    def __init__(self, loader: Any, number: int, count: int, seed: int) -> None:
+    def __init__(
+        self, loader: Any, number: int, count: int, seed: int, pinner: ThreadRunner | None
+    ) -> None:
+        self._pinner = pinner
         self._settings = {name: getattr(loader, name) for name in _SETTINGS}
         self._context = loader.multiprocessing_context or torch.multiprocessing
         self._timeout = loader.timeout or None
@@ -64,29 +75,45 @@ class _Helper:
                 daemon=True,
             )
             self._process.start()
-        self.stop = weakref.finalize(self, _stop, self._process, self._pipe, os.getpid())
+        # The answer that the pinning thread reads, if any: at most one.
+        self._ahead: list[Future[Answer | None]] = []
+        self.stop = weakref.finalize(
+            self, _stop, self._process, self._pipe, self._ahead, os.getpid()
+        )
 
     def ask(self, indices: Any) -> None:
         self.asked.append((self.given + len(self.asked), indices))
         with suppress(OSError):  # `answer` finds that it has died
             self._pipe.send(self.asked[-1])
 
-    def answer(self) -> tuple[str, Any]:
+    def pin_ahead(self) -> None:
+        """Have the pinning thread, if there is one, receive and pin the next answer."""
+        if self._pinner is None or self._ahead:
+            return
+        future = Future[Answer | None]()
+        self._ahead.append(future)
+        self._pinner.submit(partial(_receive_pinned, self._pipe, self._process, future))
+
+    def _wait_for_answer(self) -> Answer | None:
+        """Return the next answer, or None if the process has died."""
+        if self._pinner is None:
+            if wait([self._pipe, self._process.sentinel], self._timeout):
+                return _receive(self._pipe, self._process)
+        else:
+            self.pin_ahead()
+            if wait_for_futures(self._ahead, self._timeout).done:
+                return self._ahead.pop().result()
+        raise Timeout(
+            f"the DataLoader's timeout: no batch within {self._timeout} s", self._timeout or 0.0
+        )
+
+    def answer(self) -> Answer:
         for _ in range(_DEATHS):
-            if not (ready := wait([self._pipe, self._process.sentinel], self._timeout)):
-                raise Timeout(
-                    f"the DataLoader's timeout: no batch within {self._timeout} s",
-                    self._timeout or 0.0,
-                )
-            try:  # tensors are fetched from the helper while they are unpickled
-                if self._pipe in ready:
-                    answer: tuple[str, Any] = self._pipe.recv()
-                    self.asked.popleft()
-                    self.given += 1
-                    return answer
-            except (EOFError, OSError, RuntimeError):
-                if not wait([self._process.sentinel], 5.0):
-                    raise
+            answer = self._wait_for_answer()
+            if answer is not None:
+                self.asked.popleft()
+                self.given += 1
+                return answer
             self.stop()
             code, again, self.asked = self._process.exitcode, self.asked, deque()
             log.warning(
@@ -103,13 +130,52 @@ class _Helper:
         )
 
 
-def _stop(process: Any, pipe: Connection, parent: int) -> None:
-    if os.getpid() == parent:
-        with pipe, suppress(OSError):
+def _receive(pipe: Connection, process: Any) -> Answer | None:
+    """Wait for the next answer of a helper. Return None if it has died."""
+    if pipe not in wait([pipe, process.sentinel]):
+        return None
+    try:  # tensors are fetched from the helper while they are unpickled
+        answer: Answer = pipe.recv()
+    except (EOFError, OSError, RuntimeError):
+        if wait([process.sentinel], 5.0):
+            return None
+        raise
+    return answer
+
+
+def _receive_pinned(pipe: Connection, process: Any, future: Future[Answer | None]) -> None:
+    """Settle `future` with the next answer of a helper, in pinned memory."""
+    try:
+        answer = _receive(pipe, process)
+    except Exception as error:  # noqa: BLE001 - it is raised in the training loop
+        future.set_exception(error)
+        return
+    if answer is not None and answer[0] == "batch":
+        try:
+            answer = ("batch", pin_memory.pin_memory(answer[1]))  # type: ignore[no-untyped-call]
+        except Exception:  # noqa: BLE001 - it is raised in place of this batch
+            answer = ("error", ExceptionWrapper(where="while pinning a batch"))  # type: ignore[no-untyped-call]
+    future.set_result(answer)
+
+
+def _prepare_pinning(device: int) -> None:
+    # A new thread is on GPU 0, where pinning would create a CUDA context for every rank.
+    torch.cuda.set_device(device)
+    # As in torch's own pinning thread: a copy must not take all cores.
+    torch.set_num_threads(1)
+
+
+def _stop(process: Any, pipe: Connection, ahead: list[Future[Answer | None]], parent: int) -> None:
+    if os.getpid() != parent:
+        return
+    with pipe:
+        with suppress(OSError):
             pipe.send(None)
         process.join(0.2)  # one that is idle flushes its output
         process.kill()
         process.join(5.0)
+        # The pinning thread must have let go of the pipe before its descriptor is used again.
+        wait_for_futures(ahead, 5.0)
 
 
 class Helpers:
@@ -119,18 +185,26 @@ class Helpers:
         self._streams = isinstance(loader.dataset, IterableDataset)
         self._count = max(1, loader.num_workers) if self._streams else count
         self._prefetch, self._persistent = prefetch, loader.persistent_workers
-        self._pins = loader.pin_memory and torch.cuda.is_available()
         self._helpers: list[_Helper] = []
+        self._pinner: ThreadRunner | None = None
+        if loader.pin_memory and torch.cuda.is_available():
+            prepare = partial(_prepare_pinning, torch.cuda.current_device())
+            self._pinner = ThreadRunner("runtime-pin", prepare=prepare)
+            weakref.finalize(self, self._pinner.finish)
         self._reset(loader)
 
     def _reset(self, loader: Any) -> None:
         self._sampler = loader._index_sampler
         self._indices = repeat(None) if self._streams else iter(self._sampler)
         if not self._helpers or any(helper.asked for helper in self._helpers):
+            # Stopping them frees the pinning thread, which may wait for one of them.
+            for helper in self._helpers:
+                helper.stop()
             self._helpers.clear()
             seed = int(torch.empty((), dtype=torch.int64).random_(generator=loader.generator))
             self._helpers += [
-                _Helper(loader, number, self._count, seed) for number in range(self._count)
+                _Helper(loader, number, self._count, seed, self._pinner)
+                for number in range(self._count)
             ]
         self._turns = deque[_Helper]()
         for helper in self._helpers:
@@ -157,7 +231,9 @@ class Helpers:
                 self._ask(helper)
                 if kind == "error":
                     value.reraise()
-                return pin_memory.pin_memory(value) if self._pins else value  # type: ignore[no-untyped-call]
+                if self._turns:
+                    self._turns[0].pin_ahead()
+                return value
         if not self._persistent:
             self._helpers.clear()
         raise StopIteration
@@ -209,7 +285,7 @@ class _Maker:
         self._number = number
         self._stream: Iterator[Any] | None = None
 
-    def make(self, given: int, indices: Any) -> tuple[str, Any]:
+    def make(self, given: int, indices: Any) -> Answer:
         """`given`: how many batches this helper and those before it in its place have made in this loop."""
         if self._init is not None:
             self._init(self._number)

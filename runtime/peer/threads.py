@@ -53,6 +53,10 @@ class ThreadRunner:
                 self._work.get_nowait()
             except queue.Empty:
                 break
+        self.finish()
+
+    def finish(self) -> None:
+        """End the threads when they have done what is queued."""
         for _ in self._threads:
             self._work.put(None)
 

@@ -1,14 +1,14 @@
 """From the command to the first line of user code on three other hosts, with two workers on each.
 
 Compared with `ssh` to the same three hosts in parallel, each running `python -c pass`: that much anything costs
-that goes by ssh. Both begin on a fourth host of the project's testbed (`shared/testbed`), without which nothing
-is measured.
+that goes by ssh. Both begin on a fourth host of the tests' testbed, which needs root.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import sys
 import tempfile
 import time
@@ -17,7 +17,7 @@ from pathlib import Path
 
 from bench import common
 from bench.common import Goal, Side
-from tests.support.hosts import Hosts, find_testbed
+from tests.support.hosts import Hosts, make_testbed
 
 HOSTS = ("host1", "host2", "host3")
 FROM = "host4"
@@ -73,15 +73,12 @@ def measure(hosts: Hosts, argv: Sequence[str], cwd: Path) -> dict[str, float]:
 
 def main() -> int:
     options = common.arguments(__doc__ or "", turns=7, quick=2)
-    command = find_testbed()
-    if command is None:
-        print("not measured: the testbed (shared/testbed beside the project) is not here")
-        return 0
+    if os.geteuid() != 0:
+        print("not measured: only root can build the test hosts")
+        return 1
     with contextlib.ExitStack() as stack:
         cwd = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
-        hosts = Hosts(command, [common.ROOT, cwd])
-        stack.callback(hosts.down)
-        hosts.up()
+        hosts = stack.enter_context(make_testbed(cwd))
         turns = {} if options.without_ours else {"runtime": ours}
         sides = [
             Side(name, functools.partial(measure, hosts, argv(cwd), cwd))

@@ -1,74 +1,72 @@
-"""The testbed's S3 server on loopback, behind its proxy that fails on demand."""
+"""Give tests a bucket on a real S3 server that fails on demand."""
 
 import gc
 import itertools
-import socket
-import subprocess
-import time
-from types import SimpleNamespace
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.support.hosts import find_testbed
+from tests.support.testbed.s3_server import CREDENTIALS, run_s3_server
 
-_buckets = itertools.count()
+_bucket_numbers = itertools.count()
+
+
+@dataclass
+class Bucket:
+    bucket: str
+    client: Any
+    rules: Path
+
+    @property
+    def url(self) -> str:
+        return f"s3://{self.bucket}"
+
+    def fail(self, rules: str) -> None:
+        """Make requests fail by these rules, which `testbed/s3_proxy.py` describes."""
+        self.rules.write_text(rules)
+
+    def left(self) -> list[str]:
+        """Return the keys of all objects and of all unfinished uploads."""
+        objects = self.client.list_objects_v2(Bucket=self.bucket).get("Contents", [])
+        uploads = self.client.list_multipart_uploads(Bucket=self.bucket).get("Uploads", [])
+        return sorted(entry["Key"] for entry in objects + uploads)
 
 
 @pytest.fixture(scope="session")
 def s3_server(tmp_path_factory):
-    if (testbed := find_testbed()) is None:
-        pytest.skip("there is no testbed beside the project")
+    """Provide the URL of the server, and the file with the rules of its faults."""
     folder = tmp_path_factory.mktemp("s3")
-    with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
-        behind, front = (f"127.0.0.1:{one.getsockname()[1]}" for one in (a, b))
-        address = b.getsockname()
-    server = [testbed.with_name("s3-server"), "--addr", behind, "--dir", folder / "data"]
-    with subprocess.Popen(
-        [testbed.with_name("s3-faults"), front, behind, folder / "rules"]
-    ) as proxy:
-        try:
-            subprocess.run([*server, "start"], check=True)
-            while proxy.poll() is None:
-                with socket.socket() as probe:
-                    if not probe.connect_ex(address):
-                        break
-                time.sleep(0.05)
-            yield f"http://{front}", folder / "rules"
-        finally:
-            proxy.kill()
-            subprocess.run([*server, "stop"], check=True)
+    rules = folder / "rules"
+    with run_s3_server(folder, rules) as url:
+        yield url, rules
 
 
 @pytest.fixture
 def s3(s3_server, monkeypatch):
-    """A new `bucket`, with the variables that lead there. `fail(rules)`; `left()`: all objects and uploads."""
+    """Provide a new bucket, and set the variables that lead boto3 to it."""
     import boto3
 
-    env = {
-        "ENDPOINT_URL": s3_server[0],
-        "ACCESS_KEY_ID": "testkey",
-        "SECRET_ACCESS_KEY": "testsecret",
-        "DEFAULT_REGION": "us-east-1",
-    }
-    for name, value in env.items():
-        monkeypatch.setenv(f"AWS_{name}", value)
-    clients, make = [], boto3.Session.client
-    monkeypatch.setattr(
-        boto3.Session,
-        "client",
-        lambda *args, **more: clients.append(make(*args, **more)) or clients[-1],
-    )
-    client, bucket = boto3.Session().client("s3"), f"bucket{next(_buckets)}"
-    client.create_bucket(Bucket=bucket)
+    url, rules = s3_server
+    monkeypatch.setenv("AWS_ENDPOINT_URL", url)
+    for name, value in CREDENTIALS.items():
+        monkeypatch.setenv(name, value)
 
-    def left():
-        found = client.list_objects_v2(Bucket=bucket) | client.list_multipart_uploads(Bucket=bucket)
-        return sorted(one["Key"] for kind in ("Contents", "Uploads") for one in found.get(kind, ()))
+    # Remember every client, also the product's, since its idle sockets would count as a leak.
+    clients = []
+    make_client = boto3.Session.client
 
-    yield SimpleNamespace(
-        bucket=bucket, url=f"s3://{bucket}", client=client, fail=s3_server[1].write_text, left=left
-    )
-    s3_server[1].write_text("")
-    for one in clients:
-        one.close()
+    def make_and_remember(*args, **kwargs):
+        clients.append(make_client(*args, **kwargs))
+        return clients[-1]
+
+    monkeypatch.setattr(boto3.Session, "client", make_and_remember)
+
+    bucket = Bucket(f"bucket{next(_bucket_numbers)}", boto3.Session().client("s3"), rules)
+    bucket.client.create_bucket(Bucket=bucket.bucket)
+    yield bucket
+    bucket.fail("")
+    for client in clients:
+        client.close()
     gc.collect()  # a pool closes its sockets when it is collected

@@ -1,0 +1,88 @@
+"""Run a real Slurm on the test hosts: slurmctld on host1, and munged and slurmd on every host."""
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+
+from tests.support.hosts import Hosts
+from tests.support.needs import need
+from tests.support.testbed.waiting import wait_for
+
+SETTINGS = """\
+ClusterName=testbed
+SlurmctldHost=host1
+SlurmUser=root
+SlurmdUser=root
+AuthType=auth/munge
+AuthInfo=socket=/run/munge.socket
+CredType=cred/munge
+StateSaveLocation=/tmp/slurm/ctld
+SlurmdSpoolDir=/tmp/slurm/d
+SlurmctldPidFile=/run/slurmctld.pid
+SlurmdPidFile=/run/slurmd.pid
+SlurmctldLogFile=/tmp/slurm/slurmctld.log
+SlurmdLogFile=/tmp/slurm/slurmd.log
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+JobAcctGatherType=jobacct_gather/none
+SelectType=select/cons_tres
+SelectTypeParameters=CR_Core
+MpiDefault=none
+SwitchType=switch/none
+ReturnToService=2
+SlurmdTimeout=10
+SlurmctldTimeout=10
+KillWait=5
+MinJobAge=300
+SchedulerParameters=batch_sched_delay=0,sched_interval=2
+NodeName={nodes} CPUs=2 RealMemory=4000 State=UNKNOWN
+PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
+"""
+
+# A host's mounts are its own, so the machine's /etc/slurm stays as it is.
+START = """
+mkdir -p /tmp/slurm/ctld /tmp/slurm/d
+mount --bind "$1" /etc/slurm
+munged --force --key-file=/etc/slurm/munge.key --socket=/run/munge.socket \
+    --pid-file=/run/munged.pid --log-file=/tmp/slurm/munged.log --seed-file=/tmp/slurm/munge.seed
+if [ "$(hostname)" = host1 ]; then
+    slurmctld -c
+fi
+slurmd
+"""
+
+# `pidof` sees only the processes of the host on which it runs.
+STOP = """
+while daemons=$(pidof slurmd slurmctld munged); do
+    kill -KILL $daemons
+    sleep 0.05
+done
+umount /etc/slurm
+rm -rf /tmp/slurm /run/munge.socket* /run/munged.pid /run/slurm*.pid
+"""
+
+
+@contextlib.contextmanager
+def run_slurm(hosts: Hosts) -> Iterator[None]:
+    """Keep Slurm running for a `with` block, which begins when all nodes are idle."""
+    need(shutil.which("slurmctld"), "slurm-wlm and munge")
+    settings = hosts.state / "slurm"
+    settings.mkdir(exist_ok=True)
+    (settings / "slurm.conf").write_text(SETTINGS.format(nodes=",".join(hosts.names)))
+    key = settings / "munge.key"
+    key.touch(mode=0o600)
+    key.write_bytes(os.urandom(1024))
+    try:
+        for host in hosts.names:
+            hosts.exec(host, "sh", "-ec", START, "sh", settings)
+        wait_for(lambda: _are_all_idle(hosts), "all nodes of Slurm to be idle")
+        yield
+    finally:
+        for host in filter(hosts.has_power, hosts.names):
+            hosts.exec(host, "sh", "-c", STOP)
+
+
+def _are_all_idle(hosts: Hosts) -> bool:
+    states = hosts.exec("host1", "sinfo", "--noheader", "--Node", "--format=%T", check=False)
+    return states.stdout.split() == ["idle"] * len(hosts.names)

@@ -1,0 +1,47 @@
+"""Make a virtual environment once, however many processes ask for it at the same time.
+
+`python tests/support/venvs.py FOLDER EXTRA` installs this package there, with an extra. The
+environments of `tox.ini` share one that way, because torch takes a gigabyte.
+"""
+
+import fcntl
+import hashlib
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def install(folder: Path, arguments: Sequence[str], inputs: Sequence[Path]) -> None:
+    """Run `pip install` in the environment `folder`, unless that was done with the same inputs."""
+    digest = hashlib.sha256(repr(list(arguments)).encode())
+    for file in inputs:
+        digest.update(file.read_bytes())
+    receipt = folder / f"installed-{digest.hexdigest()[:16]}"
+
+    folder.mkdir(parents=True, exist_ok=True)
+    with open(folder / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if receipt.exists():
+            return
+        if not (folder / "bin" / "pip").exists():
+            subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        # Most modules of torch are never imported. Python compiles the others on first use.
+        pip = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--no-compile"]
+        subprocess.run([*pip, *arguments], check=True)
+        # This installation may have replaced versions that an earlier one had put there.
+        for outdated in folder.glob("installed-*"):
+            outdated.unlink()
+        receipt.touch()
+
+
+def install_project(folder: Path, extra: str) -> None:
+    constraints = ROOT / "constraints.txt"
+    arguments = ["--constraint", str(constraints), "--editable", f"{ROOT}[{extra}]"]
+    install(folder, arguments, inputs=[constraints, ROOT / "pyproject.toml"])
+
+
+if __name__ == "__main__":
+    install_project(Path(sys.argv[1]), sys.argv[2])

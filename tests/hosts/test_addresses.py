@@ -92,5 +92,5 @@ def test_a_host_that_is_cut_off_from_the_first_one_is_named(
 def test_a_slow_link_that_loses_packets_is_no_reason_to_fail(
     hosts: Hosts, choose: Callable[..., dict[str, Any]]
 ) -> None:
-    hosts.delay("host2", "50ms", "10ms", "loss", "2%")
+    hosts.delay("host2", ms=50, jitter_ms=10, loss_percent=2)
     assert choose()["address"] == {name: hosts.address(name) for name in NAMES}

@@ -103,7 +103,7 @@ class Chaos:
         return Fault(LOST, (host,))
 
     def slow_line(self, host: str) -> Fault:
-        self.hosts.delay(host, "20ms", "loss", "1%")
+        self.hosts.delay(host, ms=20, loss_percent=1)
         return Fault(0)
 
 

@@ -126,7 +126,7 @@ class Faults:
     """Host 3 has another torch, host 4 no package, host 5 no power; host 1 knows names only by their keys."""
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
-        state = Path("/var/lib/testbed") / hosts.name
+        state = hosts.state
         known = (state / "known_hosts").read_text().split(maxsplit=1)[1]
         (folder / "known_hosts").write_text(f"host* {known}")
         hosts.mount("host1", folder / "known_hosts", state / "known_hosts")
@@ -221,7 +221,7 @@ def test_a_host_that_is_too_busy_to_let_us_in_is_dialled_again(
     hosts: Hosts, dial: Dial, tmp_path: Path
 ) -> None:
     proxy = tmp_path / "proxy"
-    sshd = f"/usr/sbin/sshd -i -f /var/lib/testbed/{hosts.name}/sshd_config"
+    sshd = f"/usr/sbin/sshd -i -f {hosts.state}/sshd_config"
     proxy.write_text(f"#!/bin/sh\nmkdir {tmp_path}/busy 2>/dev/null && exit\nexec {sshd}\n")
     proxy.chmod(0o755)
     hellos = dial("host2", ssh_args=("-o", f"ProxyCommand={proxy}"))["hellos"]

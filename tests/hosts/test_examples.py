@@ -21,7 +21,7 @@ from tests.support.job import ROOT
 def test_an_example_runs_over_hosts_as_on_one(
     hosts: Hosts, tmp_path: Path, name: str, words: tuple[str, ...]
 ) -> None:
-    hosts.delay("host2", "20ms", "loss", "1%")
+    hosts.delay("host2", ms=20, loss_percent=1)
     run = ROOT / "examples" / name / "run.py"
     where = ("--hosts", "host1:2,host2:1,host3:1", "--log-dir", tmp_path / "logs")
     options = ("--fast", "--out", tmp_path / "out", *where)

@@ -34,7 +34,7 @@ NEIGHBOURS = Path("/proc/sys/net/ipv4/neigh/default/gc_thresh3")
 
 @pytest.fixture(scope="module")
 def many(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    """They share one kernel, whose table of neighbours has room for 1,024: each of them has 31, and the bridge."""
+    """They share one kernel, whose table of neighbours has room for 1,024: each of them has 31."""
     before = NEIGHBOURS.read_text()
     NEIGHBOURS.write_text(str(max(int(before), 8 * COUNT**2)))
     try:

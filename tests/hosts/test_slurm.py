@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,7 +15,7 @@ import pytest
 
 from tests.support.driving import PRELUDE
 from tests.support.hosts import Hosts
-from tests.support.needs import need
+from tests.support.testbed.slurm import run_slurm
 
 HELLO = """
     import os, socket
@@ -29,10 +28,8 @@ WAITING = "import time\nprint('up', flush=True)\ntime.sleep(600)\n"
 @pytest.fixture(scope="module")
 def _slurm(testbed: Hosts) -> Iterator[None]:
     """Slurm on the testbed's hosts, for the tests of this file: its daemons are processes, too."""
-    need(shutil.which("slurmctld"), "slurm-wlm and munge")
-    testbed.slurm("up")
-    yield
-    testbed.slurm("down")
+    with run_slurm(testbed):
+        yield
 
 
 @pytest.fixture

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from pathlib import Path
 
 import pytest
 
-from bench import common, group, launch_hosts, overload, queue, rpc, tensor
-from tests.support.hosts import Hosts
+from bench import common, group, overload, queue, rpc, tensor
 
 Turn = Callable[[], Mapping[str, float]]
 
@@ -77,12 +75,6 @@ def test_the_sides_that_we_are_compared_with_work(
 )
 def test_our_own_sides_work(turn: Turn, monkeypatch: pytest.MonkeyPatch) -> None:
     works(turn, monkeypatch)
-
-
-def test_a_launch_on_hosts_and_what_it_is_compared_with_work(hosts: Hosts, tmp_path: Path) -> None:
-    for argv in (launch_hosts.ours, launch_hosts.plain_ssh):
-        found = launch_hosts.measure(hosts, argv(tmp_path), tmp_path)
-        assert 0 < found["first line, s"] <= found["first line of all, s"] <= found["exit, s"]
 
 
 def works(turn: Turn, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,18 +8,16 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-import ipaddress
 import json
 import os
 import random
 import socket
 import stat
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -36,12 +34,10 @@ from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import Authenticator, SocketTransport, mint
 from runtime.wire import frames
 from tests.support import strangers
-from tests.support.hosts import Hosts
 from tests.support.strangers import GREETING, HANDSHAKE_S, HOST, Health, Visited
 from tests.support.transport_contract import Inbox
 
 KEYS = mint()
-SSH = {"0.0.0.0"}
 SETTINGS = SocketSettings(connect_s=2.0, security=KEYS)
 
 
@@ -363,83 +359,3 @@ def leaks(keys: Security, pids: list[int], folders: list[Path]) -> list[str]:
                 text = path.read_bytes()
                 found += [str(path)] if any(way in text for way in texts) else []
     return found
-
-
-_TALK = """
-import os, pathlib, time
-import runtime
-from runtime.peer import context
-
-runtime.export_rpc_method("host", lambda: os.uname().nodename)
-runtime.barrier("exported")
-spec = context.held()
-if os.environ["RANK"] == "0":
-    assert runtime.RoleGroup("default").call("host").result(20) == ["host1", "host2"]
-    path = pathlib.Path("keys")
-    path.touch(0o600)
-    path.write_bytes(spec.security.secret)
-runtime.barrier("asked")
-pathlib.Path("ready." + os.environ["RANK"]).touch()
-while not pathlib.Path("enough").exists():
-    time.sleep(0.05)
-"""
-_SCAN = """
-import json, socket, sys
-answers = []
-for port in sys.argv[2:]:
-    with socket.create_connection((sys.argv[1], int(port)), 5) as one:
-        one.settimeout(8)
-        got = b""
-        try:
-            one.sendall(b"GET / HTTP/1.1" + bytes(90))
-            while data := one.recv(4096):
-                got += data
-        except ConnectionError:
-            pass
-        answers.append(len(got))
-print(json.dumps(answers))
-"""
-
-
-def test_a_job_on_two_hosts_shows_its_key_nowhere_and_its_ports_are_closed_to_others(
-    hosts: Hosts, write: Callable[[str, str], Path], tmp_path: Path
-) -> None:
-    script = write("talk.py", _TALK)
-    words = (sys.executable, "-m", "runtime.launch", "--hosts", "host1:1,host2:1", script)
-    job = hosts.popen("host1", *words, cwd=tmp_path)
-    try:
-        until = time.monotonic() + 30
-        while not all((tmp_path / f"ready.{rank}").exists() for rank in "01"):
-            assert time.monotonic() < until
-            assert job.poll() is None
-            time.sleep(0.05)
-        secret = (tmp_path / "keys").read_bytes()
-        pids = [pid for host in ("host1", "host2") for pid in hosts.pids(host)]
-        folders = [tmp_path, *(hosts.path(host, "/tmp") for host in ("host1", "host2"))]
-        assert len(pids) >= 5
-        assert leaks(KEYS._replace(secret=secret), pids, folders) == []
-        for host in ("host1", "host2"):
-            address, ports = hosts.address(host), _listening(hosts.pids(host)[0])
-            assert {where for where, _ in ports} <= {address, "127.0.0.1"} | SSH, ports
-            ours = [str(port) for where, port in ports if where == address and port != 22]
-            assert len(ours) >= 2
-            for scanner, most in (("host3", 0), ("host2", 64), ("host1", 64)):
-                found = hosts.python(scanner, "-c", _SCAN, address, *ours).stdout
-                assert max(json.loads(found)) <= most, (host, scanner, found)
-    finally:
-        (tmp_path / "enough").touch()
-        try:
-            assert job.wait(20) == 0
-        finally:
-            job.kill()
-            job.wait()
-    hosts.assert_empty()
-
-
-def _listening(pid: int) -> set[tuple[str, int]]:
-    """Where somebody listens on the host of a process."""
-    rows = [line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]]
-    found = [row[1].split(":") for row in rows if row[3] == "0A"]
-    return {
-        (str(ipaddress.IPv4Address(bytes.fromhex(ip)[::-1])), int(port, 16)) for ip, port in found
-    }

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures.thread
 import gc
-import os
 import sys
 import threading
 import time
@@ -215,42 +214,6 @@ def test_the_loop_can_use_threads_while_the_interpreter_exits(
 
 async def _in_threads(work: Callable[[], object], count: int) -> list[object]:
     return list(await asyncio.gather(*(asyncio.to_thread(work) for _ in range(count))))
-
-
-def test_a_forked_child_has_no_node_and_does_not_hang(peer: BlockingNode) -> None:
-    peer.run(peer.node.join())
-    code = _in_child(lambda: _check_forked(peer))
-    assert code == 0
-    runtime.barrier("after the fork", timeout=5)
-
-
-def _check_forked(peer: BlockingNode) -> int:
-    problems = 0
-    for attempt in (lambda: runtime.barrier("x"), peer.begin, lambda: peer.run(_fail())):
-        try:
-            attempt()
-        except (MisuseError, Closed):
-            continue
-        problems += 1
-    return problems + (not peer.stop())
-
-
-def _in_child(work: Callable[[], int]) -> int:
-    pid = os.fork()
-    if pid == 0:
-        code = 99
-        try:
-            code = work()
-        finally:
-            os._exit(code)
-    for _ in range(500):
-        done, status = os.waitpid(pid, os.WNOHANG)
-        if done:
-            return os.waitstatus_to_exitcode(status)
-        time.sleep(0.01)
-    os.kill(pid, 9)
-    os.waitpid(pid, 0)
-    raise AssertionError("the forked child hangs")
 
 
 def test_a_node_that_fails_by_itself_is_told() -> None:

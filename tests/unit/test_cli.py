@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
-import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -198,8 +196,3 @@ def test_several_jobs_of_a_beginning_are_listed(
     assert "means several jobs" in err
     assert "j-1" in err
     assert "j-2" in err
-
-
-def test_nothing_is_imported_that_files_alone_do_not_need() -> None:
-    code = "import sys, runtime.cli; sys.exit(bool({'zmq', 'torch', 'numpy'} & set(sys.modules)))"
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

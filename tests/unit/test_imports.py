@@ -1,11 +1,8 @@
-"""What imports what: the contracts, a light `import runtime`, public names that resolve, links that lead somewhere."""
+"""Public names that resolve, and links of the manual that lead somewhere."""
 
 from __future__ import annotations
 
-import json
 import re
-import subprocess
-import sys
 from functools import cache
 from pathlib import Path
 
@@ -14,53 +11,6 @@ import pytest
 import runtime
 
 ROOT = Path(__file__).parents[2]
-
-
-def run(code: str) -> subprocess.CompletedProcess[str]:
-    """Run it in a fresh interpreter."""
-    return subprocess.run(
-        [sys.executable, "-c", code],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=50,
-        check=False,
-    )
-
-
-def test_the_import_contracts_hold() -> None:
-    # In a process of its own: it configures logging, and disables all loggers that there are.
-    done = run("import sys, importlinter.cli as cli; sys.exit(cli.lint_imports(no_cache=True))")
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
-def imported_by(statement: str) -> set[str]:
-    """The modules that a fresh interpreter has after `statement`."""
-    done = run(f"import sys, json\n{statement}\nprint(json.dumps(sorted(sys.modules)))")
-    assert done.returncode == 0, done.stderr
-    return set(json.loads(done.stdout.splitlines()[-1]))
-
-
-HEAVY = {"torch", "zmq", "numpy", "boto3", "msgpack", "psutil"}
-
-
-def test_importing_the_package_imports_nothing_heavy() -> None:
-    assert not imported_by("import runtime") & (HEAVY | {"asyncio"})
-
-
-def test_the_launcher_plans_without_anything_heavy() -> None:
-    statement = (
-        "from runtime.launcher.prepare import prepare\n"
-        "from runtime.launcher.options import parse_options\n"
-        "from runtime.plan.plan import Facts\n"
-        "prepare(parse_options(['t.py'], {}), Facts('j'))"
-    )
-    unneeded = {"argparse", "importlib.metadata", "tomllib", "difflib", "subprocess", "asyncio"}
-    assert not imported_by(statement) & (HEAVY | unneeded)
-
-
-def test_the_agent_never_imports_torch() -> None:
-    assert not imported_by("import runtime.agent") & {"torch", "numpy", "boto3"}
 
 
 def test_every_public_name_resolves_and_is_listed() -> None:

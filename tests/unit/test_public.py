@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import ast
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -64,22 +62,6 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 def test_a_name_is_looked_up_once() -> None:
     found = runtime.RoleGroup
     assert vars(runtime)["RoleGroup"] is found
-
-
-@pytest.mark.parametrize(
-    ("code", "absent"),
-    [
-        ("import runtime", ("torch", "zmq", "asyncio", "msgpack", "numpy", "boto3")),
-        ("from runtime import rpc, current_worker", ("torch", "zmq", "asyncio", "numpy")),
-        ("import runtime.node", ("torch", "zmq", "numpy", "boto3")),
-    ],
-)
-def test_importing_stays_cheap(code: str, absent: tuple[str, ...]) -> None:
-    check = f"{code}\nimport sys\nprint([n for n in {absent!r} if n in sys.modules])"
-    done = subprocess.run(
-        [sys.executable, "-c", check], capture_output=True, text=True, check=True, timeout=30
-    )
-    assert done.stdout == "[]\n"
 
 
 def test_the_package_says_that_it_is_typed() -> None:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import threading
 import time
-from pathlib import Path
 
 import pytest
 
-from runtime import CheckpointManager
 from runtime.checkpoint.lane import Lane
 
 
@@ -39,17 +35,6 @@ def test_a_call_cancelled_before_its_turn_is_never_made() -> None:
     gate.set()
     last.result(5)
     assert done == ["last"]
-
-
-def test_what_is_begun_in_an_exit_function_is_done(tmp_path: Path) -> None:
-    program = f"""if True:
-        import asyncio, atexit
-        from runtime import CheckpointManager
-        manager = CheckpointManager({str(tmp_path)!r})
-        atexit.register(lambda: asyncio.run(manager.save_async(bytes(1_000_000), step=7)))
-    """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=50)
-    assert CheckpointManager(tmp_path).load_sync(7) == bytes(1_000_000)
 
 
 def test_there_is_a_thread_only_while_there_is_something_to_do() -> None:

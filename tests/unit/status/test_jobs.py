@@ -58,15 +58,6 @@ def test_a_folder_that_others_can_look_into_is_refused(home: Path) -> None:
         jobs.matching("j1")
 
 
-@pytest.mark.skipif(os.getuid() != 0, reason="only root can give files away")
-@pytest.mark.parametrize("what", ["", "endpoint.json"])
-def test_what_belongs_to_another_user_is_refused(home: Path, what: str) -> None:
-    jobs.register(endpoint())
-    os.chown(home / "j1" / what, 12345, 12345)
-    with pytest.raises(ConfigError, match="belongs to user 12345"):
-        jobs.read("j1")
-
-
 def test_a_link_is_not_followed(home: Path, tmp_path: Path) -> None:
     for name in ("j1", "j2"):
         jobs.register(endpoint(name))

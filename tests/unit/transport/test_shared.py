@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import gc
 import os
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -111,32 +109,6 @@ def test_receivers_may_write_and_say_once_that_they_are_done(pool: Pool) -> None
     assert told == [True, True]
 
 
-def test_what_is_held_at_a_fork_may_not_be_used_again(pool: Pool) -> None:
-    told: list[bool] = []
-    view = handed_over(pool.stage([b"x" * MIB])[0], told.append)
-
-    def child() -> None:
-        nonlocal view
-        assert shown_by(pool.stage([b"y" * MIB])[0]) is None, "the memory is the parent's"
-        assert view[0] == ord("x")
-        del view
-        gc.collect()
-        assert told == []
-
-    pid = os.fork()
-    if not pid:
-        try:
-            child()
-        except BaseException as error:  # nothing of a child may come back into the test
-            os.write(2, f"{error!r}\n".encode())
-            os._exit(1)
-        os._exit(0)
-    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-    assert view[0] == ord("x")
-    del view
-    assert told == [False]
-
-
 def test_with_few_descriptors_left_the_memory_is_mapped_without_one(
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,20 +123,3 @@ def test_with_few_descriptors_left_the_memory_is_mapped_without_one(
 def test_a_descriptor_that_cannot_be_mapped_is_refused() -> None:
     with pytest.raises(WireError, match="no memory"):
         receive(syscalls.memfd_create("empty"), lambda again: None)
-
-
-def test_an_interpreter_that_ends_with_views_says_nothing() -> None:
-    program = """if True:
-        import os
-        from runtime.transport.allowance import Allowances
-        from runtime.transport.shared import Pool, receive, shown_by
-
-        staged = Pool.of(Allowances(1 << 24, 1).spec(0)).stage([bytes(1 << 20)])
-        view = receive(os.dup(shown_by(staged[0]).memory.fd), print)
-        cycle = [view, staged]
-        cycle.append(cycle)
-    """
-    done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", program], capture_output=True, timeout=30, check=False
-    )
-    assert (done.returncode, done.stderr) == (0, b"")

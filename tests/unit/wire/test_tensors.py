@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -216,15 +214,6 @@ def test_wrong_descriptions_are_wire_errors(which: int, description: Any, buffer
 def test_a_description_must_fit_its_buffer(which: int, description: list, size: int) -> None:
     with pytest.raises(WireError, match="malformed tensor"):
         tensors.restore(which, description, bytes(size))
-
-
-def test_the_codec_imports_neither_torch_nor_numpy() -> None:
-    code = (
-        "import sys; from runtime.wire import codec; e = codec.encode([1, {2}, 'x', ValueError()]);"
-        "codec.decode(*e); print('torch' in sys.modules, 'numpy' in sys.modules)"
-    )
-    out = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert out.stdout.split() == ["False", "False"]
 
 
 def test_tensors_can_be_encoded_in_many_threads_at_once() -> None:

@@ -1,0 +1,96 @@
+"""`peer-runtime status`, `logs` and `stop` with jobs on several hosts."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.integration.test_cli import STEPS
+from tests.support.hosts import Hosts
+
+
+class Away:
+    """`python -m ...` on host1, in a job's folder."""
+
+    def __init__(self, hosts: Hosts, cwd: Path) -> None:
+        self._hosts, self._cwd = hosts, cwd
+        self._env = {"HOME": str(cwd), "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "8000"}
+
+    def run(self, *words: str) -> subprocess.CompletedProcess[str]:
+        more: dict[str, Any] = {"env": self._env, "cwd": self._cwd, "check": False, "timeout": 60}
+        return self._hosts.python("host1", "-m", *words, **more)
+
+    def detach(self, program: str, *options: str) -> None:
+        (self._cwd / "t.py").write_text(program)
+        launched = self.run("runtime.launch", "--detach", *options, "t.py")
+        assert launched.returncode == 0, launched.stderr
+
+    def status(self) -> Any:
+        return json.loads(self.run("runtime", "status", "--json").stdout)
+
+
+@pytest.fixture
+def away(hosts: Hosts, tmp_path: Path) -> Away:
+    return Away(hosts, tmp_path)
+
+
+def test_a_detached_job_of_three_hosts_is_seen_and_killed_though_an_agent_hangs(
+    hosts: Hosts, away: Away
+) -> None:
+    away.detach(STEPS, "--hosts", "host1,host2,host3")
+    status = away.status()
+    assert [host["problem"] for host in status["hosts"]] == ["", "", ""]
+    workers = status["roles"]["default"]
+    assert [(w["host"], w["state"]) for w in workers] == [
+        (host, "running") for host in ("host1", "host2", "host3")
+    ]
+    out = away.run("runtime", "logs", "--stdout").stdout
+    assert sorted(out.splitlines()) == [f"[default {n} host{n + 1}] begins {n}" for n in range(3)]
+    assert not [p for p in hosts.processes("host1") if "-m runtime.launch" in p or "ssh " in p]
+    hosts.exec("host3", "kill", "-STOP", status["hosts"][2]["pid"])
+    killed = away.run("runtime", "stop", "--force")
+    assert (killed.returncode, "left on host1, host2, host3" in killed.stdout) == (0, True), killed
+    hosts.assert_empty(0.5)
+
+
+def test_what_a_job_on_other_hosts_has_left_is_fetched_and_remembered(
+    hosts: Hosts, away: Away, tmp_path: Path
+) -> None:
+    fails = """
+if os.environ["RANK"] == "0":
+    open("zero", "w").close()
+while not os.path.exists("zero"):
+    time.sleep(0.02)
+sys.stderr.write("hot\\n")
+sys.exit"""
+    program = STEPS.replace("sys.exit", fails).replace("CODE", "RANK")
+    away.detach(program, "--log-dir", "/tmp/logs", "--hosts", "host2,host3")
+    (tmp_path / "enough").touch()
+    hosts.assert_empty(20.0)
+    assert " failed " in away.run("runtime", "list").stdout
+    asked = away.run("runtime", "status")
+    assert asked.returncode == 0, asked.stderr
+    for words in ("failed", "default rank 1 on host3", "\n  hot\n", "logs       /tmp/logs/"):
+        assert words in asked.stdout
+    assert json.loads(away.run("runtime", "list", "--json").stdout)[0]["exit_code"] == 1
+    lines = sorted(away.run("runtime", "logs", "--stdout", "-n", "1").stdout.splitlines())
+    assert lines == ["[default 0 host2] ends 0", "[default 1 host3] ends 1"]
+
+
+def test_a_host_that_is_cut_off_is_named_when_the_job_is_stopped(hosts: Hosts, away: Away) -> None:
+    away.detach(STEPS, "--hosts", "host1,host2,host3")
+    hosts.cut("host3")
+    stopped = away.run("runtime", "stop")
+    assert stopped.returncode == 1
+    assert "runtime: host3: " in stopped.stderr
+    assert "what is left there is not known" in stopped.stderr
+    for host in ("host1", "host2"):
+        assert hosts.processes(host) == []
+    hosts.heal()
+    hosts.assert_empty(40.0)
+    ended = away.status()
+    assert (ended["stage"], ended["exit_code"]) == ("failed", 143)

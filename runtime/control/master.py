@@ -7,17 +7,20 @@ new master, which has a copy of the plane, only has to give every agent a new le
 from __future__ import annotations
 
 from collections import OrderedDict
+from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
 from runtime.control.messages import asked, mapping, whole
 from runtime.control.plane import Plane
+from runtime.errors import RuntimeFault
 from runtime.machine import Call, Changed, Effect, Emit, Fail, Later, Message, Reply
 
 
 class _Question(NamedTuple):
     command: Message
     later: Later
+    asked_at: float
 
 
 class Master:
@@ -66,7 +69,16 @@ class Master:
 
     def why(self, call: Call) -> str | None:
         question = self._waiting.get(call.client, {}).get(call.id)
-        return question.later.why if question else self.plane.why(call)
+        if question is None:
+            return self.plane.why(call)
+        # A machine says `Changed` only when there may be an answer. The reason changes more often,
+        # as when some of the awaited ranks have come, so ask again.
+        machine = self.plane.machines[question.command["machine"]]
+        with suppress(RuntimeFault):
+            (answer,) = machine.handle(question.command["message"], call, question.asked_at)
+            if isinstance(answer, Later):
+                return answer.why
+        return question.later.why
 
     def take_over(self, seen: dict[str, float], now: float) -> None:
         """Begin anew with the plane as it is. Leases count from now, but for an agent that was last `seen` earlier."""
@@ -106,7 +118,7 @@ class Master:
             return [Fail(call, error)]
         if not isinstance(answer, Later):
             return [answer]
-        self._waiting.setdefault(call.client, {})[call.id] = _Question(command, answer)
+        self._waiting.setdefault(call.client, {})[call.id] = _Question(command, answer, now)
         self._by_topic.setdefault(answer.topic, {})[call] = None
         return []
 

@@ -12,7 +12,7 @@ from pathlib import Path
 SOURCES = Path(__file__).resolve().parent / "standin"
 # Inside the checkout, because test hosts see that, and each of them has a /tmp of its own.
 BUILDS = SOURCES.parents[2] / "build" / "standin"
-COMPILER = ["g++", "-std=c++20", "-O0", "-w", "-shared", "-fPIC"]
+COMPILER = ["g++", "-std=c++20", "-O0", "-w", "-shared", "-fPIC", "-DUSE_DISTRIBUTED"]
 
 
 def standin_env(count: int) -> dict[str, str]:
@@ -21,7 +21,7 @@ def standin_env(count: int) -> dict[str, str]:
     inherited = os.environ.get("PYTHONPATH")
     if inherited:
         folders.append(inherited)
-    return {"PYTHONPATH": os.pathsep.join(folders), "STANDIN_GPUS": str(count)}
+    return {"PYTHONPATH": os.pathsep.join(folders), "PYTHON_STANDIN_GPUS": str(count)}
 
 
 @functools.cache
@@ -52,7 +52,7 @@ def _compile(torch: Path, library: Path) -> None:
     unfinished = library.with_suffix(f".{os.getpid()}.tmp")
     command = [
         *COMPILER,
-        str(SOURCES / "standin.cpp"),
+        str(SOURCES / "native" / "standin.cpp"),
         f"-o{unfinished}",
         f"-I{torch / 'include'}",
         f"-L{torch / 'lib'}",

@@ -1,0 +1,183 @@
+// Device memory, pinned host memory, and the counters of both.
+#pragma once
+
+#include <ATen/ops/from_blob.h>
+#include <c10/core/CachingDeviceAllocator.h>
+
+#include <map>
+#include <mutex>
+
+#include "driver.h"
+
+namespace standin {
+
+// The order is that of COUNTERS in standin/__init__.py.
+enum Counter { TO_PAGEABLE, TO_PINNED, FROM_PAGEABLE, FROM_PINNED, LIVE, PEAK, USED_DEVICES, END };
+std::atomic<int64_t> counters[END];
+
+constexpr size_t DEVICE_BYTES = size_t(80) << 30;
+
+// Device memory is host memory whose address has this bit set: host code that reads it crashes.
+constexpr uintptr_t DEVICE_BIT = uintptr_t(1) << 62;
+
+void* to_host_address(const void* address) {
+  return reinterpret_cast<void*>(uintptr_t(address) & ~DEVICE_BIT);
+}
+
+void* allocate_aligned(size_t size) {
+  constexpr size_t alignment = 64;
+  void* data = std::aligned_alloc(alignment, (size / alignment + 1) * alignment);
+  TORCH_CHECK_WITH(OutOfMemoryError, data != nullptr, "CUDA out of memory: ", size, " bytes");
+  return data;
+}
+
+// Return a CPU tensor that shares the memory of a CUDA tensor. Any other is returned as it is.
+Tensor alias_on_cpu(const Tensor& tensor) {
+  if (!tensor.defined() || !tensor.is_cuda()) {
+    return tensor;
+  }
+  auto keep_storage_alive = [storage = tensor.storage()](void*) {};
+  Tensor alias = at::from_blob(
+      to_host_address(tensor.const_data_ptr()),
+      tensor.sizes(),
+      tensor.strides(),
+      keep_storage_alive,
+      tensor.options().device(at::kCPU),
+      Device(at::kCPU));
+  alias._set_conj(tensor.is_conj());
+  alias._set_neg(tensor.is_neg());
+  return alias;
+}
+
+void add_bytes(std::atomic<int64_t>& live, std::atomic<int64_t>& peak, int64_t size) {
+  int64_t now = live += size;
+  int64_t highest = peak;
+  while (now > highest && !peak.compare_exchange_weak(highest, now)) {
+  }
+}
+
+// It caches nothing, so the bytes that are reserved are those that are allocated.
+struct DeviceAllocator : c10::DeviceAllocator {
+  c10::DataPtr allocate(size_t size) override {
+    TORCH_CHECK(!is_in_bad_fork(), "Cannot re-initialize CUDA in forked subprocess");
+    auto* block = new Block{allocate_aligned(size), int64_t(size), current_device};
+    counters[USED_DEVICES] |= int64_t(1) << block->device;
+    count(block->device, block->size);
+    void* address = nullptr;
+    if (size > 0) {
+      address = reinterpret_cast<void*>(uintptr_t(block->data) | DEVICE_BIT);
+    }
+    return {address, block, release, Device(at::kCUDA, block->device)};
+  }
+  void copy_data(void* target, const void* source, size_t size) const override {
+    std::memcpy(to_host_address(target), to_host_address(source), size);
+  }
+
+  c10::CachingDeviceAllocator::DeviceStats getDeviceStats(DeviceIndex device) override {
+    c10::CachingDeviceAllocator::DeviceStats stats;
+    stats.allocated_bytes[0].current = live[device];
+    stats.allocated_bytes[0].peak = peak[device];
+    stats.reserved_bytes = stats.allocated_bytes;
+    stats.active_bytes = stats.allocated_bytes;
+    return stats;
+  }
+  void resetPeakStats(DeviceIndex device) override {
+    peak[device] = live[device].load();
+  }
+  std::pair<size_t, size_t> getMemoryInfo(DeviceIndex device) override {
+    return {DEVICE_BYTES - live[device], DEVICE_BYTES};
+  }
+  bool initialized() override {
+    return driver_pid != 0;
+  }
+  void emptyCache(c10::MempoolId_t) override {}
+  void recordStream(const c10::DataPtr&, Stream) override {}
+  void resetAccumulatedStats(DeviceIndex) override {}
+
+ private:
+  struct Block {
+    void* data;
+    int64_t size;
+    DeviceIndex device;
+  };
+  static inline std::atomic<int64_t> live[MAX_DEVICES];
+  static inline std::atomic<int64_t> peak[MAX_DEVICES];
+
+  static void count(DeviceIndex device, int64_t size) {
+    add_bytes(live[device], peak[device], size);
+    add_bytes(counters[LIVE], counters[PEAK], size);
+  }
+  static void release(void* context) {
+    auto* block = static_cast<Block*>(context);
+    count(block->device, -block->size);
+    std::free(block->data);
+    delete block;
+  }
+};
+
+// The ranges of host memory that are pinned.
+class PinnedRanges {
+ public:
+  // Return false if a part of the range is pinned already.
+  bool add(const void* address, size_t size) {
+    std::lock_guard guard(mutex_);
+    if (overlaps(uintptr_t(address), size)) {
+      return false;
+    }
+    ends_[uintptr_t(address)] = uintptr_t(address) + size;
+    return true;
+  }
+  // Return false if no range begins at this address.
+  bool remove(const void* address) {
+    std::lock_guard guard(mutex_);
+    return ends_.erase(uintptr_t(address)) > 0;
+  }
+  bool contains(const void* address) {
+    std::lock_guard guard(mutex_);
+    return overlaps(uintptr_t(address), 1);
+  }
+
+ private:
+  bool overlaps(uintptr_t begin, size_t size) const {
+    auto behind = ends_.lower_bound(begin + size);
+    return behind != ends_.begin() && std::prev(behind)->second > begin;
+  }
+  std::mutex mutex_;
+  std::map<uintptr_t, uintptr_t> ends_;  // by the range's first address
+};
+
+// These are never destroyed, because tensors may be freed after the destructors of statics.
+auto& pinned_ranges = *new PinnedRanges;
+auto& device_allocator = *new DeviceAllocator;
+
+struct PinnedAllocator : c10::Allocator {
+  c10::DataPtr allocate(size_t size) override {
+    void* data = allocate_aligned(size);
+    pinned_ranges.add(data, std::max<size_t>(size, 1));
+    return {data, data, release, Device(at::kCPU)};
+  }
+  void copy_data(void* target, const void* source, size_t size) const override {
+    std::memcpy(target, source, size);
+  }
+
+ private:
+  static void release(void* data) {
+    pinned_ranges.remove(data);
+    std::free(data);
+  }
+};
+
+auto& pinned_allocator = *new PinnedAllocator;
+
+void resize_storage(c10::StorageImpl* storage, size_t size) {
+  c10::DeviceGuard guard(storage->device());
+  c10::DataPtr fresh = device_allocator.allocate(size);
+  size_t kept = std::min(size, storage->nbytes());
+  if (kept > 0) {
+    device_allocator.copy_data(fresh.get(), storage->data(), kept);
+  }
+  storage->set_data_ptr_noswap(std::move(fresh));
+  storage->set_nbytes(size);
+}
+
+}  // namespace standin

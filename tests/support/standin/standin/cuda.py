@@ -1,0 +1,143 @@
+"""Supply what `torch.cuda` asks of a CUDA build. Above that, torch's own Python code runs."""
+
+import enum
+import types
+import uuid
+
+import torch
+
+import standin
+from standin.library import library
+
+resize_cpu_storage = torch.UntypedStorage.resize_
+
+
+class CudaError(enum.IntEnum):
+    success = 0
+    invalid_value = 1
+    host_memory_already_registered = 712
+    host_memory_not_registered = 713
+
+
+class Cudart:
+    """Stand for `torch.cuda.cudart()`."""
+
+    cudaError = CudaError
+
+    def cudaGetErrorString(self, error):
+        return CudaError(error).name.replace("_", " ")
+
+    def cudaHostRegister(self, address, size, flags):
+        if not address or not size:
+            return CudaError.invalid_value
+        if not library.standin_pin(address, size):
+            return CudaError.host_memory_already_registered
+        return CudaError.success
+
+    def cudaHostUnregister(self, address):
+        if not library.standin_unpin(address):
+            return CudaError.host_memory_not_registered
+        return CudaError.success
+
+    def cudaMemGetInfo(self, device):
+        return torch.accelerator.get_memory_info(device)
+
+
+class Stream(torch.Stream):
+    def __new__(cls, device=None, priority=0):
+        index = torch.cuda._get_device_index(device, optional=True)
+        return super().__new__(cls, device=torch.device("cuda", index))
+
+
+class Event(torch.Event):
+    def __new__(cls, enable_timing=False, blocking=False, interprocess=False):
+        return super().__new__(cls, "cuda", enable_timing=enable_timing)
+
+
+def initialize():
+    count = library.standin_count_devices()
+    if count == 0:
+        raise RuntimeError("No CUDA GPUs are available")
+    generators = tuple(torch.Generator(f"cuda:{device}") for device in range(count))
+    for device, generator in enumerate(generators):
+        library.standin_set_default_generator(device, generator._cdata)
+    torch.cuda.default_generators = generators
+
+
+def set_device(device):
+    torch.cuda._lazy_init()
+    if device >= library.standin_count_devices():
+        raise RuntimeError("CUDA error: invalid device ordinal")
+    library.standin_set_device(device)
+
+
+def exchange_device(device):
+    if device < 0:
+        return -1
+    previous = library.standin_get_device()
+    set_device(device)
+    return previous
+
+
+def describe_device(device):
+    return types.SimpleNamespace(
+        name="Stand-in GPU",
+        major=9,
+        minor=0,
+        total_memory=torch._C._accelerator_getMemoryInfo(device)[1],
+        multi_processor_count=132,
+        uuid=uuid.UUID(int=standin.physical(device)),
+    )
+
+
+def create_storage(cls, *args, **options):
+    """Create a storage, as `torch.load` does. The CPU build's constructor knows no CUDA."""
+    device = torch.device(options.get("device") or "cpu")
+    if device.type != "cuda":
+        return torch._C.StorageBase.__new__(cls, *args, **options)
+    size = args[0] if args else 0
+    return torch.empty(size, dtype=torch.uint8, device=device).untyped_storage()
+
+
+def resize_storage(storage, size):
+    """Resize a storage. FSDP2 frees and regains the memory of parameters this way."""
+    if storage.device.type != "cuda":
+        return resize_cpu_storage(storage, size)
+    library.standin_resize_storage(storage._cdata, size)
+    return storage
+
+
+def install():
+    # The lambdas are for torch._dynamo, which needs a hashable function of its own for each name.
+    native = torch._C
+    native._cuda_init = initialize
+    native._cuda_getArchFlags = lambda: "sm_90"
+    native._cuda_getDeviceCount = lambda: library.standin_count_devices()
+    native._cuda_getDevice = lambda: library.standin_get_device()
+    native._cuda_setDevice = set_device
+    native._cuda_synchronize = lambda: torch.accelerator.synchronize()
+    native._cuda_getCurrentRawStream = lambda device: 0
+    native._cuda_memoryStats = lambda device: native._accelerator_getDeviceStats(device)
+    native._cuda_resetPeakMemoryStats = lambda device: native._accelerator_resetPeakStats(device)
+    native._cuda_resetAccumulatedMemoryStats = lambda device: None
+    native._cuda_emptyCache = lambda: None
+
+    # `torch.cuda` chose these when it was imported and found no CUDA.
+    cuda = torch.cuda
+    cuda._cudart = Cudart()
+    cuda._is_in_bad_fork = lambda: library.standin_is_in_bad_fork()
+    cuda._device_count_nvml = lambda: library.standin_count_devices_without_driver()
+    cuda._exchange_device = exchange_device
+    cuda._maybe_exchange_device = lambda device: exchange_device(device)
+    cuda._get_device_properties = describe_device
+
+    cuda.Stream = Stream
+    cuda.Event = Event
+    cuda.current_stream = lambda device=None: Stream(device)
+    cuda.default_stream = lambda device=None: Stream(device)
+    cuda.set_stream = lambda stream: None
+    cuda.is_current_stream_capturing = lambda: False
+
+    torch.version.cuda = "13.0"
+    torch.UntypedStorage.resize_ = resize_storage
+    torch.UntypedStorage.__new__ = create_storage

@@ -17,6 +17,7 @@ import logging
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import threading
 import time
@@ -69,6 +70,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_finish() -> None:
+    # Compile the stand-in GPU here, where it counts against no test's time limit.
+    gpus = sys.modules.get("tests.support.gpus")
+    if gpus is not None:
+        gpus.build_library()
     gc.freeze()  # or each full collection would look at torch and at all the tests again
 
 

@@ -21,7 +21,13 @@ def standin_env(count: int) -> dict[str, str]:
     inherited = os.environ.get("PYTHONPATH")
     if inherited:
         folders.append(inherited)
-    return {"PYTHONPATH": os.pathsep.join(folders), "PYTHON_STANDIN_GPUS": str(count)}
+    return {
+        "PYTHONPATH": os.pathsep.join(folders),
+        "PYTHON_STANDIN_GPUS": str(count),
+        # Where transformers finds a GPU, it would download compiled kernels for it.
+        "USE_HUB_KERNELS": "0",
+        "HF_HUB_OFFLINE": "1",
+    }
 
 
 @functools.cache

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 
 #include "memory.h"
 
@@ -91,3 +92,16 @@ TORCH_LIBRARY_IMPL(c10d, BackendSelect, library) {
 }
 
 }  // namespace standin
+
+namespace c10d {
+
+// DDP insists on a timer for its device. This one measures nothing.
+struct StandinTimer : Timer {
+  explicit StandinTimer(c10::Device) {}
+  std::optional<int64_t> measureDifference(Event start, Event end) override {
+    return std::nullopt;
+  }
+};
+C10_REGISTER_TYPED_CLASS(TimerRegistry, c10::kCUDA, StandinTimer)
+
+}  // namespace c10d

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
+from bench import offline
+
 
 class Worker:
     def take(self, data: Any = None) -> int:
@@ -50,6 +52,7 @@ def ours() -> Callable[[], Callable[..., Any]]:
 
 
 def theirs() -> Callable[[], Callable[..., Any]]:
+    offline.require_isolation()
     import ray
 
     ray.init(num_cpus=8, include_dashboard=False, _node_ip_address="127.0.0.1")
@@ -96,10 +99,9 @@ def main() -> None:
         return print(json.dumps(measure(globals()[sys.argv[1]])))
 
     def run(python: str, side: str) -> dict[str, float]:
-        out = subprocess.check_output(
-            ["env", "RAY_USAGE_STATS_ENABLED=0", python, "-m", "bench.worker_groups", side],
-            text=True,
-        )
+        # Ray must not see a network, and our side is measured under the same conditions.
+        command = offline.wrap([python, "-m", "bench.worker_groups", side])
+        out = subprocess.check_output(command, text=True)
         return json.loads(next(line for line in out.splitlines() if line.startswith("{")))
 
     turns = [(run(sys.executable, "ours"), run(sys.argv[1], "theirs")) for _ in range(3)]

@@ -1,0 +1,40 @@
+"""The network namespace in which the benchmarks start Ray."""
+
+import subprocess
+import sys
+
+from bench import offline
+from tests.support.job import ROOT
+from tests.support.needs import need_root
+
+
+def run_offline(*command):
+    return subprocess.run(offline.wrap(command), cwd=ROOT, capture_output=True, text=True)
+
+
+def test_a_command_has_loopback_and_no_route():
+    need_root()
+    program = """if True:
+        import socket
+        from pathlib import Path
+
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            socket.create_connection(server.getsockname()).close()
+        print(Path("/proc/net/route").read_text().splitlines()[1:])
+        print(Path.home().joinpath("ray_bootstrap_config.yaml").exists())
+    """
+    done = run_offline(sys.executable, "-c", program)
+    assert done.stdout.splitlines() == ["[]", "True"], done.stderr
+
+
+def test_ray_is_not_started_where_there_is_a_network():
+    need_root()
+    # The network of this test is a cable whose both ends lie in the namespace.
+    script = f"""
+        ip link add left up type veth peer name right
+        ip address add 10.88.0.1/24 dev left
+        {sys.executable} -m bench.worker_groups theirs
+    """
+    done = run_offline("sh", "-ec", script)
+    assert done.returncode == 1
+    assert "start it by `python -m bench.offline`" in done.stderr

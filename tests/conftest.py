@@ -3,14 +3,13 @@
 An autouse guard looks at this process before and after each test: asyncio tasks, threads, sockets, child
 processes, runtime directories, shared memory. What is new and does not go away within a moment fails the test
 that made it. Asynchronous unit tests also fail when code of the package blocks the event loop (`blockbuster`);
-integration tests may block, since they are made of waiting. A test that must block says so with
+tests of real processes may block, since they are made of waiting. A test that must block says so with
 `@pytest.mark.may_block`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import inspect
 import logging
@@ -26,8 +25,10 @@ from pathlib import Path
 
 import pytest
 from blockbuster import BlockBuster
+from hypothesis import HealthCheck, settings
 
 from tests.support.fixtures import launch, shell, write
+from tests.support.folders import TIMEOUTS, find_folder, starts_processes
 from tests.support.hosts import hosts, testbed
 from tests.support.processes import (
     Process,
@@ -40,8 +41,6 @@ from tests.support.s3 import s3, s3_server
 
 __all__ = ["hosts", "launch", "s3", "s3_server", "shell", "testbed", "write"]
 
-_FOLDERS_OF_REAL_PROCESSES = {"smoke", "integration", "hosts", "examples", "gpu"}
-
 _GRACE_S = float(os.environ.get("RUNTIME_TEST_GRACE_S", "5.0"))
 """How long threads, sockets and children that are on their way out may take."""
 
@@ -52,14 +51,11 @@ _HELPERS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver")
 """Children that the standard library starts once and keeps until the interpreter ends."""
 
 
-with contextlib.suppress(ImportError):  # the simulator's environment has none
-    from hypothesis import HealthCheck, settings
-
-    # The same cases in each run, however slow the machine is; `--hypothesis-profile=default` tries others.
-    settings.register_profile(
-        "seeded", derandomize=True, deadline=None, suppress_health_check=list(HealthCheck)
-    )
-    settings.load_profile("seeded")
+# The same cases in each run, however slow the machine is. `--hypothesis-profile=default` tries others.
+settings.register_profile(
+    "seeded", derandomize=True, deadline=None, suppress_health_check=list(HealthCheck)
+)
+settings.load_profile("seeded")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -67,6 +63,12 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # and nohup this one
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 asks no server but the test's
     config.addinivalue_line("markers", "may_block: this asynchronous test may block its event loop")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for test in filter(starts_processes, items):
+        if test.get_closest_marker("timeout") is None:
+            test.add_marker(pytest.mark.timeout(TIMEOUTS[find_folder(test)]))
 
 
 def pytest_collection_finish() -> None:
@@ -174,15 +176,7 @@ async def _no_task_left() -> AsyncIterator[None]:
 def _may_block(node: pytest.Item) -> bool:
     if node.get_closest_marker("may_block") is not None:
         return True
-    return _find_folder(node) in _FOLDERS_OF_REAL_PROCESSES
-
-
-def _find_folder(node: pytest.Item) -> str | None:
-    """Return the name of the folder below `tests/` that holds a test."""
-    tests = Path(__file__).parent
-    if not node.path.is_relative_to(tests):
-        return None
-    return node.path.relative_to(tests).parts[0]
+    return starts_processes(node)
 
 
 def _lasts(thread: threading.Thread) -> bool:

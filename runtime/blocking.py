@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from runtime import gpu
 from runtime.aio import background
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.peer import context
@@ -61,6 +62,7 @@ class _DaemonThreads(concurrent.futures.ThreadPoolExecutor):
             if not future.set_running_or_notify_cancel():
                 return
             try:
+                gpu.follow()
                 result = fn(*args, **kwargs)
             except BaseException as error:  # noqa: BLE001 - it is the result
                 future.set_exception(error)

@@ -58,6 +58,13 @@ class Dataset:
 
 
 @dataclass(frozen=True)
+class ProcessGroup:
+    """How long the ranks of a process group have to meet and to connect."""
+
+    start_timeout_s: int = 600
+
+
+@dataclass(frozen=True)
 class LogSpec:
     """Which records are written: those of at least `level`, by logger name where `modules` says so."""
 
@@ -75,6 +82,7 @@ class Config:
     source: str = ""
     storage: Storage = field(default_factory=Storage)
     dataset: Dataset = field(default_factory=Dataset)
+    process_group: ProcessGroup = field(default_factory=ProcessGroup)
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Config:
@@ -139,6 +147,7 @@ _SECTIONS: dict[str, dict[str, type | tuple[str, ...]]] = {
         "compression": ("none", "gzip", "zstd", "lz4"),
     },
     "dataset": {"default_shard_size": int, "prefetch_shards": int},
+    "process_group": {"start_timeout_s": int},
     "storage": {
         "backend": ("local", "s3"),
         **dict.fromkeys(("path", "bucket", "region", "endpoint_url"), str),
@@ -159,6 +168,7 @@ def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
         source=source,
         dataset=Dataset(**values["dataset"]),
         storage=Storage(**values["storage"]),
+        process_group=ProcessGroup(**values["process_group"]),
     )
     problems += _contradictions(config)
     try:

@@ -1,196 +1,185 @@
-"""`torch.distributed` for elastic roles: the node check, the default process group, its end.
+"""Makes the default process group of `torch.distributed`, for elastic roles and worker groups.
 
-What torchrun leaves to each script is done here before a function or class entry runs, unless the role
-says no: choose the device, meet the other ranks (`env://`), and find out with a small matmul and a small
-all-reduce whether this node computes and talks. Every step is bounded, and a failure names the rank and
-the host. torch is imported only when something of this was asked for.
+On GPUs the group has gloo for CPU tensors and NCCL for CUDA tensors. It is connected before user
+code sees it, within a time limit: torch's own watchdog does not notice when NCCL hangs as it
+connects.
 
-What a worker computes on is decided here, too, in the worker itself: the launcher's machine may have
-other devices, or none.
+`device_id` is not passed to torch. With it, `DeviceMesh` makes sub-groups by `split_group`, which
+has open faults for groups that also have gloo (pytorch#145376, pytorch#192106).
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from concurrent.futures import Future
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TypeVar
 
+from runtime import gpu
+from runtime.config import read_config
 from runtime.errors import RendezvousError, RuntimeFault
-
-if TYPE_CHECKING:
-    from runtime.job import JobSpec
-    from runtime.plan.plan import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
-_CHECK_S = 60.0
+T = TypeVar("T")
+
+_GPU_BACKEND = "cpu:gloo,cuda:nccl"
+_WARN_AFTER_S = 60.0
 _DESTROY_S = 5.0
-_MATMUL_SIZE = 256
+_LIMIT_SETTING = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
+
+_has_begun = threading.Event()
+"""Set while `create` runs, and after it has failed."""
 
 
-@contextlib.contextmanager
-def opened(spec: WorkerSpec) -> Iterator[None]:
-    """Set up what `spec` asks for around a block; the group is destroyed only after a good end: when
-    this rank fails, others may be inside of a collective, and waiting for them would hide the failure.
+def create(who: str, *, on_gpu: bool) -> None:
+    """Form the default group from `RANK`, `WORLD_SIZE`, `MASTER_ADDR` and `MASTER_PORT`.
 
-    Raises `RendezvousError` when the ranks do not come together, `RuntimeFault` when the check fails.
+    With `on_gpu`, NCCL connects on the calling thread's GPU. `who` names this rank in messages.
+    Raises `RendezvousError`.
     """
-    if not (spec.init_process_group or spec.node_check):
-        if spec.job.roles[spec.info.role].rank_based_gpu_selection:
-            _choose_device(spec)
-        yield
-        return
-    device = _choose_device(spec)
-    if device == "cpu" and spec.job.device_type == "GPU":
-        logger.warning(
-            '%s computes on the CPU: device_type = "GPU", but torch finds none', _where(spec)
-        )
-    if spec.node_check:
-        _check_matmul(spec, device)
-    if spec.init_process_group:
-        _init(spec, device)
-        if spec.node_check:
-            _check_all_reduce(spec, device)
-    try:
-        yield
-    except SystemExit as end:
-        if not end.code:
-            _destroy(_DESTROY_S)
-        raise
-    _destroy(_DESTROY_S)
+    if _has_begun.is_set():
+        raise RendezvousError(f"{who} has failed to form the process group before: restart it")
+    limit_s = read_config().process_group.start_timeout_s
+    start = _Start(who, limit_s, on_gpu=on_gpu)
+    _has_begun.set()
+    start.run()
+    _has_begun.clear()
 
 
-def device_type(job: JobSpec) -> Literal["CPU", "GPU"]:
-    """What this process computes on: what the job says, else GPUs where there are some. torch is asked
-    where it is loaded, and not loaded for this."""
-    if job.device_type is not None:
-        return job.device_type
-    if (torch := sys.modules.get("torch")) is not None:
-        found = bool(torch.cuda.is_available())
-    else:
-        from runtime.launcher.around import gpu_count  # few ask, and most of them have torch
-
-        found = gpu_count() > 0
-    return "GPU" if found else "CPU"
+def is_member() -> bool:
+    """Tell whether this process is in a default group, or on its way into one."""
+    is_initialized = getattr(sys.modules.get("torch.distributed"), "is_initialized", None)
+    return _has_begun.is_set() or (is_initialized is not None and bool(is_initialized()))
 
 
-def use_device(spec: WorkerSpec) -> None:
-    """Make the calling thread use this rank's GPU; nothing where there is none or no torch. Workers of simple
-    roles are no ranks of one host: all their threads begin on the first device that they see, unless the role says
-    `rank_based_gpu_selection`."""
-    role = spec.job.roles[spec.info.role]
-    if role.rank_based_gpu_selection or ("torch" in sys.modules and role.kind == "elastic"):
-        _choose_device(spec)
-
-
-def _choose_device(spec: WorkerSpec) -> str:
-    import torch
-
-    if spec.job.device_type == "CPU" or not torch.cuda.is_available():
-        return "cpu"
-    # Fewer visible devices than ranks of the host: each rank was given its own, as number 0.
-    index = spec.info.local_rank % torch.cuda.device_count()
-    torch.cuda.set_device(index)
-    return f"cuda:{index}"
-
-
-def _where(spec: WorkerSpec) -> str:
-    return f"{spec.info.name} on {spec.info.host}"
-
-
-def _init(spec: WorkerSpec, device: str) -> None:
-    import torch.distributed as dist
-
-    backend = "gloo" if device == "cpu" else "cpu:gloo,cuda:nccl"
-    options: dict[str, Any] = {}
-    if device != "cpu":
-        import torch
-
-        options["device_id"] = torch.device(device)
-    try:
-        # Given to `init_process_group`, the limit of the start would be that of every collective, too.
-        limit = timedelta(seconds=spec.start_timeout_s)
-        store, rank, size = next(dist.rendezvous("env://", timeout=limit))  # type: ignore[attr-defined]
-        store.set_timeout(dist.default_pg_timeout)
-        store = dist.PrefixStore("default_pg", store)  # type: ignore[attr-defined]
-        dist.init_process_group(backend, store=store, rank=rank, world_size=size, **options)
-    except (RuntimeError, ValueError) as error:  # torch's own errors are RuntimeErrors
-        master = f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
-        raise RendezvousError(
-            f"{_where(spec)} could not form the process group ({backend}, {spec.info.world_size} ranks, "
-            f"master {master}, limit {spec.start_timeout_s:g} s): {error}"
-        ) from error
-
-
-def _check_matmul(spec: WorkerSpec, device: str) -> None:
-    """Multiply by a permutation: the right answer is known exactly, whatever the hardware's rounding.
-
-    The entry's module may have chosen a low precision, so the numbers are such that bfloat16 holds them."""
-    import torch
-
-    limit = min(_CHECK_S, spec.start_timeout_s)
-    found: list[bool] = []
-
-    def multiply() -> None:
-        n = _MATMUL_SIZE
-        values = torch.arange(n * n, dtype=torch.float32, device=device).reshape(n, n) % 251
-        swap = torch.eye(n, dtype=torch.float32, device=device).flip(0)
-        found.append(bool(torch.equal(swap @ values, values.flip(0))))
-
-    _ends_within(limit, "runtime-node-check", multiply)
-    if found != [True]:
-        what = "gave a wrong result" if found else f"failed or took longer than {limit:g} s"
-        raise RuntimeFault(f"node check: a matmul on {device} {what} in {_where(spec)}")
-
-
-def _check_all_reduce(spec: WorkerSpec, device: str) -> None:
-    import torch
-    import torch.distributed as dist
-
-    limit = min(_CHECK_S, spec.start_timeout_s)
-    size, rank = dist.get_world_size(), dist.get_rank()
-    value = torch.full((1024,), rank + 1, dtype=torch.int64, device=device)
-    try:
-        work = dist.all_reduce(value, async_op=True)
-        if work is not None:
-            work.wait(timedelta(seconds=limit))
-    except RuntimeError as error:
-        raise RendezvousError(
-            f"node check: the all-reduce of {size} ranks failed in {_where(spec)} "
-            f"(limit {limit:g} s): {error}"
-        ) from error
-    expected = size * (size + 1) // 2
-    if not bool((value == expected).all()):
-        raise RuntimeFault(
-            f"node check: the all-reduce gave a wrong result in {_where(spec)}: "
-            f"{value[0].item()} instead of {expected}"
-        )
-
-
-def _destroy(limit: float) -> None:
+def destroy() -> None:
+    """Destroy the default group if there is one. Give up after a few seconds, with a warning."""
     import torch.distributed as dist
 
     if not dist.is_available() or not dist.is_initialized():
-        return  # the program did it itself
+        return
+    try:
+        run_on_thread("runtime-destroy-group", dist.destroy_process_group).result(_DESTROY_S)
+    except TimeoutError:
+        logger.warning("destroying the process group took longer than %g s; going on", _DESTROY_S)
+    except RuntimeError as error:
+        logger.warning("destroying the process group failed: %s", error)
 
-    def destroy() -> None:
+
+def run_on_thread(name: str, work: Callable[[], T]) -> Future[T]:
+    """Start `work`, which may hang in C code, on a daemon thread that has the caller's GPU."""
+    future: Future[T] = Future()
+    work_on_gpu = gpu.carry(work)
+
+    def run() -> None:
         try:
-            dist.destroy_process_group()
-        except RuntimeError as error:
-            logger.warning("destroying the process group failed: %s", error)
+            future.set_result(work_on_gpu())
+        except Exception as error:  # noqa: BLE001 - whoever waits for the future raises it
+            future.set_exception(error)
 
-    if not _ends_within(limit, "runtime-destroy-group", destroy):
-        logger.warning("destroying the process group took longer than %g s; going on", limit)
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return future
 
 
-def _ends_within(limit: float, name: str, work: Callable[[], None]) -> bool:
-    """Call `work` on a thread that nobody waits for longer than `limit` seconds."""
-    thread = threading.Thread(target=work, name=name, daemon=True)
-    thread.start()
-    thread.join(limit)
-    return not thread.is_alive()
+def check_all_reduce(who: str, device: str, size: int) -> None:
+    """All-reduce `size` numbers on `device`. Raises `RuntimeFault` if the sums are wrong."""
+    import torch
+    import torch.distributed as dist
+
+    values = torch.full((size,), dist.get_rank() + 1, dtype=torch.int64, device=device)
+    dist.all_reduce(values)
+    world_size = dist.get_world_size()
+    expected = world_size * (world_size + 1) // 2
+    # Reading the result waits for the GPU.
+    wrong = [value for value in values.tolist() if value != expected]
+    if wrong:
+        raise RuntimeFault(
+            f"an all-reduce on {device} gave a wrong result in {who}: "
+            f"{wrong[0]} instead of {expected}"
+        )
+
+
+class _Start:
+    """One rank's way into the group. It knows which step it is in, and what to check there."""
+
+    def __init__(self, who: str, limit_s: float, *, on_gpu: bool) -> None:
+        self._who = who
+        self._limit_s = limit_s
+        self._on_gpu = on_gpu
+        self._backend = _GPU_BACKEND if on_gpu else "gloo"
+        self._master = f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
+        self._step = f"meeting the other ranks at {self._master}"
+        self._advice = (
+            "Check that all ranks are running and have come this far, and that no firewall "
+            "closes that port. --iface chooses another network."
+        )
+
+    def run(self) -> None:
+        """Take all steps on another thread, and wait for them within the limit."""
+        steps = run_on_thread("runtime-process-group", self._take_steps)
+        try:
+            self._wait_for(steps)
+        except TimeoutError:
+            raise self._build_error(
+                f"after {self._limit_s:g} s ({_LIMIT_SETTING}) it is still {self._step}"
+            ) from None
+        except RuntimeFault:
+            raise
+        except (RuntimeError, ValueError) as error:  # torch's own errors are RuntimeErrors
+            reason = str(error).strip().rstrip(".")
+            raise self._build_error(f"it failed while {self._step}: {reason}") from error
+
+    def _wait_for(self, steps: Future[None]) -> None:
+        if self._limit_s <= _WARN_AFTER_S:
+            return steps.result(self._limit_s)
+        try:
+            return steps.result(_WARN_AFTER_S)
+        except TimeoutError:
+            # One line for each host is enough.
+            if os.environ.get("LOCAL_RANK", "0") == "0":
+                logger.warning(
+                    "%s is still %s, and gives up after %g s. %s",
+                    self._who,
+                    self._step,
+                    self._limit_s,
+                    self._advice,
+                )
+        return steps.result(self._limit_s - _WARN_AFTER_S)
+
+    def _take_steps(self) -> None:
+        import torch.distributed as dist
+
+        # A limit given to `init_process_group` would be that of every later collective, too.
+        timeout = max(timedelta(seconds=self._limit_s), dist.default_pg_timeout)
+        store, rank, size = next(dist.rendezvous("env://", timeout=timeout))  # type: ignore[attr-defined]
+        store.set_timeout(timeout)
+        store = dist.PrefixStore("default_pg", store)  # type: ignore[attr-defined]
+
+        self._step = "connecting to the other ranks with gloo"
+        self._advice = (
+            "Check that all ranks are running and have come this far, and that the hosts reach "
+            "each other on any port. --iface or GLOO_SOCKET_IFNAME chooses another network."
+        )
+        dist.init_process_group(self._backend, store=store, rank=rank, world_size=size)
+
+        if self._on_gpu:
+            self._step = "connecting to the other ranks with NCCL"
+            self._advice = (
+                "NCCL needs a different GPU for each rank, and open ports between the hosts. "
+                "Launch with -x NCCL_DEBUG=INFO to see what it tries, choose the network with "
+                "--iface, and run `peer-runtime check` on these hosts."
+            )
+            # NCCL connects at the first collective.
+            check_all_reduce(self._who, "cuda", size=1)
+
+    def _build_error(self, what_happened: str) -> RendezvousError:
+        ranks = os.environ.get("WORLD_SIZE")
+        return RendezvousError(
+            f"{self._who} could not form the process group ({self._backend}, {ranks} ranks): "
+            f"{what_happened}. {self._advice}"
+        )

@@ -5,7 +5,7 @@ thread, with streams, environment and directory in place; it returns the exit co
 interpreter exit does for a program (threads joined, exit handlers run, files flushed) has happened by
 then, so the caller may end the process at once.
 
-How entries are found, called and told about is `entrypoint.py`'s; the process group `process_group.py`'s;
+How entries are found, called and told about is `entrypoint.py`'s; GPU and process group `rank_setup.py`'s;
 the node `node.py`'s and, on its own thread, `blocking.py`'s.
 """
 
@@ -25,7 +25,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime import debugging, entrypoint, process_group
+from runtime import debugging, entrypoint, gpu, rank_setup
 from runtime.errors import Closed, MisuseError
 from runtime.given import whole
 from runtime.job import ActorInfo, JobInfo
@@ -83,7 +83,7 @@ class Worker:
             config: Any = job.config
             if isinstance(config, bytes):
                 config = pickle.loads(config)
-            kind = process_group.device_type(job)
+            kind = rank_setup.find_device_type(job)
             self._job_info = JobInfo(job.name, self._spec.job_id, config, kind)
         return self._job_info
 
@@ -195,8 +195,7 @@ class _HandlerRunner:
     Which of the two is known when the entry has been loaded; calls that come before that wait.
     """
 
-    def __init__(self, prepare: Callable[[], None]) -> None:
-        self._prepare = prepare
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._thread: ThreadRunner | None = None
@@ -214,7 +213,7 @@ class _HandlerRunner:
 
         with self._lock:
             if self._thread is None:
-                self._thread = ThreadRunner("runtime-handlers", prepare=self._prepare)
+                self._thread = ThreadRunner("runtime-handlers")
                 while not self._queue.empty():
                     if (work := self._queue.get()) is not None:
                         self._thread.submit(work)
@@ -250,9 +249,12 @@ class _UserLoop:
         if not inspect.iscoroutine(result):
             return result
         import asyncio
+        from concurrent.futures import ThreadPoolExecutor
 
         if self._runner is None:
             self._runner = asyncio.Runner()
+            executor = ThreadPoolExecutor(thread_name_prefix="asyncio", initializer=gpu.follow)
+            self._runner.get_loop().set_default_executor(executor)
         return self._runner.run(result)
 
     def close(self) -> None:
@@ -269,8 +271,7 @@ class _Run:
         self._loaded = False
         """The entry has been found, imported and checked. What fails before that is never restarted."""
         self._reported: BaseException | None = None
-        self._use_device = partial(process_group.use_device, self._spec)
-        self._handlers = _HandlerRunner(self._use_device)
+        self._handlers = _HandlerRunner()
         self._peer: BlockingNode | None = None
         self._to_declare: set[str] = set()
         self._user_loop = _UserLoop()
@@ -311,7 +312,7 @@ class _Run:
         context.on_first_use(self._start_for_program)
         if not program.own_node:
             method.listen(self._declared)
-        with process_group.opened(self._spec), self._ending_with_job():
+        with rank_setup.prepare_rank(self._spec), self._ending_with_job():
             entrypoint.run_program(program)
 
     def join_from_program(self, rpc_names: frozenset[str]) -> None:
@@ -338,6 +339,7 @@ class _Run:
         with self._starting:
             if context.installed() is not None:
                 return
+            gpu.adopt()
             peer = self._begin_node()
             peer.start(self._spec.start_timeout_s)
             method.listen(self._declared)
@@ -351,6 +353,7 @@ class _Run:
         if self._peer is None or not self._peer.running:
             self._start_for_program()  # which comes back here, for each function defined so far
             return
+        gpu.adopt()
         self._peer.node.endpoint.export_function(function)
         self._to_declare.discard(function.__name__)
         self._join_when_declared()
@@ -364,9 +367,8 @@ class _Run:
             from runtime.blocking import BlockingNode
             from runtime.node import Node
 
-            make = partial(
-                Node.from_spec, self._spec, runner=self._handlers, prepare=self._use_device
-            )
+            prepare = rank_setup.HandlerGpu(self._spec).enter
+            make = partial(Node.from_spec, self._spec, runner=self._handlers, prepare=prepare)
             self._peer = BlockingNode(make, on_failure=self._handlers.stop)
         self._peer.begin()
         return self._peer
@@ -394,9 +396,7 @@ class _Run:
             peer.run(peer.node.control.ask("actors", {"op": "serves"}))
         for function in method.rpc_functions(loaded.module):
             endpoint.export_function(function)
-        with process_group.opened(spec):
-            if spec.init_process_group or spec.job.roles[spec.info.role].rank_based_gpu_selection:
-                peer.call_soon(self._use_device)  # `async def` handlers run there
+        with rank_setup.prepare_rank(spec):
             if is_class:
                 self._run_instance(loaded.callable(), peer)
                 return
@@ -413,7 +413,9 @@ class _Run:
         if not serves:
             self._handlers.use_thread()
         try:
+            gpu.adopt()
             self._call_if_there(instance, "setup")
+            gpu.adopt()
             if serves and not endpoint.exported() and not peer.run(peer.node.control.owned_names()):
                 raise MisuseError(
                     f"entry {self._spec.entry.target!r} has neither run() nor an @rpc method, and owns no "

@@ -19,6 +19,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
+from runtime import gpu
 from runtime.cluster import session
 from runtime.dataflow import remote
 from runtime.dataflow.contexts import Wiring, settle
@@ -89,7 +90,8 @@ class Dispatcher:
         if self.status == "created":
             self.status, self._begun = "running", time.monotonic()
             run = partial(settle, self._done, self._run)
-            threading.Thread(target=run, name=f"pipeline {self.id}", daemon=False).start()
+            name = f"pipeline {self.id}"
+            threading.Thread(target=gpu.carry(run), name=name, daemon=False).start()
 
     def wait(self, timeout: float | None = None) -> Result:
         """Raises `DataflowError`, and `Timeout` while it goes on. Ctrl-C ends it."""

@@ -21,6 +21,7 @@ from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple
 
+from runtime import gpu
 from runtime.blocking import Aside
 from runtime.dataflow.contexts import NoService, ServiceContext, TaskContext, settle
 from runtime.dataflow.graph import SOURCES
@@ -85,7 +86,7 @@ class _Task:
     def start(self) -> None:
         """Run it on a thread."""
         name = f"{self.ctx.name}-{self.ctx.parallel_index}"
-        self._thread = threading.Thread(target=self.run, name=name, daemon=True)
+        self._thread = threading.Thread(target=gpu.carry(self.run), name=name, daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -201,7 +202,8 @@ class _Task:
             except Exception as error:  # noqa: BLE001 - it is raised by `submit`
                 self._fail(error)
 
-        threading.Thread(target=run, name=f"beside {self.ctx.name}", daemon=True).start()
+        name = f"beside {self.ctx.name}"
+        threading.Thread(target=gpu.carry(run), name=name, daemon=True).start()
 
 
 class BaseTask(_Task):

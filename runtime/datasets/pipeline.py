@@ -11,6 +11,7 @@ from itertools import chain, islice
 from queue import SimpleQueue
 from typing import Any
 
+from runtime import gpu
 from runtime.checkpoint.lane import Lane, side_by_side
 from runtime.datasets.cursors import Task
 from runtime.datasets.formats import FORMATS
@@ -105,7 +106,8 @@ def _prefetched(source: Iterator[Any], count: int) -> Marked:
         except BaseException as error:  # noqa: BLE001 - the consumer raises it
             made.put(error)
 
-    (thread := threading.Thread(target=make, name="runtime-prefetch", daemon=True)).start()
+    thread = threading.Thread(target=gpu.carry(make), name="runtime-prefetch", daemon=True)
+    thread.start()
     try:
         while not isinstance(pair := made.get(), BaseException):
             wanted.release()

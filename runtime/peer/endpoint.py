@@ -71,7 +71,7 @@ class Endpoint(Service):
 
     `directory` (given here or set before `start`) finds actors by name; without one, calls need a
     `PeerAddress`. `runner` runs plain handlers (default: a thread of the endpoint's own); `prepare` is
-    called first in each thread that the endpoint starts for them.
+    called before each of the user's handlers, on the thread that runs it.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Endpoint(Service):
         self.export, self.retract = self._exports.add, self._exports.remove
         self.exported = self._exports.names
         self.export(PING, _ping)
-        self._own_runner = None if runner else ThreadRunner("rpc-handlers", prepare=prepare)
+        self._own_runner = None if runner else ThreadRunner("rpc-handlers")
         self._plain_runner: PlainRunner = runner or self._own_runner  # type: ignore[assignment]
         self._prepare = prepare
         self._rejected: Counter[str] = Counter()

@@ -134,6 +134,8 @@ class Execution:
         (body, buffers), call.parcel = call.parcel, None
         if call.exported.raw:
             return call.exported.function(codec.Encoded(body, buffers))
+        if self._prepare is not None and not call.exported.is_internal:
+            self._prepare()
         try:
             args, kwargs = codec.decode_arguments(body, buffers, pickle=call.exported.pickle)
         except WireError as error:
@@ -225,7 +227,7 @@ class Execution:
             return self.plain, self._runner
         if name not in self._pools:
             self._lanes[name] = Lane(count)
-            self._pools[name] = ThreadRunner(f"rpc-{name}", threads=count, prepare=self._prepare)
+            self._pools[name] = ThreadRunner(f"rpc-{name}", threads=count)
         return self._lanes[name], self._pools[name]
 
     def _run_plain(self, lane: Lane, call: Incoming) -> None:

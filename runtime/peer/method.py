@@ -284,6 +284,11 @@ class Exported(NamedTuple):
     thread: bool = True
     """False: a plain function that runs on the peer loop."""
 
+    @property
+    def is_internal(self) -> bool:
+        """Tell whether the method belongs to the runtime, not to the user."""
+        return self.name.startswith(_HIDDEN)
+
 
 class Exports:
     """What a process exposes, by name. `owner` appears in texts ("evaluator-0")."""
@@ -351,7 +356,7 @@ class Exports:
 
     def names(self) -> list[str]:
         """What is exposed to users, sorted."""
-        return sorted(name for name in self._methods if not name.startswith(_HIDDEN))
+        return sorted(name for name, method in self._methods.items() if not method.is_internal)
 
     def _unknown(self, name: str) -> NotExposedError:
         names = self.names()

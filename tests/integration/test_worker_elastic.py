@@ -184,21 +184,18 @@ def test_a_group_that_cannot_form_names_the_rank_and_its_host(write: Write, laun
         "app.py",
         """
         import os
-        from dataclasses import replace
-        from runtime import process_group, current_worker
+        if os.environ["RANK"] == "1":
+            os.environ["MASTER_PORT"] = "1"
         def run():
-            worker = current_worker()
-            if worker.actor_info.rank == 1:
-                os.environ["MASTER_PORT"] = "1"
-            spec = replace(worker._spec, init_process_group=True, start_timeout_s=3.0)
-            with process_group.opened(spec):
-                print("formed")
+            print("formed")
         """,
     )
-    write("job.toml", _role("trainer", "run", setup=False, check=False))
+    write("job.toml", _role("trainer", "run", check=False))
+    write("runtime.toml", "[process_group]\nstart_timeout_s = 3")
     job = launch("--job", "job.toml")
     assert job.wait() == 1
     assert re.search(r"trainer-[01] on \S+ could not form the process group", job.err), (
         job.describe()
     )
+    assert "still meeting the other ranks" in job.err
     assert "formed" not in job.out

@@ -47,7 +47,7 @@ def test_an_empty_variable_says_nothing() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[cordinator]\nx = 1", "runtime.toml: cordinator: unknown section (did you mean coordinator?); allowed are [coordinator], [checkpoint], [dataset], [storage]"),
+        ("[cordinator]\nx = 1", "runtime.toml: cordinator: unknown section (did you mean coordinator?); allowed are [coordinator], [checkpoint], [dataset], [process_group], [storage]"),
         ("checkpoint = 1", "runtime.toml: checkpoint: must be a section, [checkpoint]"),
         ("[checkpoint]\nkeep_last = 1", "runtime.toml: [checkpoint] keep_last: unknown key (did you mean keep_last_n?); allowed are interval_steps, keep_last_n, compression"),
         ("[checkpoint]\nkeep_last_n = 0", "runtime.toml: [checkpoint] keep_last_n = 0: must be a whole number of at least 1"),

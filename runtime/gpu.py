@@ -1,0 +1,98 @@
+"""Keeps the threads of a process on the GPU of its rank.
+
+CUDA's current device belongs to a thread, and is 0 in every new one. A thread that is left there
+puts "cuda" tensors on the GPU of another rank. So the process selects its GPU once, and each thread
+that runs user code follows that choice.
+
+Devices are numbered as torch numbers them, within `CUDA_VISIBLE_DEVICES`. Only `select` imports
+torch or starts CUDA.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _Process:
+    selected: int | None = None
+
+
+class _Thread(threading.local):
+    followed: int | None = None
+
+
+_process = _Process()
+_thread = _Thread()
+
+
+def is_cuda_started() -> bool:
+    """Tell whether torch has initialised CUDA in this process."""
+    # Another thread may be half way through the import of torch.
+    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", None)
+    return is_initialized is not None and bool(is_initialized())
+
+
+def get_current() -> int | None:
+    """Return the calling thread's GPU, or None if CUDA has not been started."""
+    if not is_cuda_started():
+        return None
+    index: int = sys.modules["torch"].cuda.current_device()
+    return index
+
+
+def get_selected() -> int | None:
+    """Return the GPU of this process, or None if it has selected none."""
+    return _process.selected
+
+
+def select(index: int) -> None:
+    """Make `index` the GPU of this process and of the calling thread. This starts CUDA."""
+    import torch
+
+    torch.cuda.set_device(index)
+    _process.selected = index
+    _thread.followed = index
+
+
+def adopt() -> None:
+    """Make the GPU that user code has set on the main thread the GPU of this process."""
+    if threading.current_thread() is not threading.main_thread():
+        return
+    index = get_current()
+    # Device 0 is also what a thread has that has not chosen yet.
+    if index or (index == 0 and _process.selected is not None):
+        _process.selected = index
+
+
+def follow() -> None:
+    """Put the calling thread on the GPU of this process, if one is selected.
+
+    A thread is moved once for each selection, so user code that moves it again is respected. The
+    main thread is where selections come from, and is never moved.
+    """
+    index = _process.selected
+    if index is None or index == _thread.followed:
+        return
+    if threading.current_thread() is not threading.main_thread():
+        sys.modules["torch"].cuda.set_device(index)
+    _thread.followed = index
+
+
+def carry(target: Callable[P, T]) -> Callable[P, T]:
+    """Wrap the target of a new thread so that it runs on the GPU of the calling thread."""
+    index = get_current()
+    if not index:
+        # The new thread is on device 0 already. Setting that would create a context there.
+        return target
+
+    def run_on_gpu(*args: P.args, **kwargs: P.kwargs) -> T:
+        sys.modules["torch"].cuda.set_device(index)
+        return target(*args, **kwargs)
+
+    return run_on_gpu

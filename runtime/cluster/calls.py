@@ -19,6 +19,11 @@ from runtime.peer.outgoing import DEFAULT, Outgoing
 
 _LAST_LINES_S, _AFTER_DEATH_S, _AFTER_ERROR_S = 0.3, 0.5, 5.0
 _SHOWN = 4
+_STEPS_OF_THE_START = {
+    "group.load": "loading the class",
+    "group.create": "the constructor",
+    "group.join": "forming the process group",
+}
 
 
 class Part(NamedTuple):
@@ -123,7 +128,7 @@ def is_death(error: Exception | None) -> bool:
 def failed(method: str, failures: list[Failure], more: str = "") -> WorkerFailureError:
     """Its cause is the first failure, and a death comes before what others have raised."""
     failures = sorted(failures, key=lambda failure: not is_death(failure.error))
-    what = "the constructor" if method == "group.create" else f"{method}()"
+    what = _STEPS_OF_THE_START.get(method, f"{method}()")
     ranks = ", ".join(map(str, sorted({failure.rank for failure in failures})))
     lines = [f"{what} of {failures[0].role} failed in rank {ranks}{more}"]
     by_cause: dict[str, Failure] = {}

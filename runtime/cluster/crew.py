@@ -18,8 +18,9 @@ from typing import Any
 
 from runtime.cluster import session
 from runtime.cluster.calls import Caller, MultiWorkerFuture, Part
-from runtime.cluster.virtual import Tied, VirtualCluster
+from runtime.cluster.virtual import VirtualCluster
 from runtime.control.public import blocking
+from runtime.control.roster import TiedBundles
 from runtime.errors import (
     Closed,
     MisuseError,
@@ -68,20 +69,21 @@ class Crew:
         self,
         name: str,
         cluster: VirtualCluster,
-        tied: list[Tied],
+        tied: list[TiedBundles],
         builder: WorkerBuilder,
         settings: dict[str, Any],
         restarts: int,
     ) -> None:
         self.name, self._cluster, self._tied, self._builder = name, cluster, tied, builder
         self._settings, self._restarts, self._node = settings, restarts, context.current()
-        placed = cluster.get_placement_groups()
+        placed = self._placed = list(cluster._placed)
         self.places = [
             (placed[node].node_rank, placed[node].gpu_ids[b : b + 1])
             for node, bundles in tied
             for b in bundles
         ]
         """By rank: its node of the job, and its GPU, if it has one."""
+        self._has_gpus = bool(placed[0].gpu_ids)
         self.agents = [session.agent_of(cluster._nodes[node]) for node, _ in self.places]
         self.caller, self.methods = Caller(name, self.agents), set[str]()
         self._lock, self._closed, self._died = threading.RLock(), False, threading.Event()
@@ -96,7 +98,7 @@ class Crew:
         """Start the processes."""
         env = self._settings["env_vars"]
         resource = Resource(
-            accelerator=len(self.places[0][1]),
+            accelerator=self._cluster.gpus_per_bundle if self._has_gpus else 0,
             extra={"memory_limit": memory_limit} if memory_limit else {},
         )
         role = RoleSpec(
@@ -117,7 +119,7 @@ class Crew:
             preload=(*preload, _HOST, "runtime.plan.by_value"),
         )
         request = addition(JobSpec(self.name, {self.name: role}))
-        request["roles"][0]["pinned"] = [[node, list(devices)] for node, devices in self.places]
+        request["roles"][0]["reservation"] = self._cluster._key
         session.ask(**request)
 
     def create(self, ranks: Sequence[int]) -> None:
@@ -127,19 +129,29 @@ class Crew:
         if len(ranks) == len(self.places):
             self._release_port()
             self._master = self._cluster.get_master_address_and_port(self._tied[0][0])
-        builder, settings = self._builder, self._settings | {"workers": self._workers()}
+        builder = self._builder
         kind = builder.entry.code or builder.entry.target
-        part = Part(ranks, (kind, builder.args, builder.kwargs, settings), {})
-        sent = self.caller.send("group.create", [part])
-        made = MultiWorkerFuture("group.create", sent, ranks, give_up=lambda _: True)
-        try:
-            self.methods.update(*made.result())
-        finally:
-            made.cancel()
+        settings = self._settings | {"workers": self._workers()}
+        # The arguments follow in a call of their own: unpickling them may import a module that
+        # starts CUDA, which then no longer looks at the variables of the first step.
+        self._run_step(ranks, "group.load", kind, settings)
+        self.methods.update(*self._run_step(ranks, "group.create", builder.args, builder.kwargs))
+        if settings["backend"]:
+            # All constructors have returned, so a slow one does not use up the limit of this step.
+            self._run_step(ranks, "group.join")
         self._broken.clear()
         self.caller.lost.difference_update(ranks)
         if self._restarts:
             self._watch(ranks)
+
+    def _run_step(self, ranks: Sequence[int], method: str, *args: Any) -> list[Any]:
+        """Call a step of the workers' start in these ranks, and return their results."""
+        sent = self.caller.send(method, [Part(ranks, args, {})])
+        results = MultiWorkerFuture(method, sent, ranks, give_up=lambda _: True)
+        try:
+            return results.result()
+        finally:
+            results.cancel()
 
     def _watch(self, ranks: Sequence[int]) -> None:
         for member in self.members():
@@ -151,28 +163,31 @@ class Crew:
 
     def _workers(self) -> list[dict[str, Any]]:
         """By rank: its variables, and the arguments of `configure_worker`. It sees its own GPU first, then those that it is tied to."""
-        placed, workers = self._cluster.get_placement_groups(), []
+        workers = []
         sizes = Counter(node for node, bundles in self._tied for _ in bundles)
         before = Counter[int]()
+        share = self._cluster.gpus_per_bundle
         for node, bundles in self._tied:
-            gpus = placed[node].gpu_ids
+            gpus = self._placed[node].gpu_ids
             for bundle in bundles:
+                visible = [gpus[one] for one in (bundle, *bundles)] if gpus else []
                 env = {
                     "MASTER_ADDR": self._master[0],
                     "MASTER_PORT": self._master[1],
                     "NODE_RANK": list(sizes).index(node),
                     "LOCAL_RANK": before[node],
                     "LOCAL_WORLD_SIZE": sizes[node],
-                    MASK: ",".join(gpus[b] for b in dict.fromkeys([bundle, *bundles]) if gpus),
+                    MASK: ",".join(dict.fromkeys(visible)),
                 }
                 before[node] += 1
                 configure = {
-                    "num_gpus": int(bool(gpus)),
-                    "num_gpus_per_node": len(gpus),
+                    "num_gpus": share if gpus else 0,
+                    "num_gpus_per_node": len(set(gpus)),
                     "bundle_indices": (node, bundles) if bundle == bundles[0] else None,
                 }
                 own = {name: str(value) for name, value in env.items()} | self._settings["env_vars"]
-                workers.append({"env": own, "configure": configure})
+                gpu = gpus[bundle] if gpus else None
+                workers.append({"env": own, "configure": configure, "gpu": gpu})
         return workers
 
     def members(self) -> list[dict[str, Any]]:

@@ -16,8 +16,9 @@ from runtime.cluster.calls import MultiWorkerFuture, Part
 from runtime.cluster.crew import Crew, WorkerBuilder
 from runtime.cluster.sharding import NamedSharding
 from runtime.cluster.spreading import Axes
-from runtime.cluster.virtual import Tied, VirtualCluster
+from runtime.cluster.virtual import VirtualCluster
 from runtime.control.messages import listed
+from runtime.control.roster import TiedBundles
 from runtime.errors import MisuseError, NotExposedError, RuntimeFault, nearest
 from runtime.given import whole
 from runtime.peer import context
@@ -59,7 +60,7 @@ class WorkerGroup:
         worker_class: Any,
         *,
         workers_per_node: int | Sequence[int] | None = None,
-        bundle_indices_list: Sequence[Tied] | None = None,
+        bundle_indices_list: Sequence[TiedBundles] | None = None,
         sharding_annotations: NamedSharding | None = None,
         env_vars: Mapping[str, Any] | None = None,
         name_prefix: str = "",
@@ -88,15 +89,15 @@ class WorkerGroup:
             "env_vars": {name: str(value) for name, value in (env_vars or {}).items()},
             "compression": {True: "bf16"}.get(kind, kind),
         }
+        cluster.get_placement_groups()  # outside of the lock, since it may wait for room
         with session.lock:
-            cluster.get_placement_groups()
             self.name = _free_name(name_prefix or re.split(r"[.:]", builder.entry.target)[-1])
-            tied = cluster._take(self, workers_per_node, bundle_indices_list)
+            tied = cluster._add_group(self, workers_per_node, bundle_indices_list)
             self._crew = Crew(self.name, cluster, tied, builder, settings, restarts)
         self._balancer = Balancer(self._crew.caller, strategy)
         self._start(tied, limit)
 
-    def _start(self, tied: list[Tied], memory_limit: int) -> None:
+    def _start(self, tied: list[TiedBundles], memory_limit: int) -> None:
         ranks, sharding = itertools.count(), self.sharding_annotations
         self._tied = [[next(ranks) for _ in bundles] for _, bundles in tied]
         self.world_size, self.dp_size = next(ranks), len(tied)
@@ -254,8 +255,7 @@ class WorkerGroup:
             clean = False
         left = _NO_LIMIT_S if timeout is None else timeout - (time.monotonic() - begun)
         clean &= self._crew.remove(0 if force else left)
-        with session.lock:
-            self.cluster._groups.pop(self, None)
+        self.cluster._remove_group(self)
         return clean
 
     def _outcome(self, future: MultiWorkerFuture | Future[Any]) -> Any:

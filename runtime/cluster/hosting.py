@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import logging
 import os
 import pickle
 import sys
@@ -16,9 +17,25 @@ from contextlib import contextmanager
 from pkgutil import resolve_name
 from typing import Any
 
+from runtime import gpu, process_group
 from runtime.errors import MisuseError
+from runtime.peer import context
 from runtime.peer.method import rpc
 from runtime.peer.proxy import export_rpc_method
+from runtime.plan.devices import MASK, visible
+from runtime.rank_setup import describe_rank, find_device_type
+from runtime.worker import current_worker
+
+log = logging.getLogger(__name__)
+
+_READ_AT_CUDA_START = (
+    MASK,
+    "CUDA_DEVICE_MAX_CONNECTIONS",
+    "CUDA_DEVICE_ORDER",
+    "CUDA_LAUNCH_BLOCKING",
+    "PYTORCH_ALLOC_CONF",
+    "PYTORCH_CUDA_ALLOC_CONF",
+)
 
 _settings: dict[str, Any] = {}
 """Of this process's group."""
@@ -32,22 +49,32 @@ class Host:
         """Of each call that runs: since when, its method, its thread."""
         self._cpu = time.monotonic(), time.process_time()
 
-    @rpc("group.create")
-    def create(
-        self, kind: str | bytes, args: Any, kwargs: Any, settings: Mapping[str, Any]
-    ) -> list[str]:
-        """Gives the names of the methods."""
+    @rpc("group.load")
+    def load(self, kind: str | bytes, settings: Mapping[str, Any]) -> None:
+        """Set this worker's variables, import its class, and select its GPU."""
         own = settings["workers"][int(os.environ["RANK"])]
         _settings.update(settings)
         os.environ.update(own["env"])
-        make = resolve_name(kind) if isinstance(kind, str) else pickle.loads(kind)
-        self._worker = worker = make(*args, **kwargs | _configured(make, own))
-        if settings["backend"]:
-            _join_process_group()
+        self._class = resolve_name(kind) if isinstance(kind, str) else pickle.loads(kind)
+        self._configured_kwargs = _configured(self._class, own)
+        if own["gpu"] is not None:
+            _select_gpu(own["gpu"])
+
+    @rpc("group.create")
+    def create(self, args: Any, kwargs: Any) -> list[str]:
+        """Run the constructor, expose the object's methods, and return their names."""
+        with _warning_of_late_variables():
+            self._worker = worker = self._class(*args, **kwargs | self._configured_kwargs)
+        gpu.adopt()
         names = [name for name in dir(worker) if _is_public_method(worker, name)]
         for name in names:
             export_rpc_method(name, self._watched(name, getattr(worker, name)))
         return names
+
+    @rpc("group.join")
+    def join(self) -> None:
+        """Form the group's process group, unless the constructor has."""
+        _join_process_group()
 
     @rpc("group.inspect")
     async def inspect(self) -> dict[str, Any]:
@@ -56,11 +83,12 @@ class Host:
         frame = sys._current_frames().get(thread)
         frames = traceback.extract_stack(frame) if frame and thread != threading.get_ident() else []
         ours = max((n for n, one in enumerate(frames) if one.filename == __file__), default=-1)
+        # The user's own call, which torch does not count before it has returned.
         is_joining = any(one.name == "init_process_group" for one in frames)
         return {
             "busy_s": time.monotonic() - since if method else None,
             "stack": f"in {method}()\n{''.join(traceback.format_list(frames[ours + 1 :]))}",
-            "in_group": is_joining or _is_initialized("torch.distributed"),
+            "in_group": is_joining or process_group.is_member(),
         }
 
     @rpc("group.usage")
@@ -114,15 +142,9 @@ def _is_public_method(worker: Any, name: str) -> bool:
     return callable(raw) or isinstance(raw, classmethod | functools.partialmethod)
 
 
-def _is_initialized(module: str) -> bool:
-    """Without importing torch."""
-    ask = getattr(sys.modules.get(module), "is_initialized", None)
-    return bool(ask and ask())
-
-
 def _gpu_bytes() -> tuple[int, int]:
     """What torch has reserved: now, and at most."""
-    if not _is_initialized("torch.cuda"):
+    if not gpu.is_cuda_started():
         return 0, 0
     cuda = sys.modules["torch.cuda"]
     return cuda.memory_reserved(), cuda.max_memory_reserved()
@@ -131,9 +153,7 @@ def _gpu_bytes() -> tuple[int, int]:
 def _report_memory() -> None:
     import psutil
 
-    from runtime.worker import current_worker
-
-    on_gpu = {"gpu_gib": _gpu_bytes()[0] / 2**30} if _is_initialized("torch.cuda") else {}
+    on_gpu = {"gpu_gib": _gpu_bytes()[0] / 2**30} if gpu.is_cuda_started() else {}
     current_worker().report(None, memory_gib=psutil.Process().memory_info().rss / 2**30, **on_gpu)
 
 
@@ -160,12 +180,51 @@ def _configured(kind: Any, own: Mapping[str, Any]) -> dict[str, Any]:
     return arguments
 
 
+def _select_gpu(device: str) -> None:
+    """Select the GPU of this worker's bundle, which `device` names as the mask does.
+
+    This starts CUDA. Until that is done, torch's `init_device_mesh` takes `LOCAL_RANK` for the
+    number of the device, which here it is not.
+    """
+    spec = context.identity()
+    assert spec is not None
+    if find_device_type(spec.job) == "CPU":
+        return  # The bundles stand for the slots of a host without GPUs.
+    import torch
+
+    if not torch.cuda.is_available():
+        return
+    # The user may have replaced or removed the mask.
+    count = torch.cuda.device_count()
+    mask = os.environ.get(MASK)
+    devices = [str(index) for index in range(count)] if mask is None else visible(mask)
+    if device in devices:
+        gpu.select(devices.index(device))
+    else:
+        gpu.select(int(os.environ["LOCAL_RANK"]) % count)
+
+
+@contextmanager
+def _warning_of_late_variables() -> Iterator[None]:
+    """Warn if the block changes a variable that CUDA, which has been started, has read already."""
+    was_started = gpu.is_cuda_started()
+    before = dict(os.environ)
+    yield
+    changed = [name for name in _READ_AT_CUDA_START if os.environ.get(name) != before.get(name)]
+    if was_started and changed:
+        log.warning(
+            "the constructor has changed %s after CUDA was started, so only child processes see "
+            "the change. To set it for the worker, use env_vars= or configure_worker",
+            ", ".join(changed),
+        )
+
+
 def _join_process_group() -> None:
     import torch
 
     if not torch.distributed.is_initialized():
         on_gpu = _settings.get("backend") != "gloo" and torch.cuda.is_available()
-        torch.distributed.init_process_group("cpu:gloo,cuda:nccl" if on_gpu else "gloo")
+        process_group.create(describe_rank(current_worker().actor_info), on_gpu=on_gpu)
 
 
 def ddp(model: Any, **options: Any) -> Any:

@@ -18,9 +18,9 @@ from runtime.peer import context
 from runtime.plan import by_value
 
 lock = threading.RLock()
-"""Held while bundles are given out or back."""
+"""Held while the job is started or ended, and while a group gets its name."""
 clusters: list[Any] = []
-"""Those that have bundles."""
+"""Those that have bundles, or wait for them."""
 _started: list[handle.Run] = []
 _other_users: set[object] = set()
 _AGENT_S = 10.0
@@ -71,8 +71,10 @@ def _at_exit(pid: int) -> None:
         run._launch.stop(0)
 
 
-def ask(op: str, **values: Any) -> Any:
-    return blocking(lambda client: client.ask("actors", {"op": op, **values}), "asyncio.to_thread")
+def ask(op: str, *, timeout: float | None = None, **values: Any) -> Any:
+    """Ask the master's machine "actors", and wait for the answer."""
+    message = {"op": op, **values}
+    return blocking(lambda client: client.ask("actors", message, timeout), "asyncio.to_thread")
 
 
 def agent_of(node: Mapping[str, Any]) -> context.PeerAddress:

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any
 
-from runtime.control import admission, answers, restart
+from runtime.control import admission, answers, reservations, restart
 from runtime.control.failures import TIMED_OUT
 from runtime.control.messages import asked, flag, listed, mapping, operation, text, whole
-from runtime.control.roster import Actor, Node, Role, Roster, Settings
+from runtime.control.roster import Actor, Node, Role, Roster, Settings, TiedBundles
 from runtime.errors import MisuseError, nearest
 from runtime.job import actor_name
 from runtime.machine import Call, Effect, Emit, Later, Message, Reply
@@ -30,6 +30,7 @@ class Actors:
             self._begin, self._moved, self._agent, self._leaving, self._gone, self._port, self._exited, self._attach,
             self._join, self._leave, self._returned, self._serves,
             self._add, self._remove, self._restart, self._hold, self._stop, self._kill,
+            self._reserve, self._assign, self._vacate, self._release,
         )  # fmt: skip
         self._entries: dict[str, Callable[[Message, Call], Any]] = {
             entry.__name__[1:]: entry for entry in entries
@@ -42,11 +43,15 @@ class Actors:
         if question := answers.QUESTIONS.get(message.get("op", "")):
             answer = question(self._job, message)
             return [answer if isinstance(answer, Later) else Reply(call, answer)]
+        reserved = len(self._job.reservations)
         answer = operation("actors", self._entries, message)(message, call)
-        if message["op"] != "add":  # which may answer later
+        if message["op"] not in ("add", "reserve"):  # which may answer later
             # First: a process that is fenced gets no answer.
             self._job.out.insert(0, Reply(call, answer))
-        return self._advance() if self._may_decide(message, call) else self._job.effects()
+        has_more_room = len(self._job.reservations) < reserved
+        if has_more_room or self._may_decide(message, call):
+            return self._advance()
+        return self._job.effects()
 
     def tick(self, now: float) -> list[Effect]:
         job = self._job
@@ -260,6 +265,18 @@ class Actors:
                 self._job, role, role.actors, "its role is removed", message.get("grace_s")
             )
         return any(actor.peer == call.client for actor in role.actors)
+
+    def _reserve(self, message: Message, call: Call) -> None:
+        reservations.reserve(self._job, message, call)
+
+    def _assign(self, message: Message, call: Call) -> list[TiedBundles]:
+        return reservations.assign(self._job, reservations.Assign.from_message(message))
+
+    def _vacate(self, message: Message, call: Call) -> None:
+        reservations.vacate(self._job, reservations.Vacate.from_message(message))
+
+    def _release(self, message: Message, call: Call) -> None:
+        reservations.release(self._job, reservations.Release.from_message(message))
 
     def _restart(self, message: Message, call: Call) -> None:
         """{role}, None for all; with `only_gone`, its actors that have ended."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 
-from runtime.control import placing, restart
+from runtime.control import placing, reservations, restart
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.roster import Node, Request, Role, Roster
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, RuntimeFault
@@ -124,8 +124,9 @@ def retry_requests(job: Roster) -> None:
     """Try the waiting requests again, oldest first. One that does not fit holds no other up."""
     requests, job.requests = job.requests, []
     for call, message, _ in requests:
+        grant = reservations.reserve if message["op"] == reservations.Reserve.op else add_roles
         try:
-            add_roles(job, message, call)
+            grant(job, message, call)
         except RuntimeFault as error:
             job.out.append(Fail(call, error))
 

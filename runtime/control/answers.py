@@ -125,6 +125,7 @@ def status(job: Roster, message: Message) -> Any:
             _fields(actor, *_PUBLIC, "due", "peer", "node", "devices") for actor in workers
         ],
         "nodes": [asdict(node) for node in job.nodes],
+        "reservations": [asdict(reservation) for reservation in job.reservations.values()],
     }
 
 

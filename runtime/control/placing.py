@@ -1,7 +1,6 @@
 """Finds hosts and devices for actors: of new roles, of lost hosts, and of elastic roles that shrink or grow. Pure.
 
-There is no ledger of devices. What is free follows from what the actors have, and an actor has its devices until it is
-moved or removed.
+What is free follows from what reservations and actors hold. An actor has its devices until it is moved or removed.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 
 from runtime.control.roster import Actor, Node, Role, Roster
-from runtime.errors import ConfigError
+from runtime.errors import Closed, ConfigError
 from runtime.job import Entry, JobSpec, Resource, RoleSpec
 from runtime.plan.place import Room
 from runtime.plan.plan import arrange
@@ -22,12 +21,9 @@ Places = list[tuple[int, list[str]]]
 
 def place_new(job: Roster, roles: Sequence[Role], node_num: int | None) -> dict[str, Places]:
     """Where these roles would go, by the rules of a plan. Changes nothing; raises `ConfigError`."""
-    usable = [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
-    usable.sort(key=lambda n: _order(job.nodes[n]))
-    if all(role.pinned for role in roles):
-        if lost := {node for role in roles for node, _ in role.pinned} - set(usable):
-            raise ConfigError(f"host {job.nodes[min(lost)].name} is lost")
-        return {role.name: [(node, devices) for node, devices in role.pinned] for role in roles}
+    if all(role.reservation for role in roles):
+        return {role.name: _place_on_bundles(job, role) for role in roles}
+    usable = sorted(find_usable_nodes(job), key=lambda n: _order(job.nodes[n]))
     if roles[0].per_host:
         assert roles[0].nnodes is not None
         counts = {
@@ -37,9 +33,8 @@ def place_new(job: Roster, roles: Sequence[Role], node_num: int | None) -> dict[
     on, rooms = _by_node(job), {}
     for n in sorted(usable, key=lambda n: len(on[n])):
         node = job.nodes[n]
-        rooms[n] = Room(
-            node.name, node.slots, node.role, node.devices, len(on[n]), _shares(job, on[n])
-        )
+        taken = _compute_taken_shares(job, n, on[n])
+        rooms[n] = Room(node.name, node.slots, node.role, node.devices, len(on[n]), taken)
     sets = dict.fromkeys(role.collocation for role in roles if role.collocation)
     together = tuple(frozenset(r.name for r in roles if r.collocation == key) for key in sets)
     spec = JobSpec("", {role.name: _spec(role) for role in roles}, together, node_num=node_num)
@@ -52,10 +47,32 @@ def place_new(job: Roster, roles: Sequence[Role], node_num: int | None) -> dict[
     return {name: [(numbers[host], own) for host, own in ranks] for name, ranks in given.items()}
 
 
+def find_usable_nodes(job: Roster) -> list[int]:
+    """Return the numbers of the nodes on which something new may be placed."""
+    return [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
+
+
+def compute_free_shares(job: Roster) -> dict[int, dict[str, float]]:
+    """Return, for each usable node, how much of each of its devices nobody holds."""
+    actors = _by_node(job)
+    free = {}
+    for node in find_usable_nodes(job):
+        taken = _compute_taken_shares(job, node, actors[node])
+        free[node] = {device: 1.0 - taken[device] for device in job.nodes[node].devices}
+    return free
+
+
 def holders(job: Roster) -> str:
-    """In words, which roles have devices."""
-    held = {name: sum(_shares(job, role.actors).values()) for name, role in job.roles.items()}
-    return ", ".join(f"{name} holds {amount:.3g}" for name, amount in held.items() if amount)
+    """Say in words which roles and reservations have devices."""
+    held = [
+        (role.name, sum(_shares(job, role.actors).values()))
+        for role in job.roles.values()
+        if not _is_covered(job, role)
+    ]
+    for reservation in job.reservations.values():
+        bundles = sum(len(reserved.devices) for reserved in reservation.nodes)
+        held.append((reservation.name, bundles * reservation.gpus_per_bundle))
+    return ", ".join(f"{name} holds {amount:.3g}" for name, amount in held if amount)
 
 
 def promote(job: Roster, spare: int, lost: int) -> None:
@@ -129,6 +146,38 @@ def _by_node(job: Roster) -> dict[int, list[Actor]]:
     return on
 
 
+def _place_on_bundles(job: Roster, role: Role) -> Places:
+    """Return the places of the bundles that a reservation has assigned to a role."""
+    reservation = job.reservations.get(role.reservation)
+    if reservation is None or role.name not in reservation.roles:
+        raise Closed(f"the cluster of {role.name} is shut down")
+    places: Places = []
+    for number, bundles in reservation.roles[role.name]:
+        reserved = reservation.nodes[number]
+        if job.nodes[reserved.node].state != "up":
+            raise ConfigError(f"host {job.nodes[reserved.node].name} is lost")
+        # The slice is empty in a reservation without GPUs.
+        places += [(reserved.node, reserved.devices[bundle : bundle + 1]) for bundle in bundles]
+    return places
+
+
+def _is_covered(job: Roster, role: Role) -> bool:
+    """Tell whether a reservation holds the devices of this role for it."""
+    return role.reservation in job.reservations
+
+
+def _compute_taken_shares(job: Roster, node: int, there: Iterable[Actor]) -> dict[str, float]:
+    """Return how much of each device of a node is held, by reservations and by the actors `there`."""
+    uncovered = [actor for actor in there if not _is_covered(job, job.roles[actor.role])]
+    taken = _shares(job, uncovered)
+    for reservation in job.reservations.values():
+        for reserved in reservation.nodes:
+            if reserved.node == node:
+                for device in reserved.devices:
+                    taken[device] += reservation.gpus_per_bundle
+    return taken
+
+
 def _shares(job: Roster, actors: Iterable[Actor]) -> dict[str, float]:
     """How much of each device these have. An actor's whole devices come first in its list, then its fraction."""
     shares = defaultdict[str, float](float)
@@ -141,7 +190,8 @@ def _shares(job: Roster, actors: Iterable[Actor]) -> dict[str, float]:
 def _bundles(job: Roster, actors: Iterable[Actor]) -> list[list[Actor]]:
     """Those that must stay together: a group, or an elastic role's ranks of one host, with what is collocated.
     Those that are hardest to place come first, and last those that their role can do without."""
-    roles = [(actor, job.roles[actor.role]) for actor in actors if not job.roles[actor.role].pinned]
+    movable = [actor for actor in actors if not job.roles[actor.role].reservation]
+    roles = [(actor, job.roles[actor.role]) for actor in movable]
     elastic = {(a.node, r.collocation or r.name) for a, r in roles if r.kind == "elastic"}
     bundles = defaultdict[tuple[int, str, int], list[Actor]](list)
     for actor, role in roles:
@@ -169,7 +219,8 @@ def _fit(
         unlike = role.per_host and node.workers not in (0, count)
         if role.kind == "elastic" and (full or unlike or any(a.role == name for a in ranks)):
             return None
-    taken, found = _shares(job, there), dict[str, str]()
+    taken = _compute_taken_shares(job, n, there)
+    found = dict[str, str]()
     fullest = sorted(node.devices, key=lambda device: -taken[device])
     for old, share in sorted(_shares(job, bundle).items(), key=lambda item: -item[1]):
         fitting = (d for d in fullest if taken[d] + share <= 1 + 1e-6 and d not in found.values())

@@ -91,7 +91,7 @@ def lose(job: Roster, number: int, cause: str) -> None:
             grace_s=_RESTART_GRACE_S,
         )
     if node.agent:
-        job.drop_requests(node.agent)
+        job.drop_claims(node.agent)
         job.out.append(Emit({"kind": "lost", "peer": node.agent, "cause": cause}))
 
 

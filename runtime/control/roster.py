@@ -118,8 +118,8 @@ class Role:
     only_killed: bool = False
     driver: bool = False
     join_timeout_s: float = 0.0
-    pinned: list[Any] = field(default_factory=list)
-    """Node and devices of each rank, if whoever adds it has chosen them. It never moves then."""
+    reservation: str = ""
+    """The key of the reservation on whose bundles it runs. Such a role never moves."""
     added: int = 0
     """Which addition to the running job it came with; 0: it was there at the start."""
     actors: list[Actor] = field(default_factory=list)
@@ -144,6 +144,38 @@ class Role:
         return any(actor.want for actor in self.actors)
 
 
+TiedBundles = tuple[int, list[int]]
+"""A node of a reservation, and bundles there whose workers get the same data."""
+
+
+@dataclass(slots=True)
+class ReservedNode:
+    """The bundles that one node of a reservation has on the job's node `node`."""
+
+    node: int
+    bundle_count: int
+    devices: list[str]
+    """The GPU of each bundle. It is empty in a reservation without GPUs."""
+
+
+@dataclass(slots=True)
+class Reservation:
+    """Bundles that are held for the process `owner`. `reservations.py` makes and ends them."""
+
+    name: str
+    owner: str
+    gpus_per_bundle: float
+    nodes: list[ReservedNode]
+    roles: dict[str, list[TiedBundles]] = field(default_factory=dict)
+    """By the name of a role, its bundles in the order of its ranks."""
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> Reservation:
+        """Rebuild a reservation from what `asdict` has made of it."""
+        nodes = [ReservedNode(**node) for node in state["nodes"]]
+        return cls(**state | {"nodes": nodes})
+
+
 @dataclass(slots=True)
 class Settings:
     """What the launcher has said of the job. Times are seconds."""
@@ -161,7 +193,7 @@ class Settings:
 
 
 class Request(NamedTuple):
-    """An addition of roles that waits for room."""
+    """An addition of roles, or a reservation, that waits for room."""
 
     call: Call
     message: dict[str, Any]
@@ -201,6 +233,7 @@ class Roster:
     programs: dict[int, bytes] = field(default_factory=dict)
     """By addition, what agents need to start its roles."""
     requests: list[Request] = field(default_factory=list)
+    reservations: dict[str, Reservation] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.now = 0.0
@@ -219,6 +252,9 @@ class Roster:
         failures = [Death(**failure) for failure in state["failures"]]
         requests = [Request(Call(*call), *rest) for call, *rest in state["requests"]]
         parts = {"settings": Settings(**state["settings"]), "nodes": nodes, "failures": failures}
+        parts["reservations"] = {
+            key: Reservation.from_state(one) for key, one in state["reservations"].items()
+        }
         return cls(**state | parts | {"roles": roles, "requests": requests})
 
     # -- reading ------------------------------------------------------------------------------
@@ -323,12 +359,16 @@ class Roster:
         self.touch(actor)
         if actor.live:
             actor.live = False
-            self.drop_requests(actor.peer)
+            self.drop_claims(actor.peer)
             self.ended[actor.peer] = [self.announce(), cause]
             self.out.append(Emit({"kind": "lost", "peer": actor.peer, "cause": cause}))
 
-    def drop_requests(self, peer: str) -> None:
+    def drop_claims(self, peer: str) -> None:
+        """Forget the waiting requests and the reservations of a process that has ended."""
         self.requests = [request for request in self.requests if request.call.client != peer]
+        self.reservations = {
+            key: one for key, one in self.reservations.items() if one.owner != peer
+        }
 
     def effects(self) -> list[Effect]:
         """All that the steps since the last call lead to."""

@@ -124,7 +124,7 @@ def _groups(
             # NCCL refuses two ranks on one GPU, and collocated roles share with each other, not with themselves.
             avoid = ranks_on[role.name] if role.kind == "elastic" else Counter[str]()
             for _ in range(role.per_group):
-                own = _take(asks(role), rest, avoid, near)
+                own = take_devices(asks(role), rest, avoid, near)
                 if own is None or (apart and role.kind == "elastic" and avoid.keys() & own):
                     return groups, free
                 avoid.update(own if role.kind == "elastic" or len(roles) > 1 else ())
@@ -135,10 +135,10 @@ def _groups(
     return groups, free
 
 
-def _take(
+def take_devices(
     amount: float, free: dict[str, float], avoid: Counter[str], near: set[str]
 ) -> list[str] | None:
-    """Whole devices, then a fraction of one. None: there is not so much.
+    """Take whole devices, then a fraction of one, out of `free`. None: there is not so much.
 
     Devices that `avoid` counts least go first, among them those in `near`, then the fullest: others stay whole."""
     own = []

@@ -1,0 +1,132 @@
+"""Worker groups on GPUs: the device of each worker, their process group, and their reservations."""
+
+from textwrap import dedent
+
+import pytest
+
+from tests.support.gpus import standin_env
+
+HEAD = """
+import os, threading, time
+import runtime, standin, torch
+from pytest import raises
+from runtime import VirtualCluster, WorkerBuilder, WorkerGroup
+
+class Worker:
+    def __init__(self, *args):
+        self.constructor = torch.cuda.is_initialized() and standin.physical()
+
+    def do(self, function):
+        return function(self)
+
+    async def awaited(self):
+        return standin.physical()
+
+def each(group, function):
+    return group.run_all_workers_single_data("do", function)
+
+def gpus(group):
+    return each(group, lambda worker: worker.constructor)
+"""
+
+
+@pytest.fixture
+def run(write, shell):
+    def run(count, code):
+        variables = " ".join(f"{name}='{value}'" for name, value in standin_env(count).items())
+        return shell(f"{variables} python {write('program.py', HEAD + dedent(code))}")
+
+    return run
+
+
+def test_each_worker_is_on_the_gpu_of_its_bundle(run, write):
+    write("asks_cuda.py", "import torch\ntorch.cuda.is_available()\nclass Argument: pass")
+    output = run(
+        4,
+        """
+    import asks_cuda
+
+    def train(worker):
+        from torch.distributed.device_mesh import init_device_mesh
+        from torch.distributed.fsdp import fully_shard
+
+        model = fully_shard(torch.nn.Linear(4, 4), mesh=init_device_mesh("cuda", (2,)))
+        model(torch.ones(4, device="cuda")).sum().backward()
+        flag = torch.ones(1)
+        torch.distributed.all_reduce(flag)
+        return standin.physical(), model.bias.grad.full_tensor().sum().item(), flag.item()
+
+    with VirtualCluster([2], gpu_ids=[3, 1], communication_backend="nccl") as cluster:
+        with WorkerGroup(cluster, Worker) as group:
+            assert gpus(group) == [3, 1]
+            assert each(group, train) == [(3, 4, 2), (1, 4, 2)]
+
+        # Unpickling the argument starts CUDA, which must see both GPUs by then.
+        builder = WorkerBuilder(Worker, asks_cuda.Argument())
+        with WorkerGroup(cluster, builder, bundle_indices_list=[(0, [0, 1])]) as tied:
+            assert gpus(tied) == [3, 1]
+            assert each(tied, lambda _: torch.ones(1, device="cuda:1").item()) == [1, 1]
+
+        with WorkerGroup(cluster, Worker, env_vars={"CUDA_VISIBLE_DEVICES": "0,1,2,3"}) as wide:
+            assert gpus(wide) == wide.run_all_workers_single_data("awaited") == [3, 1]
+
+        class Late:
+            def __init__(self):
+                os.environ["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"
+
+        WorkerGroup(cluster, Late, workers_per_node=1)
+    """,
+    )
+    assert output.count("the constructor has changed PYTORCH_CUDA_ALLOC_CONF") == 1
+
+
+def test_a_group_that_cannot_connect_says_what_to_check(run):
+    run(
+        2,
+        """
+    with VirtualCluster([2], communication_backend="nccl") as cluster:
+        hang = {"NCCL_STANDIN_HANG": 1, "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S": 10}
+        error = raises(runtime.WorkerFailureError, WorkerGroup, cluster, Worker, env_vars=hang)
+        error.match("(?s)forming the process group.*after 10 s.*NCCL_DEBUG=INFO")
+
+        one_gpu = {"CUDA_VISIBLE_DEVICES": 0}
+        error = raises(runtime.WorkerFailureError, WorkerGroup, cluster, Worker, env_vars=one_gpu)
+        error.match("(?s)Duplicate GPU.*a different GPU for each rank")
+    """,
+    )
+
+
+def test_clusters_and_roles_share_gpus_by_fractions_and_wait_for_room(run):
+    run(
+        2,
+        """
+    class Judge:
+        @runtime.rpc
+        def gpu(self):
+            torch.cuda.init()
+            return standin.physical()
+
+    def judge(share):
+        return runtime.JobBuilder().role("judge").run(Judge).resource(accelerator=share)
+
+    halves = VirtualCluster([3], gpus_per_bundle=0.5, name="halves")
+    assert halves.get_placement_groups()[0].gpu_ids == ("0", "0", "1")
+    raises(runtime.ResourceInsufficientError, runtime.add_roles, judge(1)).match("halves holds 1.5")
+    assert runtime.add_roles(judge(0.5)).call("gpu").result() == [1]
+    assert gpus(WorkerGroup(halves, Worker)) == [0, 0, 1]
+
+    impatient = VirtualCluster([1], wait=True, timeout=0.2)
+    raises(runtime.Timeout, impatient.get_placement_groups).match("halves holds 1.5")
+
+    # The request that has timed out must not take the GPU that becomes free.
+    patient = VirtualCluster([1], wait=True)
+    found = []
+    waiting = threading.Thread(target=lambda: found.extend(gpus(WorkerGroup(patient, Worker))))
+    waiting.start()
+    while not patient._key:
+        time.sleep(0.01)
+    halves.shutdown()
+    waiting.join()
+    assert found == [0]
+    """,
+    )

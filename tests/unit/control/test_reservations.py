@@ -1,0 +1,233 @@
+"""Reservations in the machine "actors". The rig copies the state after each step, as a new master would."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from runtime.control.reservations import Assign, Release, Reserve, Vacate
+from runtime.errors import Closed, MisuseError, ResourceInsufficientError
+from runtime.machine import Call, Fail
+from tests.unit.control.rig import KILLED, STOPPED, Rig, role, spread
+
+TWO = {"devices": ["0", "1"]}
+FOUR = {"devices": ["4", "5", "6", "7"]}
+
+
+def job_on(*nodes):
+    """Make a job whose two drivers hold no GPUs."""
+    return Rig(role("main", 2, "one"), nodes=list(nodes))
+
+
+def send(rig, entry, by="main-0"):
+    """Send an entry as a worker does, and return its answer, or None if it waits."""
+    rig.tell(rig.peers[by], **entry.to_message())
+    own = [answer for answer in rig.answers if answer.call == Call(rig.peers[by], rig.calls)]
+    return own[0][-1] if own else None
+
+
+def reserve(rig, key, counts, by="main-0", **options):
+    """Return the host and the GPUs of each node, or None if the request waits."""
+    nodes = send(rig, Reserve(key, key, counts, **options), by)
+    return nodes and [(node["node"], "".join(node["devices"])) for node in nodes]
+
+
+def add_group(rig, key, name, share=1, **options):
+    tied = send(rig, Assign(key, name, **options))
+    size = sum(len(bundles) for _, bundles in tied)
+    rig.adds(role(name, size, "one", 0, driver=False, accelerator=share, reservation=key))
+
+
+def where(rig, name):
+    return [place for place in rig.where().split() if place.startswith(f"{name}-")]
+
+
+def test_a_role_gets_no_gpu_that_is_reserved_and_a_reservation_none_of_a_role():
+    rig = job_on(FOUR)
+    assert reserve(rig, "a", [1]) == [(0, "4")]
+    rig.adds(role("judge", 1, accelerator=1))
+    assert reserve(rig, "b", [2]) == [(0, "67")]
+    add_group(rig, "a", "group")
+    assert where(rig, "judge") + where(rig, "group") == ["judge-0@h0:5", "group-0@h0:4"]
+    with pytest.raises(ResourceInsufficientError, match="judge holds 1, a holds 1, b holds 2"):
+        rig.adds(role("more", 1, accelerator=0.25))
+
+
+def test_a_reservation_is_made_whole_or_not_at_all():
+    rig = job_on(TWO, TWO)
+    words = "no host has 1 GPUs free for node 2 of a: h0 has 2, h1 has 2; its earlier nodes take 4"
+    with pytest.raises(ResourceInsufficientError, match=words):
+        reserve(rig, "a", [2, 2, 1])
+    assert reserve(rig, "b", [2, 2]) == [(0, "01"), (1, "01")]
+
+
+def test_nodes_are_spread_over_the_hosts_unless_hosts_are_named():
+    rig = job_on(FOUR, FOUR, FOUR, FOUR | {"spare": True})
+    assert reserve(rig, "a", [1, 0, 1]) == [(0, "4"), (2, "4")]
+    assert reserve(rig, "b", [1]) == [(1, "4")]
+    assert reserve(rig, "c", [1, 1], hosts=["h2"]) == [(2, "5"), (2, "6")]
+    with pytest.raises(ResourceInsufficientError, match="the job has h0, h1, h2, not h3"):
+        reserve(rig, "d", [1], hosts=["h3"])
+
+
+def test_gpu_ids_count_the_gpus_that_a_host_shows():
+    rig = job_on(FOUR)
+    assert reserve(rig, "a", [2], gpu_ids=[[3, 0]]) == [(0, "74")]
+    for gpu_id in (3, 4):
+        with pytest.raises(ResourceInsufficientError, match=rf"no host has \[{gpu_id}\] GPUs free"):
+            reserve(rig, "b", [1], gpu_ids=[[gpu_id]])
+
+
+def test_without_gpus_bundles_are_only_places():
+    rig = job_on({})
+    assert reserve(rig, "a", [3]) == [(0, "")]
+    add_group(rig, "a", "one", share=0)
+    add_group(rig, "a", "other", share=0)
+    assert len(where(rig, "one")) == len(where(rig, "other")) == 3
+    with pytest.raises(ResourceInsufficientError, match="h0 has 0"):
+        reserve(rig, "b", [1], use_gpus=True)
+
+
+def test_fractions_fill_a_gpu_before_the_next_and_share_it_with_roles():
+    rig = job_on(TWO)
+    assert reserve(rig, "thirds", [4], gpus_per_bundle=1 / 3) == [(0, "0001")]
+    rig.adds(role("judge", 1, accelerator=2 / 3))
+    assert where(rig, "judge") == ["judge-0@h0:1"]
+    with pytest.raises(ResourceInsufficientError, match=r"0\.1 of a GPU free 1 times"):
+        reserve(rig, "more", [1], gpus_per_bundle=0.1)
+
+
+def test_bundles_for_nccl_never_share_a_gpu_with_each_other():
+    rig = job_on(TWO)
+    with pytest.raises(ResourceInsufficientError, match="on different GPUs as NCCL needs them"):
+        reserve(rig, "a", [2, 1], gpus_per_bundle=0.25, apart=True)
+    for key in "ab":
+        assert reserve(rig, key, [2], gpus_per_bundle=0.5, apart=True) == [(0, "01")]
+
+
+def test_a_request_waits_for_room_and_holds_nobody_up():
+    rig = job_on(TWO)
+    reserve(rig, "a", [1])
+    assert reserve(rig, "b", [2], wait=True) is None
+    waiting = Call(rig.peers["main-0"], rig.calls)
+    assert "a holds 1" in rig.machine.why(waiting)
+    assert reserve(rig, "c", [1]) == [(0, "1")]
+    send(rig, Release("a"))
+    assert rig.machine.why(waiting)
+    send(rig, Release("c"))
+    assert rig.answers[-1] == (waiting, [{"node": 0, "bundle_count": 2, "devices": ["0", "1"]}])
+
+
+def test_a_request_gets_the_gpus_of_a_host_that_joins():
+    rig = job_on({})
+    reserve(rig, "a", [2], use_gpus=True, wait=True)
+    rig.joins("late", **TWO)
+    assert rig.ask("status")["reservations"][0]["nodes"][0]["node"] == 1
+
+
+def test_a_request_that_is_released_while_it_waits_is_never_granted():
+    rig = job_on(TWO)
+    reserve(rig, "a", [2])
+    reserve(rig, "b", [2], wait=True)
+    send(rig, Release("b"))
+    assert [type(one.error) for one in rig.answers if isinstance(one, Fail)] == [Closed]
+    send(rig, Release("a"))
+    assert rig.ask("status")["reservations"] == []
+
+
+@pytest.mark.parametrize("how", [KILLED, {"code": 0, "signal": 0, "cause": "exit 0"}])
+def test_a_reservation_ends_with_its_owner_but_its_groups_keep_their_gpus(how):
+    rig = job_on(TWO)
+    reserve(rig, "a", [2])
+    add_group(rig, "a", "group", counts=[1])
+    reserve(rig, "b", [1], by="main-1", wait=True)
+    rig.exits("main-0", **how)
+    assert [one["nodes"][0]["devices"] for one in rig.ask("status")["reservations"]] == [["1"]]
+    with pytest.raises(ResourceInsufficientError, match="group holds 1, b holds 1"):
+        reserve(rig, "c", [1], by="main-1")
+
+
+def test_workers_of_a_lost_host_are_not_moved_onto_reserved_gpus():
+    rig = Rig(spread("main", "one"), role("judge", 1, "one", accelerator=2), nodes=[TWO, TWO, FOUR])
+    reserve(rig, "a", [2], hosts=["h1"], by="main-1")
+    reserve(rig, "b", [1], hosts=["h2"], by="main-1")
+    rig.loses(0)
+    assert where(rig, "judge") == ["judge-0@h2:5:6"]
+
+
+def test_groups_take_free_bundles_and_share_them_only_as_allowed():
+    rig = job_on(FOUR)
+    reserve(rig, "a", [3])
+    assert send(rig, Assign("a", "one", counts=[1])) == [(0, [0])]
+    assert send(rig, Assign("a", "two")) == [(0, [1]), (0, [2])]
+    with pytest.raises(ResourceInsufficientError, match="one, two has these bundles of a; enable_"):
+        send(rig, Assign("a", "three"))
+    assert send(rig, Assign("a", "three", max_roles=2, tied=[(0, [2, 0])])) == [(0, [2, 0])]
+    with pytest.raises(ResourceInsufficientError, match="max_colocated_worker_groups is 2"):
+        send(rig, Assign("a", "four", max_roles=2, counts=[2]))
+    assert len(send(rig, Assign("a", "four", max_roles=None))) == 3
+    for name in ("two", "four"):
+        send(rig, Vacate("a", name))
+    assert send(rig, Assign("a", "five")) == [(0, [1])]
+
+
+def test_a_group_cannot_start_without_its_bundles():
+    rig = job_on(TWO, TWO)
+    reserve(rig, "a", [1, 1])
+    with pytest.raises(Closed, match="the cluster of group is shut down"):
+        rig.adds(role("group", 2, reservation="a"))
+    rig.loses(1)
+    with pytest.raises(ResourceInsufficientError, match="host h1 is lost"):
+        add_group(rig, "a", "group")
+
+
+def test_wrong_entries_change_nothing():
+    rig = job_on(TWO)
+    reserve(rig, "a", [1])
+    before = rig.machine.dump()
+    with pytest.raises(MisuseError, match="reserved already"):
+        reserve(rig, "a", [1])
+    with pytest.raises(MisuseError, match="at most one GPU"):
+        reserve(rig, "b", [1], gpus_per_bundle=2)
+    with pytest.raises(MisuseError, match="needs name, bundle_counts"):
+        rig.tell(op="reserve", key="c")
+    assert rig.machine.dump() == before
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_no_gpu_is_ever_given_out_more_than_whole(seed):
+    chance = random.Random(seed)
+    rig = job_on(TWO, FOUR)
+    role_shares = {}
+    granted = 0
+    for step in range(40):
+        share = chance.choice([0.25, 0.5, 1])
+        status = rig.ask("status")
+        keys = [one["name"] for one in status["reservations"]]
+        roles = [one for one in status["members"] if one["role"] != "main"]
+        action = chance.choice(["reserve", "add", "release", "remove"])
+        if action == "reserve":
+            counts = [chance.randint(1, 3) for _ in range(chance.randint(1, 2))]
+            reserve(rig, f"k{step}", counts, gpus_per_bundle=share, wait=True)
+        elif action == "add":
+            role_shares[f"r{step}"] = share
+            rig.adds(role(f"r{step}", 1, "one", driver=False, accelerator=share), wait=True)
+        elif action == "release" and keys:
+            send(rig, Release(chance.choice(keys)))
+        elif action == "remove" and roles:
+            member = chance.choice(roles)
+            rig.tell(op="remove", role=member["role"])
+            rig.exits(member["name"], **STOPPED)
+
+        status = rig.ask("status")
+        held = Counter()
+        for member in status["members"]:
+            for device in member["devices"]:
+                held[member["node"], device] += role_shares[member["role"]]
+        for reservation in status["reservations"]:
+            for node in reservation["nodes"]:
+                for device in node["devices"]:
+                    held[node["node"], device] += reservation["gpus_per_bundle"]
+        assert max(held.values(), default=0) <= 1, (step, held)
+        granted += bool(held)
+    assert granted

@@ -213,12 +213,14 @@ def call_tied(ranks, method, arguments):
     return ranks.caller.joined(method, futures), futures
 
 
-def test_tied_workers_give_the_result_of_the_first_when_all_have_answered(ranks):
+def test_tied_workers_give_the_result_of_the_first_when_all_have_answered(ranks, caplog):
     joined, futures = call_tied(ranks, "hold", [None, "gate"])
     futures[0].result(PATIENCE_S)
+    assert ranks.count_calls() == [1, 1, 0, 0]
     assert not joined.done()
     ranks.release(1)
     assert joined.result(PATIENCE_S) == 0
+    assert not caplog.records  # What a callback raises is only logged.
 
 
 def test_tied_workers_fail_as_soon_as_one_of_them_does(ranks):

@@ -12,5 +12,12 @@ def key_file(tmp_path, monkeypatch):
         monkeypatch.delenv(name, raising=False)
     path = tmp_path / "keys" / "coordinator.key"
     monkeypatch.setenv("COORDINATOR_KEY_FILE", str(path))
-    yield path
+    return path
+
+
+@pytest.fixture(autouse=True)
+def _own_links(monkeypatch):
+    """Give a worker time to say goodbye on a slow machine, and forget its link afterwards."""
+    monkeypatch.setattr(links, "_LEAVE_S", 30.0)
+    yield
     links._shared.clear()

@@ -9,6 +9,7 @@ import io
 import json
 import secrets
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -26,9 +27,10 @@ from torch.futures import Future
 
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal, stored_size
-from runtime.checkpoint.handing import dcp_writers, under_way
+from runtime.checkpoint.handing import Handing, dcp_writers, under_way
 from runtime.checkpoint.layout import part_name, parts_folder
 from runtime.checkpoint.paths import role_folder, store_at
+from runtime.checkpoint.placing import Shown
 from runtime.checkpoint.restoring import DICTS, Restoring, opened
 from runtime.checkpoint.shelf import Shelf
 from runtime.checkpoint.snapshot import INDEX, Path, Shard, Snapshot, shard_of
@@ -87,7 +89,7 @@ class Writer(_Placed, StorageWriter):
         for item in plan.items:
             data, box = planner.resolve_data(item), item.tensor_data
             if isinstance(data, io.BytesIO):  # which this process has just pickled
-                value = torch.load(io.BytesIO(data.getvalue()), weights_only=False)
+                value = torch.load(io.BytesIO(data.getvalue()), "cpu", weights_only=False)
             else:
                 assert box is not None
                 value = Shard(
@@ -95,13 +97,13 @@ class Writer(_Placed, StorageWriter):
                 )
             values.append({item.index.fqn: value})
         snapshot = Snapshot(values, f"{rank}:")
-        snapshot.copy_into(memory := memoryview(bytearray(snapshot.size)))
-        views = {
-            name: memory[at : at + size]
-            for name, (at, size) in snapshot.blobs.items()
-            if not name.endswith(INDEX)
-        }
-        for_finish = snapshot.tree, self._write(rank, views)
+        with self._copy(snapshot) as memory:
+            views = {
+                name: memory[at : at + size]
+                for name, (at, size) in snapshot.blobs.items()
+                if not name.endswith(INDEX)
+            }
+            for_finish = snapshot.tree, self._write(rank, views)
         return _done([WriteResult(about.MetadataIndex(""), snapshot.size, for_finish)])
 
     def finish(self, metadata: about.Metadata, results: list[list[WriteResult]]) -> None:
@@ -125,6 +127,17 @@ class Writer(_Placed, StorageWriter):
             "blobs": dict(written.values()),
         }
         manifests.commit(self._store(), manifest, self._keep_last_n)
+
+    @contextmanager
+    def _copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
+        """Copy this rank's share to the host. Only tensors on a GPU need the manager's memory."""
+        if snapshot.gpus:
+            with Handing.of(self._address.path).copy(snapshot) as pinned:
+                yield pinned
+        else:
+            memory = memoryview(bytearray(snapshot.size))
+            snapshot.copy_into(memory)
+            yield memory
 
     def _write(self, rank: int, views: dict[str, memoryview]) -> dict[str, Any]:
         """Gives id and extents by name."""
@@ -183,12 +196,15 @@ class Reader(_Placed, StorageReader):
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
         tensors, values = [], []
+        # torch takes a tuple as one value, with all tensors in it. Its planner has the present one.
+        present = Shown(getattr(planner, "state_dict", None))
         with self._shelf.store(f"read step {self._manifest['step']}") as store:
             restoring = Restoring(store, self._manifest, *self._who)
             for item in plan.items:
                 _, path, node = self._nodes[item.storage_index.fqn]
                 if item.type == LoadItemType.BYTE_IO:
-                    values.append((item, restoring.plan(node, None, path)))
+                    shown = present.at(item.dest_index.fqn)
+                    values.append((item, restoring.plan(node, None, path, shown)))
                 else:
                     tensors.append((item, into := planner.resolve_tensor(item).detach()))
                     restoring.fill(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import mmap
 import os
 import secrets
 import select
@@ -16,14 +15,15 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent import futures
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime import config, syscalls
+from runtime import config
 from runtime.aio import first_done
 from runtime.checkpoint import unseen
+from runtime.checkpoint.memory import Memory
 from runtime.control.commits import EVERY_RANK
 from runtime.errors import CheckpointError, MisuseError, Timeout
 from runtime.peer import context
@@ -125,33 +125,12 @@ def _wait_while(busy: Callable[[], bool], path: str) -> None:
         time.sleep(0.05)
 
 
-class _Memory:
-    def __init__(self, size: int) -> None:
-        import psutil
-
-        if size > (free := psutil.virtual_memory().available):
-            raise OSError(
-                f"a copy of the state needs {size / 2**30:.1f} GiB of memory, and {free / 2**30:.1f} are free"
-            )
-        self.fd = syscalls.memfd_create("checkpoint")
-        weakref.finalize(self, os.close, self.fd).atexit = False
-        os.ftruncate(self.fd, size)
-        self.view, self.is_new = memoryview(mmap.mmap(self.fd, size)), True
-
-    def map_pages(self) -> None:
-        """After the first save, so that the next copy meets no page fault."""
-        if self.is_new:
-            with suppress(OSError):
-                self.view = memoryview(mmap.mmap(self.fd, 0, mmap.MAP_SHARED | mmap.MAP_POPULATE))
-        self.is_new = False
-
-
 class Handing:
     """The saves of this process to one path, one at a time. `of` gives it."""
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._memory: _Memory | None = None
+        self._memory: Memory | None = None
         """None while a writer may read it."""
         self._last: tuple[int, futures.Future[None]] | None = None
         """The step of the last save, and the future that is done when that is over."""
@@ -206,7 +185,7 @@ class Handing:
             request["under_way"] = under_way(self._path)
             try:
                 memory = self._take_memory(snapshot.size)
-                snapshot.copy_into(memory.view, memory.fd if memory.is_new else None)
+                memory.fill(snapshot)
                 heard = self._hand_over(request, me, memory, held)
             except OSError as error:
                 raise self._failure(step, str(error)) from error
@@ -217,16 +196,29 @@ class Handing:
         committed = Stage(futures.Future(), save)  # only the end of the save reaches it
         return SaveHandle(step, Stage(staged, save), Stage(durable, save), committed)
 
-    def _take_memory(self, size: int) -> _Memory:
+    @contextmanager
+    def copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
+        """Copy a state into the kept memory, for a caller that writes it to the store itself."""
+        with self._lock:
+            self.wait()
+            memory = self._take_memory(snapshot.size)
+            try:
+                memory.fill(snapshot)
+                yield memory.view
+            finally:
+                memory.map_pages()
+                self._memory = memory
+
+    def _take_memory(self, size: int) -> Memory:
         """That of the save before, if it is large enough. `_follow` gives it back."""
         memory, self._memory = self._memory, None
         if memory is not None and len(memory.view) >= size:
             return memory
         del memory  # or the old and the new would have to fit side by side
-        return _Memory(size + _SLACK)
+        return Memory(size + _SLACK)
 
     def _hand_over(
-        self, request: dict[str, Any], me: Place, memory: _Memory, held: ExitStack
+        self, request: dict[str, Any], me: Place, memory: Memory, held: ExitStack
     ) -> Callable[[], dict[str, Any]]:
         """Gives what reads the writer's next message."""
         if me.agent:
@@ -260,7 +252,7 @@ class Handing:
         step: int,
         heard: Callable[[], dict[str, Any]],
         link: ExitStack,
-        memory: _Memory,
+        memory: Memory,
         durable: futures.Future[None],
     ) -> tuple[int, int]:
         """Listen to the writer up to its last message, whose "error" is "" when the step counts."""

@@ -152,7 +152,8 @@ class CheckpointManager:
         """Read a step (None: the highest) that any number of ranks saved. Without `state` it gives whole tensors on the CPU.
 
         With `state` it reads only the keys that this has, and gives it back: tensors and DTensors are filled in place,
-        objects get `load_state_dict()`, and other values are replaced."""
+        objects get `load_state_dict()`, and other values are replaced. An object's tensors
+        arrive on the devices of those that its `state_dict()` shows, or else on the CPU."""
         if isinstance(state, int):
             raise MisuseError(f"restore() takes the state first: write restore(step={state})")
         if isinstance(state, str | os.PathLike):

@@ -1,7 +1,6 @@
 """How objects with `state_dict()` are restored: what is read in place, and what their `load_state_dict` gets.
 
-Each function here gives that template, and a callback that takes the state as it was read. A `LookupError` says what does
-not fit.
+Each `of_…` function gives a `Way`. A `LookupError` says what does not fit.
 """
 
 from __future__ import annotations
@@ -12,9 +11,18 @@ from typing import Any, NamedTuple
 from runtime.checkpoint.snapshot import is_a, is_tensor, stateful, uncompiled
 from runtime.control.messages import listed
 
-Way = tuple[Any, Callable[[Any], object]]
-
 _MOMENTS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
+
+
+class Way(NamedTuple):
+    """How one object is restored."""
+
+    template: Any
+    """What is read in place."""
+    shown: Any
+    """The object's present state, by the saved keys. It says on which devices the rest belongs."""
+    load: Callable[[Any], object]
+    """Takes the state as it was read."""
 
 
 class Like(NamedTuple):
@@ -58,7 +66,8 @@ def of_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]
     in_place = {
         keys[plain]: own[name] for plain, name in names.items() if plain in keys and is_fixed(name)
     }
-    return in_place, load
+    shown = {keys[plain]: own[name] for plain, name in names.items() if plain in keys}
+    return Way(in_place, shown, load)
 
 
 def of_optimizer(optimizer: Any, groups: list[Mapping[str, Any]], keys: list[Any]) -> Way:
@@ -82,12 +91,27 @@ def of_optimizer(optimizer: Any, groups: list[Mapping[str, Any]], keys: list[Any
         optimizer.load_state_dict(state | {"state": by_number})
 
     likes = {key: Like(parameters[str(key)], moments) for key in keys if str(key) in parameters}
-    return {"state": likes}, load
+    return Way({"state": likes}, _show_optimizer(optimizer, groups), load)
+
+
+def _show_optimizer(optimizer: Any, groups: list[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return an optimizer's present state, with parameters numbered as in the saved `groups`."""
+    try:
+        own = dict(optimizer.state_dict())
+    except Exception:  # noqa: BLE001 - ZeroRedundancyOptimizer can load, but shows nothing unasked
+        return {"param_groups": optimizer.param_groups}
+    own_keys = [key for group in own.get("param_groups", []) for key in group["params"]]
+    saved_keys = [key for group in groups for key in group["params"]]
+    renamed = dict(zip(own_keys, saved_keys, strict=False))
+    own["state"] = {renamed.get(key, key): value for key, value in own.get("state", {}).items()}
+    return own
 
 
 def of_other(thing: Any) -> Way:
     own = thing.state_dict()
-    return _sharded_only(own), lambda state: thing.load_state_dict(_renumbered(state, own))
+    return Way(
+        _sharded_only(own), own, lambda state: thing.load_state_dict(_renumbered(state, own))
+    )
 
 
 def numbered_as(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
@@ -111,11 +135,15 @@ def _renumbered(state: Any, own: Any) -> Any:
 
 
 def _sharded_only(value: Any) -> Any:
-    """All else is made anew: the size of a replay buffer is a part of its state."""
+    """Keep what must fit as it is. All else may differ, like the size of a replay buffer."""
     if stateful(value) is not None or is_sharded(value):
         return value
     if isinstance(value, Mapping):
         return {
             key: kept for key, item in value.items() if (kept := _sharded_only(item)) is not None
         } or None
-    return list(map(_sharded_only, value)) if isinstance(value, list | tuple) else None
+    if isinstance(value, list | tuple):
+        items = [_sharded_only(item) for item in value]
+        if any(item is not None for item in items):
+            return items
+    return None

@@ -23,6 +23,7 @@ import numpy as np
 from runtime.checkpoint import objects
 from runtime.checkpoint.blobs import SPAN, Blobs, Wanted
 from runtime.checkpoint.objects import Like, is_sharded
+from runtime.checkpoint.placing import DeviceMemory, Loading, Shown, can_be_filled
 from runtime.checkpoint.snapshot import (
     INDEX,
     Path,
@@ -40,7 +41,7 @@ from runtime.errors import CheckpointError
 log = logging.getLogger(__name__)
 
 DICTS: dict[str, Any] = {"dict": dict, "ordered": OrderedDict, "counter": Counter}
-_LEAVES = ("tensor", "array", "scalar", "bytes")
+_ARRAYS = ("array", "scalar", "bytes")
 _FROM_TEXT: dict[str, Callable[[str], Any]] = {
     "base64": base64.b64decode,
     "float": float,
@@ -99,6 +100,7 @@ class Restoring:
         """By name, the blobs that are read, each with the path of one tensor in it."""
         self._filled: dict[Any, tuple[Path, Any]] = {}
         """By a target's memory, the path and the saved tensor that go into it."""
+        self._device_memory = DeviceMemory()
         self._has_shards = False
         self._made_whole: Path = ()
         """Of a sharded tensor that had no target."""
@@ -109,9 +111,11 @@ class Restoring:
         kind, saved = opened(self.tree)
         if kind in DICTS and isinstance(target, Mapping) and target and stateful(target) is None:
             self._refuse_missing([key for key in target if key not in saved], saved, ())
-            finish = self._dict(kind, {key: saved[key] for key in target}, target, ())
+            finish = self._dict(
+                kind, {key: saved[key] for key in target}, target, (), Shown(target)
+            )
         else:
-            finish = self.plan(self.tree, target, ())
+            finish = self.plan(self.tree, target, (), Shown(target))
         self.fetch()
         return finish()
 
@@ -138,18 +142,23 @@ class Restoring:
                     f"that saved them. These are rank {self._own}'s: only DTensors are put together"
                 )
 
-    def plan(self, node: Any, target: Any, path: Path) -> Finish:
-        """Note what is to be read for a node. It goes into `target` where that has a place for it."""
+    def plan(self, node: Any, target: Any, path: Path, shown: Shown) -> Finish:
+        """Note what is to be read for a node.
+
+        It goes into `target` where that has a place for it. Other tensors go to the device of the
+        one that `shown` has in their place, or else stay on the CPU.
+        """
         kind, content = opened(node)
         if (owner := stateful(target)) is not None:
             return self._object(node, owner, target, path)
         if kind == "deque":
-            items = self._list("list", content, (), path)
-            return lambda: _refilled(
-                target if isinstance(target, deque) else deque(maxlen=node["maxlen"]), items()
-            )
-        if kind in _LEAVES:
-            return self._leaf(kind, content, target, path)
+            items = self._list("list", content, (), path, shown)
+            into = target if isinstance(target, deque) else deque(maxlen=node["maxlen"])
+            return partial(_refill, into, items)
+        if kind == "tensor":
+            return self._tensor(content, target, path, shown)
+        if kind in _ARRAYS:
+            return self._array(kind, content, target, path)
         is_list = kind in ("list", "tuple")
         fits = (
             isinstance(target, list | tuple)
@@ -166,9 +175,9 @@ class Restoring:
                 target._metadata = {
                     name.removesuffix("."): about for name, about in node["versions"].items()
                 }
-            return self._dict(kind, content, target, path)
+            return self._dict(kind, content, target, path, shown)
         if is_list:
-            return self._list(kind, content, target if fits else (), path)
+            return self._list(kind, content, target if fits else (), path, shown)
         value = set(_plain(node)) if kind == "set" else _plain(node)
         return lambda: value
 
@@ -176,25 +185,29 @@ class Restoring:
         kind, saved = opened(node)
         try:
             if is_a(owner, "Module") and kind in DICTS:
-                template, load = objects.of_module(owner, saved, node.get("versions", {}))
+                way = objects.of_module(owner, saved, node.get("versions", {}))
             elif is_a(owner, "Optimizer") and kind in DICTS and "param_groups" in saved:
                 groups = [opened(group)[1] for group in saved["param_groups"]]
-                template, load = objects.of_optimizer(
-                    owner, groups, list(opened(saved.get("state", []))[1])
-                )
+                way = objects.of_optimizer(owner, groups, list(opened(saved.get("state", []))[1]))
             else:
-                template, load = objects.of_other(owner)
+                way = objects.of_other(owner)
         except LookupError as error:
             raise self._mismatch(f"{where(path)} {error}") from error
-        state = self.plan(node, template, path)
+        loading = Loading(self._device_memory)
+        state = self.plan(node, way.template, path, Shown(way.shown, loading))
+        pending = [partial(loading.run, lambda: way.load(state()))]
 
         def finish() -> Any:
-            load(state())
+            # The call is dropped once it is made, since it holds the object's old tensors.
+            if pending:
+                pending.pop()()
             return target
 
         return finish
 
-    def _dict(self, kind: str, saved: dict[Any, Any], target: Any, path: Path) -> Finish:
+    def _dict(
+        self, kind: str, saved: dict[Any, Any], target: Any, path: Path, shown: Shown
+    ) -> Finish:
         own = (
             target
             if isinstance(target, Mapping)
@@ -204,7 +217,10 @@ class Restoring:
         self._refuse_missing(
             [key for key in own if key not in saved and _holds_weights(own[key])], saved, path
         )
-        parts = {key: self.plan(item, own.get(key), (*path, key)) for key, item in saved.items()}
+        parts = {
+            key: self.plan(item, own.get(key), (*path, key), shown.at(key))
+            for key, item in saved.items()
+        }
 
         def finish() -> Any:
             values = {key: part() for key, part in parts.items()}
@@ -215,9 +231,11 @@ class Restoring:
 
         return finish
 
-    def _list(self, kind: str, saved: dict[int, Any], target: Any, path: Path) -> Finish:
+    def _list(
+        self, kind: str, saved: dict[int, Any], target: Any, path: Path, shown: Shown
+    ) -> Finish:
         own = {} if isinstance(target, Like) else dict(enumerate(target))
-        parts = self._dict("dict", saved, own, path)
+        parts = self._dict("dict", saved, own, path, shown)
 
         def finish() -> Any:
             into = target if isinstance(target, list) else []
@@ -226,40 +244,80 @@ class Restoring:
 
         return finish
 
-    def _leaf(self, kind: str, leaf: Mapping[str, Any], target: Any, path: Path) -> Finish:
+    def _array(self, kind: str, leaf: Mapping[str, Any], target: Any, path: Path) -> Finish:
+        self._refuse_other_tensor(kind, leaf, target, path)
         shape = leaf["shape"]
-        if kind == "tensor":
-            import torch
-
-            dtype = getattr(torch, leaf["dtype"])
-            if isinstance(target, Like):
-                fits = list(target.parameter.shape) == shape
-                if fits and is_sharded(target.parameter):
-                    target = torch.empty_like(target.parameter, dtype=dtype, requires_grad=False)
-                elif not fits and path[-1] in target.same_shape:
-                    target = target.parameter  # which is refused below
-            into: Any = (
-                target if is_tensor(target) else torch.empty(shape, dtype=dtype, device="cpu")
-            )
-            shard = shard_of(into, path)
+        usable = kind == "array" and isinstance(target, np.ndarray) and target.flags.writeable
+        if usable and list(target.shape) == shape and target.dtype.kind in "biufc":
+            into = target
         else:
-            usable = kind == "array" and isinstance(target, np.ndarray) and target.flags.writeable
-            into = (
-                target
-                if usable and list(target.shape) == shape and target.dtype.kind in "biufc"
-                else np.empty(shape, leaf["dtype"])
-            )
-            shard = Shard(into, [0] * into.ndim, shape)
-        if is_tensor(target) and (kind, shape) != ("tensor", list(target.shape)):
-            raise self._mismatch(
-                f"{where(path)} was saved as {kind} of shape {shape}, but is a tensor of shape {list(target.shape)} here"
-            )
-        self._has_shards |= is_sharded(target)
-        if target is None and any(chunk["shape"] != shape for chunk in leaf["chunks"]):
-            self._made_whole = path
-        if not (is_tensor(target) and self._is_filled(shard.local, leaf, path)):
-            self.fill(shard, leaf, path)
+            into = np.empty(shape, leaf["dtype"])
+        self.fill(Shard(into, [0] * into.ndim, shape), leaf, path)
         return lambda: into[()] if kind == "scalar" else into.tobytes() if kind == "bytes" else into
+
+    def _tensor(self, leaf: Mapping[str, Any], target: Any, path: Path, shown: Shown) -> Finish:
+        if is_tensor(target):
+            return self._tensor_in_place(leaf, target, path)
+        dtype = _FROM_TEXT["dtype"](leaf["dtype"])
+        if isinstance(target, Like):
+            return self._optimizer_tensor(leaf, dtype, target, path, shown)
+        if target is None and any(chunk["shape"] != leaf["shape"] for chunk in leaf["chunks"]):
+            self._made_whole = path
+        return self._tensor_by_host(leaf, dtype, path, shown)
+
+    def _optimizer_tensor(
+        self, leaf: Mapping[str, Any], dtype: Any, like: Like, path: Path, shown: Shown
+    ) -> Finish:
+        """Plan a tensor of a parameter's state. The optimizer moves what stays on the CPU here."""
+        import torch
+
+        parameter = like.parameter
+        if path[-1] in like.same_shape:
+            self._refuse_other_tensor("tensor", leaf, parameter, path)
+            if parameter.is_floating_point():
+                # Or torch would convert all moments while it holds them in the saved dtype too.
+                dtype = parameter.dtype
+        exists = is_sharded(shown.value) and shown.is_like(leaf["shape"], dtype)
+        if is_sharded(parameter) and list(parameter.shape) == leaf["shape"] and not exists:
+            made = torch.empty_like(parameter, dtype=dtype, requires_grad=False)
+            return self._tensor_in_place(leaf, made, path)
+        return self._tensor_by_host(leaf, dtype, path, shown)
+
+    def _tensor_in_place(self, leaf: Mapping[str, Any], target: Any, path: Path) -> Finish:
+        shard = shard_of(target, path)
+        self._refuse_other_tensor("tensor", leaf, target, path)
+        self._has_shards |= is_sharded(target)
+        self._device_memory.claim(shard.local, leaf)
+        if not self._is_filled(shard.local, leaf, path):
+            self.fill(shard, leaf, path)
+        return lambda: target
+
+    def _tensor_by_host(
+        self, leaf: Mapping[str, Any], dtype: Any, path: Path, shown: Shown
+    ) -> Finish:
+        """Plan a tensor that is read into new host memory, and then goes where `shown` is."""
+        import torch
+
+        shape = leaf["shape"]
+        if shown.loading and shown.is_like(shape, dtype) and can_be_filled(shown.value):
+            own = shard_of(shown.value, path)
+            host = torch.empty(own.local.shape, dtype=dtype, device="cpu")
+            self._has_shards |= is_sharded(shown.value)
+            self.fill(own._replace(local=host), leaf, path)
+            return shown.loading.expect(host, shown.value, leaf).give
+        host = torch.empty(shape, dtype=dtype, device="cpu")
+        self.fill(shard_of(host, path), leaf, path)
+        device = shown.value.device if shown.is_on_device() else host.device
+        return partial(host.to, device)
+
+    def _refuse_other_tensor(
+        self, kind: str, leaf: Mapping[str, Any], target: Any, path: Path
+    ) -> None:
+        if is_tensor(target) and (kind, leaf["shape"]) != ("tensor", list(target.shape)):
+            raise self._mismatch(
+                f"{where(path)} was saved as {kind} of shape {leaf['shape']}, "
+                f"but is a tensor of shape {list(target.shape)} here"
+            )
 
     def _is_filled(self, local: Any, leaf: Mapping[str, Any], path: Path) -> bool:
         """Whether it is tied to a tensor that is read already."""
@@ -353,7 +411,8 @@ def _holds_weights(value: Any) -> bool:
     return is_tensor(value) or isinstance(value, np.ndarray) or stateful(value) is not None
 
 
-def _refilled(into: deque[Any], items: list[Any]) -> deque[Any]:
+def _refill(into: deque[Any], items: Finish) -> deque[Any]:
+    # The old items leave the GPU before the new ones arrive.
     into.clear()
-    into.extend(items)
+    into.extend(items())
     return into

@@ -122,27 +122,36 @@ class Snapshot:
         for name, size in self._sizes.items():
             self.blobs[name] = self.size, stored_size(size)
             self.size = _aligned(self.size + stored_size(size))
+        devices = (source.device for _, _, source in self._sources if is_tensor(source))
+        self.gpus = [device for device in dict.fromkeys(devices) if device.type == "cuda"]
+        """The CUDA devices that hold a part of the state."""
 
-    def copy_into(self, memory: memoryview, new_file: int | None = None) -> None:
-        """`new_file`: what `memory` maps, if that has no pages yet. Writing to it spares their faults and their zeroing."""
-        for name, at, source in self._sources:
-            start = self.blobs[name][0] + at
-            end = start + source.nbytes
-            if isinstance(source, np.ndarray):
-                np.copyto(
-                    np.frombuffer(memory[start:end], source.dtype).reshape(source.shape), source
-                )
-            elif new_file is not None and source.nbytes >= LARGE:
-                dense = source.cpu().resolve_conj().resolve_neg().contiguous().view(-1)
-                data = memoryview(dense.view(sys.modules["torch"].uint8).numpy())
-                while data:
-                    data = data[os.pwrite(new_file, data, end - len(data)) :]
-            else:
-                sys.modules["torch"].frombuffer(memory[start:end], dtype=source.dtype).view(
-                    source.shape
-                ).copy_(source)
-            # What an earlier save left in the padding would make equal blobs differ.
-            memory[end : _aligned(end)] = bytes(-end % _ALIGN)
+    def copy_into(
+        self, memory: memoryview, new_file: int | None = None, *, pinned: bool = False
+    ) -> None:
+        """Copy all bytes, and return when they have arrived.
+
+        `new_file` is what `memory` maps, if that has no pages yet: writing to the file spares
+        their faults and their zeroing. `pinned` says that CUDA has registered `memory`.
+        """
+        try:
+            for name, at, source in self._sources:
+                start = self.blobs[name][0] + at
+                end = start + source.nbytes
+                if isinstance(source, np.ndarray):
+                    place = np.frombuffer(memory[start:end], source.dtype)
+                    np.copyto(place.reshape(source.shape), source)
+                elif new_file is not None and source.nbytes >= LARGE:
+                    _write_tensor(source, new_file, start)
+                else:
+                    _copy_tensor(source, memory[start:end], pinned)
+                # What an earlier save left in the padding would make equal blobs differ.
+                memory[end : _aligned(end)] = bytes(-end % _ALIGN)
+        finally:
+            # Also after an error: the memory must not be freed while a GPU writes to it.
+            if pinned:
+                for device in self.gpus:
+                    sys.modules["torch"].cuda.current_stream(device).synchronize()
 
     def _encode(self, value: Any, path: Path) -> Any:
         if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
@@ -229,6 +238,25 @@ class Snapshot:
         self._sizes[name] = at + source.nbytes
         self._sources.append((name, at, source))
         return {"blob": name, "at": at}
+
+
+def _write_tensor(tensor: Any, file: int, start: int) -> None:
+    dense = tensor.cpu().resolve_conj().resolve_neg().contiguous().view(-1)
+    data = memoryview(dense.view(sys.modules["torch"].uint8).numpy())
+    written = 0
+    while written < len(data):
+        written += os.pwrite(file, data[written:], start + written)
+
+
+def _copy_tensor(tensor: Any, memory: memoryview, pinned: bool) -> None:
+    """Copy a tensor, or queue its copy from a GPU to pinned memory on the current stream.
+
+    torch makes a strided tensor contiguous on its GPU first, and the next one reuses that memory.
+    """
+    place = sys.modules["torch"].frombuffer(memory, dtype=tensor.dtype).view(tensor.shape)
+    # torch applies a lazy conjugation or negation on the host, without waiting for the copy.
+    is_lazy = tensor.is_conj() or tensor.is_neg()
+    place.copy_(tensor, non_blocking=pinned and tensor.is_cuda and not is_lazy)
 
 
 def _dict_kind(value: Mapping[Any, Any]) -> str:

@@ -1,0 +1,112 @@
+"""The shared memory that holds the copy of a state. It is pinned if the state is on a GPU."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import logging
+import mmap
+import os
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from runtime import syscalls
+from runtime.checkpoint.lane import Lane
+
+if TYPE_CHECKING:
+    from runtime.checkpoint.snapshot import Snapshot
+
+log = logging.getLogger(__name__)
+
+_PORTABLE = 1
+"""`cudaHostRegisterPortable`: the memory counts as pinned for all devices."""
+
+
+class Memory:
+    """A file in memory, `fd`, and its mapping, `view`. Raises `OSError` if there is no room."""
+
+    def __init__(self, size: int) -> None:
+        import psutil
+
+        free = psutil.virtual_memory().available
+        if size > free:
+            raise OSError(
+                f"a copy of the state needs {size / 2**30:.1f} GiB of memory, "
+                f"and {free / 2**30:.1f} are free"
+            )
+        self.fd = syscalls.memfd_create("checkpoint")
+        weakref.finalize(self, os.close, self.fd).atexit = False
+        os.ftruncate(self.fd, size)
+        self.view = memoryview(mmap.mmap(self.fd, size))
+        self._has_pages = False
+        self._has_tried_to_pin = False
+        self._is_pinned = False
+
+    def fill(self, snapshot: Snapshot) -> None:
+        """Copy a state here. The copy is complete when this returns."""
+        if snapshot.gpus and not self._has_tried_to_pin:
+            self._has_tried_to_pin = True
+            self._pin(snapshot.gpus[0])
+        new_file = None if self._has_pages else self.fd
+        snapshot.copy_into(self.view, new_file, pinned=self._is_pinned)
+
+    def map_pages(self) -> None:
+        """Map what the first save has written, so that the next copy meets no page fault."""
+        if not self._has_pages:
+            with suppress(OSError):
+                self.view = memoryview(mmap.mmap(self.fd, 0, mmap.MAP_SHARED | mmap.MAP_POPULATE))
+        self._has_pages = True
+
+    def _pin(self, device: Any) -> None:
+        # A CUDA call that fails leaves its error with the calling thread, whose next kernel launch
+        # would raise it, and not every torch binds cudaGetLastError. So a thread of its own makes
+        # the call. We wait for it: beside the training it could break the capture of a CUDA graph.
+        registering = Lane("pin checkpoint memory").submit(self._register, device)
+        try:
+            registering.result()
+        except RuntimeError as error:
+            _warn_of_pageable_memory(str(error))
+
+    def _register(self, device: Any) -> None:
+        with _use_cudart(device) as cudart:
+            code = int(cudart.cudaHostRegister(_address_of(self.view), len(self.view), _PORTABLE))
+        if code != 0:
+            raise RuntimeError(f"cudaHostRegister gave CUDA error {code}")
+        self._is_pinned = True
+        # Pinning has made the pages, and `map_pages` must not replace this mapping.
+        self._has_pages = True
+        # The finalizer holds the view, so the memory is unregistered before it is unmapped.
+        # At exit CUDA may be gone already, and the kernel frees everything.
+        weakref.finalize(self, _unregister, self.view, device, os.getpid()).atexit = False
+
+
+def _unregister(view: memoryview, device: Any, owner_pid: int) -> None:
+    # The child of a fork must not call CUDA, and the registration is its parent's.
+    if os.getpid() != owner_pid:
+        return
+    with _use_cudart(device) as cudart:
+        cudart.cudaHostUnregister(_address_of(view))
+
+
+@contextmanager
+def _use_cudart(device: Any) -> Iterator[Any]:
+    """Give CUDA's runtime, on `device`: a new thread would make a context on GPU 0."""
+    cuda = import_module("torch.cuda")
+    with cuda.device(device):
+        yield cuda.cudart()
+
+
+def _address_of(view: memoryview) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(view))
+
+
+@functools.cache  # A state that grows would repeat the warning with every save.
+def _warn_of_pageable_memory(reason: str) -> None:
+    log.warning(
+        "cannot pin the memory for checkpoints (%s), so saves copy from the GPU more slowly. "
+        "Check the host's free memory and `ulimit -l`",
+        reason,
+    )

@@ -1,0 +1,194 @@
+"""Brings restored tensors to the devices of those that an object's `state_dict()` shows.
+
+The tensors are read into host memory, so an object is not changed before all bytes are checked.
+They go to the device just before its `load_state_dict`. A small object gets new tensors. A large
+one would then be on the GPU twice, so it gets its own tensors back, filled with the saved values.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from runtime.checkpoint.objects import is_sharded
+from runtime.checkpoint.snapshot import LARGE, is_a, is_tensor, shard_of
+
+
+@dataclass(frozen=True)
+class Shown:
+    """What the running program has at one place of the state.
+
+    `loading` is that of the object which shows it. Without one, only the device counts.
+    """
+
+    value: Any = None
+    loading: Loading | None = None
+
+    def at(self, key: Any) -> Shown:
+        """Go down to an entry or an item."""
+        if isinstance(self.value, Mapping):
+            # torch.distributed.checkpoint has made text of all keys.
+            is_number = isinstance(key, str) and key.removeprefix("-").isdecimal()
+            if is_number and key not in self.value:
+                key = int(key)
+            return Shown(self.value.get(key), self.loading)
+        if isinstance(self.value, list | tuple | deque) and self.value and isinstance(key, int):
+            if key < len(self.value):
+                return Shown(self.value[key], self.loading)
+            # A history was longer when it was saved. Its further items go where the last one is.
+            return Shown(self.value[-1])
+        return Shown()
+
+    def is_on_device(self) -> bool:
+        """Tell whether this is a tensor in the memory of a GPU or another accelerator."""
+        # A lazy module makes its parameters itself, on their device.
+        if not is_tensor(self.value) or is_a(self.value, "UninitializedTensorMixin"):
+            return False
+        return self.value.device.type not in ("cpu", "meta")
+
+    def is_like(self, shape: list[int], dtype: Any) -> bool:
+        """Tell whether this is a tensor on a device, with that shape and dtype."""
+        return self.is_on_device() and (list(self.value.shape), self.value.dtype) == (shape, dtype)
+
+
+class DeviceMemory:
+    """The device memory that one restore may write to, with the saved tensor that belongs there."""
+
+    def __init__(self) -> None:
+        self.allowance = LARGE
+        """The bytes that a restore may need beside the state: those of its largest tensor."""
+        self._claims = defaultdict[Any, list[tuple[int, int, Any]]](list)
+        self._contested: set[tuple[Any, int]] | None = None
+
+    def claim(self, local: Any, leaf: Mapping[str, Any]) -> None:
+        """Note that the saved tensor `leaf` belongs where `local` is."""
+        if local.device.type == "cpu" or not local.numel():
+            return
+        self.allowance = max(self.allowance, local.nbytes)
+        steps = zip(local.shape, local.stride(), strict=True)
+        last_element = sum((size - 1) * stride for size, stride in steps)
+        start = local.data_ptr()
+        end = start + (last_element + 1) * local.element_size()
+        self._claims[local.device].append((start, end, (start, local.stride(), leaf)))
+
+    def is_contested(self, local: Any) -> bool:
+        """Tell whether different values belong in this memory. Ask after the last `claim`."""
+        if self._contested is None:
+            self._contested = self._find_contested()
+        return (local.device, local.data_ptr()) in self._contested
+
+    def _find_contested(self) -> set[tuple[Any, int]]:
+        contested = set()
+        for device, claims in self._claims.items():
+            overlapping: list[list[tuple[int, Any]]] = []
+            reached = 0
+            for start, end, content in sorted(claims, key=lambda claim: claim[0]):
+                if start >= reached:
+                    overlapping.append([])
+                overlapping[-1].append((start, content))
+                reached = max(reached, end)
+            # Tied weights overlap too, but have the same content.
+            for group in overlapping:
+                if any(content != group[0][1] for _, content in group):
+                    contested |= {(device, start) for start, _ in group}
+        return contested
+
+
+class Arrival:
+    """A saved tensor that waits in `host` and that could take the memory of the tensor `own`."""
+
+    def __init__(self, host: Any, own: Any) -> None:
+        self.host = host
+        self.own = own.detach()
+        self.local = shard_of(own, ()).local
+        self.is_in_place = False
+
+    def give(self) -> Any:
+        """Return the tensor for `load_state_dict`."""
+        import torch
+
+        if self.is_in_place:
+            return self.own.detach()
+        if not is_sharded(self.own):
+            return self.host.to(self.own.device)
+        made = torch.empty_like(self.own)
+        shard_of(made, ()).local.copy_(self.host)
+        return made
+
+    def is_intact(self) -> bool:
+        """Tell whether the memory of `own` still has the saved bytes."""
+        import torch
+
+        now = torch.empty_like(self.host).copy_(self.local)
+        # As bytes, because a NaN is not equal to itself.
+        return bool(now.view(-1).view(torch.uint8).equal(self.host.view(-1).view(torch.uint8)))
+
+
+class Loading:
+    """The call of one object's `load_state_dict`."""
+
+    def __init__(self, memory: DeviceMemory) -> None:
+        self._memory = memory
+        self._arrivals: list[Arrival] = []
+
+    def expect(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> Arrival:
+        """Note that `host` will have the saved values of `own`, or of this rank's shard of it."""
+        arrival = Arrival(host, own)
+        self._memory.claim(arrival.local, leaf)
+        self._arrivals.append(arrival)
+        return arrival
+
+    def run(self, load: Callable[[], object]) -> None:
+        """Call `load`, which asks the arrivals for their tensors and gives them to the object."""
+        is_small = sum(one.host.nbytes for one in self._arrivals) <= self._memory.allowance
+        if is_small or not self._try_in_place(load):
+            load()
+
+    def _try_in_place(self, load: Callable[[], object]) -> bool:
+        """Load through the object's own tensors. If that fails, they get their old values back."""
+        chosen = [
+            arrival
+            for arrival in self._arrivals
+            if arrival.host.numel()
+            and _is_dense(arrival.local)
+            and not self._memory.is_contested(arrival.local)
+        ]
+        old_values = [arrival.local.cpu() for arrival in chosen]
+        has_worked = False
+        try:
+            for arrival in chosen:
+                arrival.local.copy_(arrival.host)
+                arrival.is_in_place = True
+            load()
+            # An object that clears its tensors before it copies has cleared what it was given.
+            has_worked = all(_is_freed(one.local) or one.is_intact() for one in chosen)
+        finally:
+            if not has_worked:
+                for arrival, old in zip(chosen, old_values, strict=True):
+                    arrival.is_in_place = False
+                    if not _is_freed(arrival.local):
+                        arrival.local.copy_(old)
+        return has_worked
+
+
+def can_be_filled(tensor: Any) -> bool:
+    """Tell whether an object's tensor is of a kind that can stand for a newly read one."""
+    if is_sharded(tensor):
+        return True
+    is_plain = type(tensor).__name__ in ("Tensor", "Parameter") and not tensor.is_nested
+    if not is_plain or str(tensor.layout) != "torch.strided":
+        return False
+    return not (tensor.is_inference() or tensor.is_conj() or tensor.is_neg() or _is_freed(tensor))
+
+
+def _is_dense(tensor: Any) -> bool:
+    """Tell whether each element has memory of its own, without gaps, in any order of dimensions."""
+    by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+    return bool(tensor.permute(by_stride).is_contiguous())
+
+
+def _is_freed(tensor: Any) -> bool:
+    """Tell whether a tensor has no memory, as when its owner has offloaded it."""
+    return bool(tensor.untyped_storage().nbytes() == 0)

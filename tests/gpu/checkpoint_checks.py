@@ -1,0 +1,442 @@
+"""Check saves and restores on stand-in GPUs. `test_checkpoints.py` runs this program.
+
+Without arguments it runs every `check_…` function in this process, and prints by name what went
+wrong, as JSON. With a folder it is one rank of a job that resumes DDP and FSDP2 models.
+"""
+
+import gc
+import json
+import logging
+import os
+import sys
+import tempfile
+import threading
+import traceback
+from collections import deque
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import standin
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import AveragedModel
+from torch.utils._pytree import keystr, tree_leaves_with_path
+
+import runtime
+
+GPU = torch.device("cuda:1")
+WIDTH = 256
+TENSOR_BYTES = WIDTH * WIDTH * 4
+
+
+class Assigns:
+    def __init__(self, values):
+        self.values = values
+
+    def state_dict(self):
+        return {"values": self.values}
+
+    def load_state_dict(self, saved):
+        self.values = saved["values"]
+
+
+class Copies(Assigns):
+    def load_state_dict(self, saved):
+        for own, new in zip(self.values, saved["values"], strict=True):
+            own.copy_(new)
+
+
+class ClearsAndAdds(Assigns):
+    def load_state_dict(self, saved):
+        for own, new in zip(self.values, saved["values"], strict=True):
+            own.zero_()
+            own.add_(new)
+
+
+class Refuses(Assigns):
+    def load_state_dict(self, saved):
+        raise ValueError("another version")
+
+
+def draw_matrices(count=6):
+    return [torch.randn(WIDTH, WIDTH).to(GPU) for _ in range(count)]
+
+
+def describe(value):
+    """Return the device, dtype and values of all tensors in a nested value, by their keys."""
+    found = []
+    for _, leaf in sorted(tree_leaves_with_path(value), key=lambda pair: keystr(pair[0])):
+        if hasattr(leaf, "state_dict"):
+            found += describe(leaf.state_dict())
+        elif isinstance(leaf, torch.Tensor):
+            local = leaf.to_local() if hasattr(leaf, "to_local") else leaf
+            found.append((leaf.device, leaf.dtype, hash(tuple(local.cpu().flatten().tolist()))))
+    return found
+
+
+def save(checkpoints, state, step=1):
+    checkpoints.save(state, step).committed.result(120)
+
+
+def assert_comes_back(checkpoints, saved, fresh):
+    save(checkpoints, saved)
+    checkpoints.restore(fresh)
+    assert describe(fresh) == describe(saved)
+
+
+@contextmanager
+def needing_one_tensor_more():
+    """Assert that the block's peak is at most one tensor above what it began or ended with."""
+    gc.collect()
+    standin.reset()
+    before = standin.counters()["live"]
+    yield
+    gc.collect()
+    counted = standin.counters()
+    assert counted["peak"] - max(before, counted["live"]) <= TENSOR_BYTES, (before, counted)
+
+
+@contextmanager
+def watching_registrations(error=0):
+    """Record the calls that pin and unpin. With an `error`, pinning fails."""
+    cudart = torch.cuda.cudart()
+    calls = []
+
+    def record(what, address):
+        maps = Path("/proc/self/maps").read_text()
+        call = SimpleNamespace(what=what, address=address, is_mapped=f"{address:x}-" in maps)
+        call.device = torch.cuda.current_device()
+        call.thread = threading.current_thread()
+        calls.append(call)
+
+    def register(address, size, flags):
+        record("pin", address)
+        return error or cudart.cudaHostRegister(address, size, flags)
+
+    def unregister(address):
+        record("unpin", address)
+        return cudart.cudaHostUnregister(address)
+
+    watched = SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=unregister)
+    gc.collect()
+    with mock.patch("torch.cuda.cudart", return_value=watched):
+        yield calls
+
+
+def make_trainer(wrap=lambda model: model, device=GPU, **options):
+    layers = [torch.nn.Linear(WIDTH, WIDTH) for _ in range(4)]
+    # The last layer leaves a second rank an empty shard.
+    model = wrap(torch.nn.Sequential(*layers, torch.nn.Linear(WIDTH, 1)).to(device))
+    return {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), **options)}
+
+
+def train(trainer, device=GPU):
+    trainer["model"](torch.ones(2, WIDTH, device=device)).sum().backward()
+    trainer["optimizer"].step()
+    trainer["optimizer"].zero_grad()
+
+
+# This one comes first, while nothing has initialised CUDA.
+def check_a_cpu_state_leaves_cuda_alone(checkpoints):
+    assert_comes_back(checkpoints, Assigns([torch.ones(WIDTH, WIDTH)]), Assigns([torch.zeros(1)]))
+    assert not torch.cuda.is_initialized()
+
+
+def check_saves_copy_to_pinned_memory(checkpoints):
+    matrix = draw_matrices(1)[0]
+    state = {"plain": matrix, "transposed": matrix.t(), "gaps": matrix[:, ::2], "cpu": matrix.cpu()}
+    with watching_registrations() as calls:
+        for step in (1, 2, 3):
+            matrix.add_(1)
+            with needing_one_tensor_more():
+                save(checkpoints, state, step)
+            assert standin.counters()["to_pageable"] == 0
+            assert standin.counters()["to_pinned"] == 2.5 * TENSOR_BYTES
+    assert [(call.what, call.device) for call in calls] == [("pin", GPU.index)]
+    restored = checkpoints.restore()
+    assert all(restored[key].equal(state[key].cpu()) for key in state)
+
+
+def check_a_save_waits_once_for_each_gpu_after_its_copies(checkpoints):
+    state = [*draw_matrices(2), torch.ones(4, device="cuda:2")]
+    waits = []
+
+    def current_stream(device):
+        def synchronize():
+            waits.append((device.index, standin.counters()["to_pinned"]))
+
+        return SimpleNamespace(synchronize=synchronize)
+
+    standin.reset()
+    with mock.patch("torch.cuda.current_stream", current_stream):
+        checkpoints.save(state, 1)
+    assert waits == [(1, 2 * TENSOR_BYTES + 16), (2, 2 * TENSOR_BYTES + 16)]
+
+
+def check_memory_is_unpinned_before_it_is_unmapped(checkpoints):
+    with watching_registrations() as calls, tempfile.TemporaryDirectory() as folder:
+        growing = runtime.CheckpointManager(folder)
+        save(growing, draw_matrices(1))
+        larger = draw_matrices(8)
+        standin.reset()
+        save(growing, larger, step=2)
+        assert standin.counters()["to_pageable"] == 0
+        del growing
+        for thread in threading.enumerate():
+            if folder in thread.name:
+                thread.join()
+        gc.collect()
+    assert [call.what for call in calls] == ["pin", "unpin", "pin", "unpin"]
+    assert all(call.is_mapped and call.device == GPU.index for call in calls)
+
+
+def check_a_forked_child_does_not_unpin(checkpoints):
+    with watching_registrations() as calls:
+        save(checkpoints, draw_matrices(1))
+        checkpoints.wait_sync()
+        if (child := os.fork()) == 0:
+            try:
+                # The child's own save lets go of the parent's memory.
+                save(checkpoints, [torch.ones(3)], step=2)
+                gc.collect()
+                os._exit(len(calls) - 1)
+            finally:
+                os._exit(99)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def check_a_failure_to_pin_warns_once(checkpoints):
+    log = logging.getLogger("runtime.checkpoint.memory")
+    with watching_registrations(error=2) as calls, mock.patch.object(log, "warning") as warning:
+        for count in (1, 1, 8):
+            state = draw_matrices(count)
+            save(checkpoints, state)
+    assert warning.call_count == 1
+    assert [call.what for call in calls] == ["pin", "pin"]
+    # CUDA keeps the error with the thread that made the call.
+    assert threading.current_thread() not in [call.thread for call in calls]
+    assert checkpoints.restore()[7].equal(state[7].cpu())
+
+
+def check_dcp_copies_to_pinned_memory_and_reads_in_place(checkpoints):
+    state = {"weights": draw_matrices()}
+    with watching_registrations() as calls:
+        for step in (1, 2):
+            standin.reset()
+            dcp.save(state, storage_writer=checkpoints.dcp_writer(step))
+            assert standin.counters()["to_pageable"] == 0
+    assert len(calls) == 1
+    fresh = {"weights": draw_matrices()}
+    with needing_one_tensor_more():
+        dcp.load(fresh, storage_reader=checkpoints.dcp_reader())
+    assert describe(fresh) == describe(state)
+
+
+def check_dcp_reads_a_tuple_to_its_device(checkpoints):
+    save(checkpoints, {"pair": (torch.ones(3, device=GPU), torch.ones(2))})
+    fresh = {"pair": (torch.zeros(3, device=GPU), torch.zeros(2))}
+    dcp.load(fresh, storage_reader=checkpoints.dcp_reader())
+    assert describe(fresh) == describe([torch.ones(3, device=GPU), torch.ones(2)])
+
+
+def check_tensors_come_back_where_they_are_shown(checkpoints):
+    def make(length):
+        def draw(device=GPU, size=3):
+            return torch.randn(size).to(device)
+
+        nested = {
+            "dict": {7: draw(), "other gpu": draw("cuda:2"), "cpu": draw("cpu")},
+            "tuple": (draw("cpu"), [draw()]),
+            "resized": draw(size=length),
+            "empty": draw(size=0),
+            "history": [draw() for _ in range(length)],
+            "recent": deque(draw() for _ in range(length)),
+        }
+        return {
+            "object": Assigns(nested),
+            "history": [draw() for _ in range(length)],
+            "recent": deque(draw() for _ in range(length)),
+        }
+
+    assert_comes_back(checkpoints, make(3), make(1))
+
+
+def check_dcp_keys_find_their_device(checkpoints):
+    dcp.save({"a": Assigns({7: torch.ones(3)})}, storage_writer=checkpoints.dcp_writer(1))
+    fresh = Assigns({7: torch.zeros(3, device=GPU)})
+    checkpoints.restore({"a": fresh})
+    assert describe(fresh) == describe(torch.ones(3, device=GPU))
+
+
+def check_what_is_not_shown_stays_on_the_cpu(checkpoints):
+    save(checkpoints, Assigns(torch.ones(3, device=GPU)))
+    assert describe(checkpoints.restore(Assigns(None))) == describe(torch.ones(3))
+
+
+def check_torchs_own_objects(checkpoints):
+    class Scaled(torch.nn.BatchNorm1d):
+        def get_extra_state(self):
+            return {"scale": self.scale}
+
+        def set_extra_state(self, state):
+            self.scale = state["scale"]
+
+    def make():
+        state = make_trainer(lr=torch.tensor(0.01, device=GPU), foreach=False)
+        state["scheduler"] = torch.optim.lr_scheduler.ExponentialLR(state["optimizer"], 0.5)
+        state["average"] = AveragedModel(state["model"], device=GPU)
+        state["scaler"] = torch.amp.GradScaler()
+        state["norm"] = Scaled(3).to(GPU)
+        state["norm"].scale = torch.randn(3).to(GPU)
+        return state
+
+    state = make()
+    train(state)
+    state["scheduler"].step()
+    state["average"].update_parameters(state["model"])
+    assert_comes_back(checkpoints, state, make())
+
+
+def check_objects_are_not_on_the_gpu_twice(checkpoints):
+    def make():
+        odd = [torch.randn(4, 4).to(GPU)[1:2, 0], torch.randn(()).to(GPU)]
+        flat = torch.stack(draw_matrices())
+        return {
+            "assigns": Assigns(draw_matrices() + odd),
+            "copies": Copies([matrix.t() for matrix in draw_matrices()]),
+            "views": Copies(list(flat)),
+            "tied": Copies(draw_matrices() * 2),
+            "small ones": [Assigns([matrix]) for matrix in draw_matrices()],
+            "recent": deque(draw_matrices()),
+        }
+
+    state = make()
+    save(checkpoints, state)
+    fresh = make()
+    with needing_one_tensor_more():
+        checkpoints.restore(fresh)
+    assert describe(fresh) == describe(state)
+
+
+def check_shared_memory_does_not_mix_values(checkpoints):
+    saved = {"model": draw_matrices(), "average": Assigns(draw_matrices())}
+    saved["same"] = Assigns(draw_matrices())
+    saved["expanded"] = Assigns(draw_matrices())
+    weights = draw_matrices()
+    fresh = {"model": weights, "average": Assigns([weight.detach() for weight in weights])}
+    fresh["same"] = Assigns(draw_matrices(1) * 6)
+    fresh["expanded"] = Assigns([row[0].expand(WIDTH, WIDTH) for row in draw_matrices()])
+    assert_comes_back(checkpoints, saved, fresh)
+
+
+def check_a_small_object_gets_new_tensors(checkpoints):
+    zeros = torch.zeros(3, device=GPU)
+    assert_comes_back(checkpoints, Assigns(zeros + 1), Assigns(zeros))
+    assert not zeros.any()
+
+
+def check_an_object_that_clears_itself_first(checkpoints):
+    assert_comes_back(checkpoints, ClearsAndAdds(draw_matrices()), ClearsAndAdds(draw_matrices()))
+
+
+def check_a_refused_restore_changes_nothing(checkpoints):
+    save(checkpoints, {"object": Assigns(draw_matrices()), "last": torch.ones(3)})
+    fresh = {"object": Refuses(draw_matrices())}
+    before = describe(fresh)
+    with pytest.raises(ValueError, match="another version"):
+        checkpoints.restore(fresh)
+    with pytest.raises(runtime.CheckpointError, match="does not fit"):
+        checkpoints.restore(fresh | {"last": torch.ones(4)})
+    assert describe(fresh) == before
+
+
+def check_an_optimizer_is_not_on_the_gpu_twice(checkpoints):
+    assert_resumes_within_its_memory(checkpoints, lambda model: model, GPU)
+
+
+def assert_resumes_within_its_memory(checkpoints, wrap, device):
+    running = make_trainer(wrap, device)
+    train(running, device)
+    save(checkpoints, running)
+    at_the_save = describe(running)
+    train(running, device)
+    one_step_later = describe(running)
+    for trainer in (running, make_trainer(wrap, device)):
+        with needing_one_tensor_more():
+            checkpoints.restore(trainer)
+        assert describe(trainer) == at_the_save
+        train(trainer, device)
+        assert describe(trainer) == one_step_later
+
+
+class AppState:
+    """The wrapper of torch's tutorial on distributed checkpoints."""
+
+    def __init__(self, model, optimizer):
+        self.model = model
+        self.optimizer = optimizer
+
+    def state_dict(self):
+        model, optimizer = get_state_dict(self.model, self.optimizer)
+        return {"model": model, "optimizer": optimizer}
+
+    def load_state_dict(self, saved):
+        set_state_dict(
+            self.model,
+            self.optimizer,
+            model_state_dict=saved["model"],
+            optim_state_dict=saved["optimizer"],
+        )
+
+
+def run_rank(folder):
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    torch.cuda.set_device(device)
+    dist.init_process_group("cpu:gloo,cuda:nccl")
+    mesh = init_device_mesh("cuda", (dist.get_world_size(),))
+    wraps = {"ddp": DistributedDataParallel, "fsdp": lambda model: fully_shard(model, mesh=mesh)}
+    for name, wrap in wraps.items():
+        checkpoints = runtime.CheckpointManager(folder, name=name)
+        assert_resumes_within_its_memory(checkpoints, wrap, device)
+
+        trainer = make_trainer(wrap, device)
+        train(trainer, device)
+        save(checkpoints, AppState(**trainer), step=2)
+        at_the_save = describe(trainer)
+        train(trainer, device)
+        with needing_one_tensor_more():
+            checkpoints.restore(AppState(**trainer))
+        assert describe(trainer) == at_the_save
+    assert standin.counters()["used_devices"] == 1 << device.index
+    print("resumed on", device)
+
+
+def run_checks():
+    failures = {}
+    for name, check in globals().copy().items():
+        if name.startswith("check_"):
+            with tempfile.TemporaryDirectory() as folder:
+                checkpoints = runtime.CheckpointManager(folder)
+                try:
+                    check(checkpoints)
+                    checkpoints.wait_sync()
+                    failures[name] = ""
+                except (Exception, pytest.fail.Exception, dcp.CheckpointException):
+                    failures[name] = traceback.format_exc()
+                del checkpoints
+    print(json.dumps(failures))
+
+
+if __name__ == "__main__":
+    if sys.argv[1:]:
+        run_rank(sys.argv[1])
+    else:
+        run_checks()

@@ -1,0 +1,39 @@
+"""Checkpoints on GPUs: pinned copies, the devices of restored tensors, and GPU memory."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.gpus import standin_env
+
+PROGRAM = Path(__file__).with_name("checkpoint_checks.py")
+CHECKS = re.findall(r"^def (check_\w+)", PROGRAM.read_text(), re.MULTILINE)
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture(scope="module")
+def failures():
+    """Run all checks in one process, since importing torch takes longer than most of them."""
+    ended = subprocess.run(
+        [sys.executable, PROGRAM], env=os.environ | standin_env(3), capture_output=True, text=True
+    )
+    assert ended.returncode == 0, ended.stderr
+    return json.loads(ended.stdout)
+
+
+@pytest.mark.parametrize("check", CHECKS)
+def test_one_process(failures, check):
+    assert not failures[check], failures[check]
+
+
+def test_ddp_and_fsdp2_resume_bit_for_bit_within_their_memory(launch, tmp_path):
+    job = launch("-n", "2", PROGRAM, tmp_path / "checkpoints", env=standin_env(2))
+    assert job.wait(500) == 0, job.describe()
+    assert "resumed on cuda:0" in job.out
+    assert "resumed on cuda:1" in job.out

@@ -19,6 +19,7 @@ from runtime.given import seconds, whole
 from runtime.peer.context import current
 from runtime.peer.future import Future
 from runtime.peer.method import RESERVED
+from runtime.peer.pending import is_on_loop
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
@@ -186,7 +187,11 @@ class DataQueue(Generic[T]):
         timeout = seconds("timeout", timeout)
         if version is not None:
             version = whole("version", version, 0)
-        encoded = [codec.encode(item, what=f"item {place}") for place, item in enumerate(objs)]
+        wait_for_gpu = not is_on_loop()
+        encoded = [
+            codec.encode(item, what=f"item {place}", wait_for_gpu=wait_for_gpu)
+            for place, item in enumerate(objs)
+        ]
         if any(item.buffers for item in encoded):
             stage = self._context.endpoint.stage
             staged = iter(

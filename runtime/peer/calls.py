@@ -14,6 +14,8 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -25,6 +27,7 @@ from runtime.errors import (
     Timeout,
     WireError,
 )
+from runtime.peer import pending
 from runtime.peer.finding import Finder
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.outgoing import DEFAULT, CallOptions, Outgoing, Waiter, size_of
@@ -123,7 +126,14 @@ class Caller:
         if route.link is None and route.task is None:
             self._reach(route)
         route.send(call)
+        if call.staging is not None:
+            call.staging.add_done_callback(partial(self._staged, route))
         return call
+
+    def _staged(self, route: Route, _staging: pending.Staging) -> None:
+        """Let calls leave whose GPU tensors have been copied. Called on any thread."""
+        with suppress(Closed):
+            self._mailbox.post(route.send_staged)
 
     def _reach(self, route: Route) -> None:
         """Find the way, or say that there is none to a process that is dead."""
@@ -221,10 +231,12 @@ class Caller:
         deadline, parcel = call.deadline, call.parcel
         assert parcel is not None
         left = None if deadline is None else max(0.0, deadline - self._loop.time())
-        message = messages.Call(call.id, call.method, left, call.options.how, *parcel)
         try:
+            if call.staging is not None:
+                parcel = pending.complete(parcel)  # blocks only for casts that `close` sends
+            message = messages.Call(call.id, call.method, left, call.options.how, *parcel)
             link.send(messages.encode(message))
-        except MisuseError as error:  # larger than any peer would accept
+        except MisuseError as error:  # larger than any peer would accept, or the GPU has failed
             self._loop.call_soon(self._fail, call, error)
         else:
             call.link = link
@@ -340,7 +352,7 @@ class Caller:
         """A settled call holds on to nobody."""
         self._timers.forget(call)
         self._load[call.target] -= 1
-        call.waiter = call.parcel = None
+        call.waiter = call.parcel = call.staging = None
         if call.options.within is not None:
             call.options = call.options._replace(within=None)
         call.route.over(call)

@@ -26,6 +26,7 @@ from runtime.peer.loopback import Loopback
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import RESERVED, Exports, method_of, rpc_methods
 from runtime.peer.outgoing import DEFAULT, CallOptions
+from runtime.peer.pending import Stager
 from runtime.peer.relay import RELAY, Relay
 from runtime.peer.routes import Target
 from runtime.peer.running import current_call as current_call
@@ -88,6 +89,7 @@ class Endpoint(Service):
         self.role, self.rank = role, rank
         self.directory = directory
         self._transport = transport
+        self._stager = Stager(transport.stage)
         self._exports = Exports(transport.peer.rpartition(".")[0] or transport.peer)
         self.export, self.retract = self._exports.add, self._exports.remove
         self.exported = self._exports.names
@@ -151,6 +153,7 @@ class Endpoint(Service):
         finally:
             if self._own_runner is not None:
                 self._own_runner.stop()
+            self._stager.close()
             await self._transport.close()
             self._mailbox.close()
 
@@ -170,7 +173,7 @@ class Endpoint(Service):
         `timeout` in seconds travels with the call as its deadline. Raises `MisuseError` here and now
         for arguments that cannot be sent; then nothing is sent.
         """
-        encoded = self.stage(codec.encode_arguments(args, kwargs))
+        encoded = self.stage(codec.encode_arguments(args, kwargs, wait_for_gpu=False))
         options = DEFAULT if timeout is None else CallOptions(timeout)
         return self.caller.future(target, method, encoded, options)
 
@@ -182,7 +185,8 @@ class Endpoint(Service):
         kwargs: Mapping[str, Any] | None = None,
     ) -> None:
         """Call `method` one way: nobody hears whether it arrived or what came of it."""
-        self.caller.cast(target, method, self.stage(codec.encode_arguments(args, kwargs)))
+        encoded = self.stage(codec.encode_arguments(args, kwargs, wait_for_gpu=False))
+        self.caller.cast(target, method, encoded)
 
     @property
     def caller(self) -> Caller:
@@ -198,7 +202,7 @@ class Endpoint(Service):
         if len(buffers) > (most := LIMITS.record_buffers):
             what = f"{len(buffers)} tensors, arrays and other large parts, at most {most}"
             raise MisuseError(f"too large to be sent: {what}")
-        return codec.Encoded(body, list(self._transport.stage(buffers))) if buffers else encoded
+        return codec.Encoded(body, self._stager.stage(buffers)) if buffers else encoded
 
     def admit(self, names: Sequence[str], size: int, timeout: float | None = None) -> None:
         """From any thread, before `size` bytes are sent to each of `names`: wait while one of them is

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
+from runtime.peer import pending
 from runtime.peer.incoming import OVER, QUEUED, RUNNING, Incoming, Lane
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import Exported, misfit
@@ -104,15 +105,33 @@ class Execution:
         """Calls that wait for their turn."""
         return len(self.plain) + sum(map(len, self._lanes.values()))
 
-    def encode(self, call: Incoming, value: Any) -> codec.Encoded:
+    def encode(self, call: Incoming, value: Any, wait_for_gpu: bool = True) -> codec.Encoded:
         """On any thread: a copy of what a handler gave, ready to be sent; the handler may change it afterwards. Raises
         `Refused` for what cannot be sent."""
         if call.exported.raw and type(value) is codec.Encoded:
             return value
         try:
-            return self._stage(codec.encode(value, pickle=call.exported.pickle, what="its result"))
+            encoded = codec.encode(
+                value, pickle=call.exported.pickle, what="its result", wait_for_gpu=wait_for_gpu
+            )
+            return self._stage(encoded)
         except MisuseError as error:
-            raise Refused(MisuseError(f"{self.label(call)}(): {error}")) from error
+            raise self._refuse_result(call, error) from error
+
+    async def _encode_on_loop(self, call: Incoming, value: Any) -> codec.Encoded:
+        """Encode `value` as it is now, and let the loop go on until its GPU tensors are copied."""
+        encoded = self.encode(call, value, wait_for_gpu=False)
+        staging = pending.find_staging(encoded.buffers) if encoded.buffers else None
+        if staging is None:
+            return encoded
+        try:
+            await asyncio.wrap_future(staging)
+        except MisuseError as error:
+            raise self._refuse_result(call, error) from error
+        return pending.complete(encoded)
+
+    def _refuse_result(self, call: Incoming, error: MisuseError) -> Refused:
+        return Refused(MisuseError(f"{self.label(call)}(): {error}"))
 
     def label(self, call: Incoming) -> str:
         """The name of a handler in texts."""
@@ -182,9 +201,9 @@ class Execution:
         try:
             work = self._enter(call)
             if call.stream is not None:
-                await call.stream.run(work, partial(self.encode, call))
+                await call.stream.run(work, partial(self._encode_on_loop, call))
             else:
-                value = self.encode(call, await work)
+                value = await self._encode_on_loop(call, await work)
         except BaseException as raised:  # noqa: BLE001 - whatever user code raises is the caller's; our own cancel ends here, too
             error = raised
         self._callers.ended(call, value, error)

@@ -18,6 +18,7 @@ from runtime.peer.endpoint import Endpoint
 from runtime.peer.future import Future
 from runtime.peer.method import Named, rpc_name
 from runtime.peer.outgoing import CallOptions, Outgoing, Waiter, size_of
+from runtime.peer.pending import is_on_loop
 from runtime.peer.running import current_handler
 from runtime.wire.codec import Encoded, encode_arguments
 
@@ -53,7 +54,8 @@ def request(
 ) -> Request:
     """On the caller's thread: a call to be sent to each of `targets`. What is changed after this does not travel. Waits
     while a target is behind with what it was sent. Raises `MisuseError`."""
-    name, parcel = rpc_name(method), encode_arguments(args, kwargs)
+    name = rpc_name(method)
+    parcel = encode_arguments(args, kwargs, wait_for_gpu=not is_on_loop())
     endpoint.admit(targets, size_of(*parcel), options.timeout)
     within = current_handler.get()  # the handler that this code runs in
     options = options if within is None else options._replace(within=within)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from runtime.peer.pending import find_staging
 from runtime.transport.base import Link
 from runtime.wire import messages
 from runtime.wire.codec import Encoded
@@ -45,7 +46,7 @@ class Outgoing:
 
     __slots__ = (
         "counts", "deadline", "id", "link", "method", "options", "parcel", "retry", "route", "size",
-        "started", "target", "waiter",
+        "staging", "started", "target", "waiter",
     )  # fmt: skip
 
     route: Any
@@ -57,6 +58,8 @@ class Outgoing:
         self.id, self.target, self.method, self.options = id, target, method, options
         self.parcel: Encoded | None = parcel
         self.size = size_of(*parcel)
+        self.staging = find_staging(parcel.buffers) if parcel.buffers else None
+        """Done when the GPU tensors among its arguments have been copied. None if there are none."""
         self.retry = options.retry if options.idempotent else 0
         self.counts = False
         self.started = 0.0

@@ -1,7 +1,8 @@
 """The way of our calls to one actor, or to one process: what is on it, and what waits to go.
 
 A call waits while the actor is not found, while too much is on its way to it, and behind a broadcast: a plain `load_weights`
-has ended before an async `generate` of the same caller begins.
+has ended before an async `generate` of the same caller begins. It also waits until its GPU tensors have been copied, and later calls wait
+behind it.
 """
 
 from __future__ import annotations
@@ -57,6 +58,8 @@ class Route:
         """Those that are not answered."""
         self._later: dict[Outgoing, None] = {}
         """What was called after them."""
+        self._staging: dict[Outgoing, None] = {}
+        """The first call whose GPU tensors are not copied yet, and all that were made after it."""
         self._gates: list[Callable[[], None]] = []
 
     def __str__(self) -> str:
@@ -75,6 +78,22 @@ class Route:
 
     def send(self, call: Outgoing) -> None:
         """`call` leaves now or when it may."""
+        if self._staging or call.staging is not None:
+            self._staging[call] = None
+            self.waiting += call.size
+        else:
+            self._send(call)
+
+    def send_staged(self) -> None:
+        """Send the calls that no longer wait for a GPU, in order."""
+        while self._staging:
+            call = next(iter(self._staging))
+            if call.staging is not None and not call.staging.done():
+                return
+            self.withdraw(call)
+            self._send(call)
+
+    def _send(self, call: Outgoing) -> None:
         overdraws = call.options.within is not None
         if self._is_behind(call):
             self._later[call] = None
@@ -124,11 +143,15 @@ class Route:
         if call in self._broadcasts:
             del self._broadcasts[call]
             later, self._later = self._later, {}
+            if again is not None and again in self._staging:
+                self._staging = {again: None, **later, **self._staging}
+                self.send_staged()
+                return
             if again in later:
                 later = {again: None, **later}
             for held in later:
                 self.waiting -= held.size
-                self.send(held)
+                self._send(held)
 
     def release(self, call: Outgoing) -> None:
         """`call` takes up no room any more: it has begun, ended, or was never sent."""
@@ -137,20 +160,30 @@ class Route:
             self.on_way -= call.size
         if self._queue or self._gates:
             self._pump()
+        if self._staging:
+            self.send_staged()
 
     # -- what waits -----------------------------------------------------------------------------
 
     def withdraw(self, call: Outgoing) -> None:
         """Do not send `call`, if it waits here."""
-        if self._queue.pop(call, self) is None or self._later.pop(call, self) is None:
-            self.waiting -= call.size
+        for calls in (self._queue, self._later, self._staging):
+            if call in calls:
+                del calls[call]
+                self.waiting -= call.size
 
     def withdraw_all(self) -> list[Outgoing]:
         """Everything that waits here, in order."""
-        calls = [*self._queue, *self._later]
-        self._queue, self._later, self.waiting = {}, {}, 0
+        calls = self._list_waiting()
+        self._queue = {}
+        self._later = {}
+        self._staging = {}
+        self.waiting = 0
         self._open_gates()
         return calls
+
+    def _list_waiting(self) -> list[Outgoing]:
+        return [*self._queue, *self._later, *self._staging]
 
     def put_back(self, calls: Iterable[Outgoing]) -> None:
         """These have been on their way to a process that is dead: they are the next to leave."""
@@ -160,6 +193,8 @@ class Route:
 
     def why(self, call: Outgoing) -> str:
         """What `call`, which waits here, waits for."""
+        if call in self._staging:
+            return "its tensors, or those of an earlier call, wait for work on this process's GPU"
         if call in self._later:
             return f"{self.name} has not answered the broadcast before it"
         if self.link is None:
@@ -168,13 +203,15 @@ class Route:
 
     def casts(self) -> list[Outgoing]:
         """Of what waits here, what nobody waits for."""
-        return [c for c in (*self._queue, *self._later) if c.options.how == messages.CAST]
+        return [call for call in self._list_waiting() if call.options.how == messages.CAST]
 
     # -- room -----------------------------------------------------------------------------------
 
     def full(self, size: int) -> bool:
         """From any thread: would `size` bytes more have to wait?"""
         before = self.on_way + self.waiting
+        if self._staging:  # it is not the callee that these wait for
+            before -= sum(call.size for call in self._staging.copy())
         return before > 0 and before + size > self._limit
 
     def when_room(self, tell: Callable[[], None]) -> None:

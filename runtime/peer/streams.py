@@ -91,15 +91,15 @@ class Items:
     async def run(
         self,
         work: AsyncGenerator[Any, None] | Awaitable[Any],
-        encode: Callable[[Any], Encoded],
+        encode: Callable[[Any], Awaitable[Encoded]],
     ) -> None:
         """Make the items of an async generator; of a coroutine its result, as the only item."""
         if not isinstance(work, AsyncGenerator):
-            self.put(encode(await work))
+            self.put(await encode(await work))
             return
         try:
             async for item in work:
-                self.put(encode(item))
+                self.put(await encode(item))
                 await self._room.wait()
         finally:
             await work.aclose()

@@ -20,7 +20,7 @@ from typing import Any
 
 import cloudpickle
 
-from runtime.wire import values
+from runtime.wire import sharded, values
 
 _known = weakref.WeakSet[Any]()
 """Classes and functions that have left or arrived by value."""
@@ -36,6 +36,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return type(value), (value.func,), {"attrname": value.attrname}
         if isinstance(value, functools._lru_cache_wrapper) and value.__module__ == "__main__":
             return _cached, (value.__wrapped__, value.cache_parameters())
+        kind: type = type(value)
+        reduce_distributed = sharded.find_reducer(kind)
+        if reduce_distributed is not None:  # in a job's config, or a global of a function
+            return reduce_distributed(value)
         reduced = super().reducer_override(value)
         if reduced is NotImplemented or len(reduced) < 6:
             return reduced

@@ -31,7 +31,11 @@ _pack = msgpack.Packer().pack  # runs no code of ours or of users while it packs
 
 
 def encode_arguments(
-    args: Sequence[Any], kwargs: Mapping[str, Any] | None = None, *, pickle: bool = True
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None = None,
+    *,
+    pickle: bool = True,
+    wait_for_gpu: bool = True,
 ) -> Encoded:
     """The arguments of one call. Raises `MisuseError` that names the argument that cannot be sent."""
     quick = encode_leaves(args) if not kwargs else None
@@ -39,7 +43,7 @@ def encode_arguments(
         return quick
     arguments = [list(args), dict(kwargs) if kwargs else None]
     try:
-        return encode(arguments, pickle=pickle, what="")
+        return encode(arguments, pickle=pickle, what="", wait_for_gpu=wait_for_gpu)
     except MisuseError as error:
         raise MisuseError(_named(str(error))) from error.__cause__
 

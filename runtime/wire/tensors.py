@@ -8,7 +8,7 @@ where the buffer it came in is, shares its memory; a read-only buffer is copied 
              from another device by way of the CPU. Its strides stay, unless it has gaps (`x[:, ::2]`),
              which do not travel. Tensors that show the same memory from end to end (tied weights, `w` and
              `w.t()`) share it over there. Parameters and other subclasses, those with attributes of their
-             own, sparse, quantized, nested and meta tensors are pickled.
+             own, sparse, quantized, nested and meta tensors are pickled (`wire.reducers`).
     numpy    `numpy.ndarray` of every dtype without objects, structured ones and datetimes included, in
              C or Fortran order (anything else arrives in C order); scalars. The rest is pickled.
 """
@@ -19,12 +19,14 @@ import importlib
 import re
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache
 from pickle import PickleBuffer
 from typing import Any
 
 from runtime.errors import WireError
 from runtime.wire.frames import Buffer
+from runtime.wire.gpu_copies import GpuCopy
 
 _RAW_KINDS = frozenset("biufcSUmM")
 _SCALAR_KINDS = frozenset("biufcmM")
@@ -43,13 +45,25 @@ _module = cache(importlib.import_module)
 
 Description = list[Any]
 """Plain data: what `restore_*` needs beside the buffer."""
-Known = dict[tuple[int, int], Any]
-"""The first tensor of one value that shows a stretch of memory (address, bytes)."""
 Described = tuple[int, Description, Any]
 """Which kind, its description, and its raw bytes; or the tensor before it that shows the same memory."""
 
 
-def describer(kind: type) -> Callable[[Any, Known], Described | None] | None:
+class Reading:
+    """The state of reading the tensors of one value.
+
+    Without `wait_for_gpu`, a `GpuCopy` takes the place of the bytes of each CUDA tensor.
+    """
+
+    def __init__(self, wait_for_gpu: bool) -> None:
+        self.wait_for_gpu = wait_for_gpu
+        self.known: dict[tuple[int, int], Any] = {}
+        """The first tensor that shows a stretch of memory, by address and size."""
+        self.gpu_copies: dict[int, tuple[PickleBuffer, GpuCopy]] = {}
+        """The buffers that a pickler was given for copies, with those copies, by `id`."""
+
+
+def describer(kind: type) -> Callable[[Any, Reading], Described | None] | None:
     """For a type that this module knows: what describes its values, or returns None for one that has to be
     pickled.
     """
@@ -99,11 +113,11 @@ def writable(buffer: Buffer) -> bytearray | memoryview:
 # torch
 
 
-def _describe_tensor(tensor: Any, known: Known) -> Described | None:
-    return None if tensor.__dict__ else _take_apart(tensor, known)
+def _describe_tensor(tensor: Any, reading: Reading) -> Described | None:
+    return None if tensor.__dict__ else _take_apart(tensor, reading)
 
 
-def _take_apart(tensor: Any, known: Known) -> Described | None:
+def _take_apart(tensor: Any, reading: Reading) -> Described | None:
     torch = sys.modules["torch"]
     if tensor.layout is not torch.strided or tensor.is_quantized:
         return None
@@ -124,9 +138,12 @@ def _take_apart(tensor: Any, known: Known) -> Described | None:
     address = flat.data_ptr()
     # Only the sender's own memory is known by its address: that of a copy could be used again.
     if address and address == tensor.data_ptr():
-        first = known.setdefault((address, flat.nbytes), tensor)
+        first = reading.known.setdefault((address, flat.nbytes), tensor)
         if first is not tensor:
             return TENSOR, description, first
+    if flat.is_cuda and flat.numel() and not reading.wait_for_gpu:
+        with suppress(RuntimeError):  # without pinned memory, waiting is the only way
+            return TENSOR, description, GpuCopy(flat.view(torch.uint8))
     return TENSOR, description, _bytes_of(flat)
 
 
@@ -157,15 +174,19 @@ def rebuild_tensor(description: Description, source: Any, attributes: dict[str, 
     return tensor
 
 
-def reduce_tensor(tensor: Any, known: Known) -> tuple[Any, ...]:
+def reduce_tensor(tensor: Any, reading: Reading) -> tuple[Any, ...]:
     """For a pickler: how to rebuild `tensor` from a view of its bytes."""
-    described = _take_apart(tensor, known)
+    described = _take_apart(tensor, reading)
     if described is None:
         reduced: tuple[Any, ...] = tensor.__reduce_ex__(5)
         return reduced
     _, description, source = described
     if type(source) in _BUFFERS:
         source = PickleBuffer(source)
+    elif type(source) is GpuCopy:
+        buffer = PickleBuffer(source.view)
+        reading.gpu_copies[id(buffer)] = (buffer, source)
+        source = buffer
     return rebuild_tensor, (description, source, vars(tensor) or None)
 
 
@@ -212,7 +233,7 @@ def _elements(shape: object) -> int:
 # numpy
 
 
-def _describe_array(array: Any, _known: Known) -> Described | None:
+def _describe_array(array: Any, _reading: Reading) -> Described | None:
     numpy = sys.modules["numpy"]
     descr = _describe_dtype(array.dtype)
     if descr is None:
@@ -275,7 +296,7 @@ def _restore_array(descr: Any, shape: list[int], fortran: bool, *, buffer: Buffe
     return array.reshape(shape[::-1]).T if fortran else array.reshape(shape)
 
 
-def _describe_scalar(scalar: Any, _known: Known) -> Described | None:
+def _describe_scalar(scalar: Any, _reading: Reading) -> Described | None:
     dtype = scalar.dtype
     if dtype.kind not in _SCALAR_KINDS or type(scalar) is not dtype.type or not dtype.isnative:
         return None

@@ -22,15 +22,16 @@ import copyreg
 import io
 import pickle as pickling
 import sys
-from collections import ChainMap
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
 
 from runtime.errors import MisuseError, WireError
-from runtime.wire import tensors
+from runtime.wire import reducers, tensors
 from runtime.wire.frames import Buffer
+from runtime.wire.gpu_copies import GpuCopy
+from runtime.wire.sharded import ShardError
 
 APART_BYTES = 64 * 1024
 """bytes, bytearrays and pickles from this size on lie in a buffer of their own, uncopied."""
@@ -68,8 +69,12 @@ class _Shared(Exception):
     """A list or dict occurs twice."""
 
 
-def encode(value: Any, *, pickle: bool = True, what: str = "the value") -> Encoded:
+def encode(
+    value: Any, *, pickle: bool = True, what: str = "the value", wait_for_gpu: bool = True
+) -> Encoded:
     """Take `value` apart. What lies in the buffers must not change until it has left.
+
+    Without `wait_for_gpu`, some buffers may be `GpuCopy`s, which only `Endpoint.stage` can take.
 
     Raises `MisuseError`, naming the type and its place in `what`, for what cannot be pickled, or would have
     to be although `pickle` is off.
@@ -78,13 +83,13 @@ def encode(value: Any, *, pickle: bool = True, what: str = "the value") -> Encod
         try:
             if type(value) in _LEAVES or (type(value) is bytes and len(value) < APART_BYTES):
                 return tuple.__new__(Encoded, (_pack(value), []))
-            return _encode_plain(value, share=not pickle)
+            return _encode_plain(value, wait_for_gpu, share=not pickle)
         except (OverflowError, UnicodeEncodeError):
             # An int or str, seen by msgpack only, that it cannot carry: look at each one.
-            return _encode_plain(value, share=not pickle, careful=True)
+            return _encode_plain(value, wait_for_gpu, share=not pickle, careful=True)
     except (_NotPlain, _Shared, RecursionError, ValueError) as error:
         if pickle:
-            return _encode_pickle(value, what)
+            return _encode_pickle(value, what, wait_for_gpu)
         if isinstance(error, _NotPlain):
             raise _refusal(value, error.args[0], what) from None
         raise MisuseError(f"{what} cannot be sent without pickle: nested too deeply") from error
@@ -102,20 +107,24 @@ def encode_leaves(values: Sequence[Any]) -> Encoded | None:
         return None
 
 
-def _encode_plain(value: Any, *, share: bool, careful: bool = False) -> Encoded:
+def _encode_plain(value: Any, wait_for_gpu: bool, *, share: bool, careful: bool = False) -> Encoded:
     buffers: list[Buffer] = []
-    return Encoded(_pack(_Encoder(buffers, share=share, careful=careful).plain(value)), buffers)
+    encoder = _Encoder(buffers, wait_for_gpu, share=share, careful=careful)
+    return Encoded(_pack(encoder.plain(value)), buffers)
 
 
 class _Encoder:
     """Turns one value into what msgpack packs as it is."""
 
-    def __init__(self, buffers: list[Buffer], *, share: bool, careful: bool) -> None:
+    def __init__(
+        self, buffers: list[Any], wait_for_gpu: bool, *, share: bool, careful: bool
+    ) -> None:
+        self._wait_for_gpu = wait_for_gpu
         self._buffers = buffers
         self._share = share
         self._seen: set[int] = set()
         self._numbers: dict[int, int] = {}  # which reference means the object of an id
-        self._known: tensors.Known = {}
+        self._reading: tensors.Reading | None = None  # made for the first tensor: most have none
         self._nested = 0
         self._leaves: frozenset[type] = frozenset({type(None), bool, float}) if careful else _LEAVES
 
@@ -167,14 +176,18 @@ class _Encoder:
 
     def _tensor(self, value: Any) -> Any:
         describe = tensors.describer(type(value))
-        described = None if describe is None else describe(value, self._known)
+        if describe is None:
+            raise _NotPlain(value)
+        if self._reading is None:
+            self._reading = tensors.Reading(self._wait_for_gpu)
+        described = describe(value, self._reading)
         if described is None:
             raise _NotPlain(value)
         which, description, source = described
         place: Any
-        if type(source) is not memoryview and type(source) is not bytes:
+        if type(source) not in (memoryview, bytes, GpuCopy):
             place = [self._numbers[id(source)]]
-        elif len(source) < INLINE_TENSOR_BYTES:
+        elif len(source) < INLINE_TENSOR_BYTES and type(source) is not GpuCopy:
             place = bytes(source)
         else:
             place = len(self._buffers)
@@ -228,18 +241,18 @@ _SPECIAL: dict[type, Callable[[_Encoder, Any], Any]] = {
 # pickle
 
 
-def _encode_pickle(value: Any, what: str) -> Encoded:
+def _encode_pickle(value: Any, what: str, wait_for_gpu: bool) -> Encoded:
     try:
-        return dump(value)
+        return dump(value, wait_for_gpu)
     except RAISED as error:
         raise _unpicklable(value, error, what) from error
 
 
-def dump(value: Any) -> Encoded:
+def dump(value: Any, wait_for_gpu: bool = True) -> Encoded:
     """`value` as a pickle, whatever it is. Raises what pickling it raises."""
     buffers: list[Buffer] = []
     stream = io.BytesIO()
-    _pickler(stream, buffers).dump(value)
+    _pickler(stream, buffers, tensors.Reading(wait_for_gpu)).dump(value)
     data = stream.getbuffer()
     if len(data) < APART_BYTES:
         return Encoded(_pack(msgpack.ExtType(_PICKLE, bytes(data))), buffers)
@@ -251,10 +264,14 @@ PICKLER: type[pickling.Pickler] = pickling.Pickler
 """`by_value` replaces it in processes that send code."""
 
 
-def _pickler(stream: io.BytesIO, buffers: list[Buffer]) -> pickling.Pickler:
+def _pickler(stream: io.BytesIO, buffers: list[Any], reading: tensors.Reading) -> pickling.Pickler:
     """One that keeps buffers apart, of torch tensors too (torch's own pickles copy them)."""
 
     def keep(buffer: pickling.PickleBuffer) -> bool:
+        if id(buffer) in reading.gpu_copies:
+            _, copy = reading.gpu_copies[id(buffer)]
+            buffers.append(copy)
+            return False
         raw = buffer.raw()
         if raw.nbytes < INLINE_TENSOR_BYTES:
             return True
@@ -264,11 +281,10 @@ def _pickler(stream: io.BytesIO, buffers: list[Buffer]) -> pickling.Pickler:
     pickler = PICKLER(stream, protocol=5, buffer_callback=keep)
     torch = sys.modules.get("torch")
     if torch is not None and hasattr(torch, "Tensor"):
-        known: tensors.Known = {}
-        own: dict[type, Any] = {torch.Tensor: lambda tensor: tensors.reduce_tensor(tensor, known)}
-        table: Any = getattr(pickler, "dispatch_table", copyreg.dispatch_table)
+        others: Any = getattr(pickler, "dispatch_table", copyreg.dispatch_table)
+        table = reducers.DispatchTable(reading, others)
         # By the descriptor: an attribute of a subclass would hide it from the C pickler.
-        vars(pickling.Pickler)["dispatch_table"].__set__(pickler, ChainMap(own, table))
+        vars(pickling.Pickler)["dispatch_table"].__set__(pickler, table)
     return pickler
 
 
@@ -292,7 +308,8 @@ def _unpicklable(value: Any, error: BaseException, what: str) -> MisuseError:
                 break
         else:
             break
-    return MisuseError(f"{place} ({class_name(type(value))}) cannot be pickled: {error}")
+    verb = "sent" if isinstance(error, ShardError) else "pickled"
+    return MisuseError(f"{place} ({class_name(type(value))}) cannot be {verb}: {error}")
 
 
 def _refusal(value: Any, culprit: object, what: str) -> MisuseError:

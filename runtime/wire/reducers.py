@@ -1,0 +1,126 @@
+"""Pickle whatever holds tensors so that it arrives on the CPU, and says so.
+
+Plain tensors travel as raw bytes (`wire.tensors`). That covers all that only contains them: modules,
+Parameters, the batches and outputs of transformers. Three kinds of objects also record a device,
+and are handled here: storages, subclasses of Tensor that wrap other tensors, and TensorDicts.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import functools
+import importlib
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from runtime.wire import sharded, tensors
+from runtime.wire.sharded import Reducer
+
+_PROTOCOL = 5
+_ALIGNMENT = 16
+"""Bytes of the widest dtype, complex128."""
+
+
+class DispatchTable(dict[type, Reducer]):
+    """A pickler's `dispatch_table` that covers subclasses, too. `others` is the one that it had."""
+
+    def __init__(self, reading: tensors.Reading, others: Mapping[type, Reducer]) -> None:
+        plain = sys.modules["torch"].Tensor
+        super().__init__({plain: functools.partial(tensors.reduce_tensor, reading=reading)})
+        self._others = others
+
+    def __missing__(self, kind: type) -> Reducer:
+        reducer = sharded.find_reducer(kind)
+        if reducer is not None:
+            return reducer
+        move_to_cpu = _find_mover(kind)
+        if move_to_cpu is None:
+            return self._others[kind]
+        return functools.partial(move_to_cpu, reduce=self._others.get(kind, _reduce_as_usual))
+
+
+def _reduce_as_usual(value: Any) -> Any:
+    return value.__reduce_ex__(_PROTOCOL)
+
+
+@functools.lru_cache(maxsize=1024)
+def _find_mover(kind: type) -> Any:
+    torch = sys.modules["torch"]
+    if issubclass(kind, torch.Tensor):
+        return _reduce_subclass
+    if issubclass(kind, (torch.UntypedStorage, torch.TypedStorage)):
+        return _reduce_storage
+    # Not issubclass: tensordict registers tensorclasses, which only hold a TensorDict, as subclasses.
+    tensordict = sys.modules.get("tensordict")
+    if getattr(tensordict, "TensorDictBase", None) in kind.__mro__:
+        return _reduce_tensordict
+    return None
+
+
+def _is_accelerator(device: Any) -> bool:
+    return device is not None and device.type not in ("cpu", "meta")
+
+
+def _reduce_subclass(tensor: Any, reduce: Reducer) -> Any:
+    """Reduce a subclass of Tensor. One that wraps tensors has its device among its arguments."""
+    reduced = reduce(tensor)
+    if type(reduced) is not tuple:
+        return reduced
+    rebuild, arguments, *rest = reduced
+    return (rebuild, _adapt_argument(arguments), *rest)
+
+
+def _adapt_argument(argument: Any) -> Any:
+    torch = sys.modules["torch"]
+    if type(argument) is tuple:
+        return tuple(map(_adapt_argument, argument))
+    if type(argument) is torch.device and _is_accelerator(argument):
+        return torch.device("cpu")
+    if type(argument) is torch.UntypedStorage:
+        # For fp8 and other new dtypes torch gives an untyped storage, but rebuilds from a typed one.
+        return torch.TypedStorage(wrap_storage=argument, dtype=torch.uint8, _internal=True)
+    return argument
+
+
+def _reduce_storage(storage: Any, reduce: Reducer) -> Any:
+    """Reduce a storage on a GPU to a plain tensor of its bytes."""
+    torch = sys.modules["torch"]
+    untyped = storage
+    dtype = None
+    if isinstance(storage, torch.TypedStorage):
+        # Its public methods warn that the class is deprecated, but torch's pickles still use it.
+        untyped = storage._untyped_storage
+        dtype = storage.dtype
+    # torch cannot load its own pickle of an untyped storage, even on the CPU.
+    is_untyped_on_cpu = dtype is None and untyped.device.type == "cpu"
+    if not is_untyped_on_cpu and not _is_accelerator(untyped.device):
+        return reduce(storage)
+    content = torch.empty(0, dtype=torch.uint8, device=untyped.device).set_(untyped)
+    return rebuild_storage, (content, dtype)
+
+
+def rebuild_storage(content: Any, dtype: Any) -> Any:
+    """Make a storage of the bytes in the tensor `content`: a typed one if `dtype` is given."""
+    if content.data_ptr() % _ALIGNMENT:
+        content = content.clone()
+    untyped = content.untyped_storage()
+    if dtype is None:
+        return untyped
+    torch = importlib.import_module("torch")
+    return torch.TypedStorage(wrap_storage=untyped, dtype=dtype, _internal=True)
+
+
+def _reduce_tensordict(tensordict: Any, reduce: Reducer) -> Any:
+    """Reduce a TensorDict as if it were on the CPU. Its `cpu()` would wait for the GPU."""
+    names_gpu = _is_accelerator(vars(tensordict).get("_device"))
+    consolidated = vars(tensordict).get("_consolidated")
+    consolidated_on_gpu = bool(consolidated) and _is_accelerator(consolidated["storage"].device)
+    if not names_gpu and not consolidated_on_gpu:
+        return reduce(tensordict)
+    state = dict(tensordict.__getstate__())
+    if names_gpu:
+        state["_device"] = sys.modules["torch"].device("cpu")
+    # The record of a consolidation names the device of every part. The entries travel without it.
+    state.pop("_consolidated", None)
+    return copyreg.__newobj__, (type(tensordict),), state  # type: ignore[attr-defined]

@@ -1,0 +1,36 @@
+"""Tensors on GPUs in calls, queues, broadcasts and batches. The checks are in the programs."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.gpus import standin_env
+
+PROGRAMS = Path(__file__).parent / "values_programs"
+
+pytestmark = pytest.mark.timeout(300)
+
+
+@pytest.fixture
+def run(launch):
+    def run(program, ranks):
+        job = launch("--nproc-per-node", str(ranks), PROGRAMS / program, env=standin_env(4))
+        assert job.wait(280) == 0, job.describe()
+
+    return run
+
+
+def test_whatever_holds_gpu_tensors_arrives_on_the_cpu(run):
+    run("wrapped.py", ranks=2)
+
+
+def test_shards_are_refused_and_replicas_arrive_whole(run):
+    run("sharded.py", ranks=2)
+
+
+def test_a_busy_gpu_does_not_stall_the_loop(run):
+    run("busy.py", ranks=2)
+
+
+def test_batches_are_pinned_ahead_on_the_ranks_gpu(run):
+    run("pinning.py", ranks=1)

@@ -129,6 +129,44 @@ def test_a_master_that_was_cut_off_comes_back_and_no_worker_restarts(hosts, star
     job.assert_nothing_left()
 
 
+CLUSTER = """
+import os, pathlib, time, runtime
+from pytest import raises
+
+class Device:
+    @runtime.rpc
+    def where(self):
+        return os.environ["RUNTIME_HOST"], os.environ["CUDA_VISIBLE_DEVICES"]
+
+if os.environ["RANK"] == "2":
+    cluster = runtime.VirtualCluster([2, 1], name="mine")
+    cluster.get_placement_groups()
+    pathlib.Path("reserved").touch()
+    while not os.path.exists("moved"):
+        time.sleep(0.05)
+    assert runtime.master().host != "host1"
+    judge = runtime.add_roles(runtime.JobBuilder().role("judge").run(Device).resource(accelerator=1))
+    assert judge.call("where").result() == [("host2", "1")]
+    raises(runtime.ResourceInsufficientError, runtime.VirtualCluster([1]).get_placement_groups).match("mine holds 3")
+    places = runtime.WorkerGroup(cluster, Device).run_all_workers_single_data("where")
+    assert places == [("host1", "0"), ("host1", "1"), ("host2", "0")]
+"""
+
+
+def test_reservations_survive_a_move_of_the_master(hosts, start, tmp_path):
+    (tmp_path / "t.py").write_text(CLUSTER)
+    job = start(
+        "--hosts host1:2,host2:2 --witness host3", RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS="60000"
+    )
+    job.wait_until((tmp_path / "reserved").exists, "the reservation", 90)
+    for other in ("host2", "host3"):
+        hosts.cut("host1", other)
+    job.wait_until(lambda: "the master is on" in job.err, "an election", 60)
+    hosts.heal()
+    (tmp_path / "moved").touch()
+    assert job.wait() == 0, job.describe()
+
+
 def test_two_voters_at_once_end_the_job(hosts, start):
     job = start("--hosts host[1-3] --nnodes 1:3")
     runs(job, 3)

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from runtime.control.reservations import Assign, Release, Reserve
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Violation, demand
 from tests.sim.verdicts import Umpire
 from tests.sim.world import Client, World
@@ -282,7 +283,37 @@ class Process:
         number = self.client.ask(*self._question(), lambda _: None, timeout)
         if random.random() < 0.15:
             self.world.later(random.random(), self.client.give_up, number)
+        if random.random() < 0.05:
+            self._use_a_cluster()
         self.world.later(random.expovariate(0.7), self._act)
+
+    def _use_a_cluster(self) -> None:
+        """Reserve bundles, start a group on them, and perhaps release them, as a `VirtualCluster` does."""
+        random = self.world.random
+        key = f"{random.getrandbits(64):x}"
+        name = random.choice("gh")
+        counts = random.choice([[1], [2], [1, 1]])
+        share = random.choice([0.25, 0.5, 1])
+
+        def assign(answer: Any) -> None:
+            if answer[0] == "value":
+                self.client.ask("actors", Assign(key, name).to_message(), add)
+
+        def add(answer: Any) -> None:
+            if answer[0] == "value":
+                role = {"name": name, "total": sum(counts), "policy": "one"}
+                role |= {"accelerator": share, "reservation": key}
+                entry = {"op": "add", "roles": [role], "program": b""}
+                self.client.ask("actors", entry, lambda _: None)
+
+        def release() -> None:
+            if self.client.alive:
+                self.client.ask("actors", Release(key).to_message(), lambda _: None)
+
+        wish = Reserve(key, key, counts, share, use_gpus=True, wait=random.random() < 0.6)
+        self.client.ask("actors", wish.to_message(), assign)
+        if random.random() < 0.5:
+            self.world.later(random.random() * 2, release)
 
     def _question(self) -> tuple[str, dict[str, Any]]:
         random = self.world.random

@@ -296,5 +296,7 @@ class Referee:
 
 
 def _barrier_key(referee: Referee, call: Call, message: Message) -> tuple[str, str]:
-    own = referee.actors[call.client.rpartition(".")[0]].role
+    name = call.client.rpartition(".")[0]
+    demand(name in referee.actors, call, "of a removed actor is at a barrier")
+    own = referee.actors[name].role
     return message.get("role", own), message["name"]

@@ -33,6 +33,7 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
         "grown",
         "added",
         "removed",
+        "on bundles",
         "went on",
         0,
         1,

@@ -70,6 +70,7 @@ class Umpire:
             self.seen["shrunk" if name[0] == "t" else "removed"] += 1
         self._seats = seats
         _check_devices(job)
+        self.seen["on bundles"] |= any(role.reservation for role in job.roles.values())
         if job.stage != self._stage:
             self._check_stage(job)
             self._stage = job.stage
@@ -201,7 +202,18 @@ def _check_shape(job: Any, role: Any) -> None:
 
 def _check_devices(job: Any) -> None:
     taken: Counter[Any] = Counter()
+    for reservation in job.reservations.values():
+        owner = job.of_peer(reservation.owner)
+        demand(owner and owner.live, reservation, "outlives its owner")
+        for reserved in reservation.nodes:
+            for device in reserved.devices:
+                taken[reserved.node, device] += reservation.gpus_per_bundle
     for actor in job.actors():
+        reservation = job.reservations.get(job.roles[actor.role].reservation)
+        if reservation is not None:
+            bundles = [(one.node, [device]) for one in reservation.nodes for device in one.devices]
+            demand((actor.node, actor.devices) in bundles, actor, "is outside of", reservation)
+            continue
         left = job.roles[actor.role].accelerator
         for device in actor.devices:
             taken[actor.node, device] += min(1, left)
@@ -211,5 +223,6 @@ def _check_devices(job: Any) -> None:
     usable = [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
     if any(not taken[n, "0"] and not taken[n, "1"] for n in usable):
         for _, request, _ in job.requests:
+            demand(request["op"] == "add", request, "waits beside an empty host")
             (role,) = request["roles"]
             demand(role["total"] * role["accelerator"] > 2, request, "waits beside an empty host")

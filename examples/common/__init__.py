@@ -1,1 +1,1 @@
-"""What both examples use: starting the job, saving, and what one sees of a run."""
+"""What both examples use: starting the job, devices, saving, and what one sees of a run."""

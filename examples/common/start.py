@@ -10,22 +10,37 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn
 
+from runtime.job import JobSpec
 from runtime.job_toml import job_from_toml
+from runtime.launcher.around import gpu_count
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def start(parser: argparse.ArgumentParser, folder: Path, fast: Mapping[str, Any]) -> NoReturn:
+def start(
+    parser: argparse.ArgumentParser,
+    folder: Path,
+    fast: Mapping[str, Any],
+    batch_sizes: Mapping[str, int],
+) -> NoReturn:
     """Become the launcher of `folder`'s job.toml, with the options that were given in its `[config]`.
 
     `--fast` sets what `fast` holds. Options that the parser does not know go to the launcher.
+    `batch_sizes` are the settings that say how much one trainer takes, with their defaults.
     """
     options, launcher_options = parser.parse_known_args()
     given = {name: value for name, value in vars(options).items() if value is not None}
     chosen = fast if given.pop("fast") else {}
+    trainers = given.pop("trainers", None)
     job = job_from_toml((folder / "job.toml").read_text())
     out = Path(given.pop("out", job.config["out"])).resolve()
     job = replace(job, config={**job.config, **chosen, **given, "out": str(out)})
+
+    if trainers is None and gpu_count() == 1:
+        print("this machine has one GPU, and NCCL needs one for each trainer: using --trainers 1")
+        trainers = 1
+    if trainers is not None:
+        job = resize_trainers(job, trainers, batch_sizes)
 
     out.mkdir(parents=True, exist_ok=True)
     (out / "job.toml").write_text(job.to_toml())
@@ -35,13 +50,30 @@ def start(parser: argparse.ArgumentParser, folder: Path, fast: Mapping[str, Any]
         )  # the workers' own output is a pipe to the launcher
     os.chdir(ROOT)  # where the workers find `examples`
     command = [sys.executable, "-m", "runtime.launch", "--job", str(out / "job.toml")]
+    sys.stdout.flush()
     os.execv(sys.executable, [*command, *launcher_options])
+
+
+def resize_trainers(job: JobSpec, count: int, batch_sizes: Mapping[str, int]) -> JobSpec:
+    """Return the job with `count` trainers, which together take as much in a step as before."""
+    trainer = job.roles["trainer"]
+    config = dict(job.config)
+    for name, default in batch_sizes.items():
+        config[name] = config.get(name, default) * trainer.total // count
+    resized = replace(trainer, total=count, nproc_per_node=count)
+    return replace(job, config=config, roles={**job.roles, "trainer": resized})
 
 
 def options(description: str, steps: int, out: str, fast: str) -> argparse.ArgumentParser:
     """The options that every example has, with their defaults in the help."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--steps", type=int, help=f"how long to train ({steps})")
+    parser.add_argument(
+        "--trainers",
+        type=int,
+        choices=[1, 2, 4, 8],
+        help="how many share each step's batch (2, or 1 on a machine with one GPU)",
+    )
     parser.add_argument("--seed", type=int, help="of everything that is drawn by chance (0)")
     parser.add_argument("--out", type=Path, help=f"where all results go ({out})")
     parser.add_argument(

@@ -2,6 +2,7 @@
 
 import argparse
 import hashlib
+import os
 from contextlib import suppress
 
 import torch
@@ -21,7 +22,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=100)
     parser.add_argument("--out", default="out/fsdp", help="a folder, or s3://bucket/prefix")
     options = parser.parse_args()
-    dist.init_process_group("gloo")
+    device = join_process_group()
     runtime.init()  # needed under torchrun only
     rank, world, worker = dist.get_rank(), dist.get_world_size(), runtime.current_worker()
 
@@ -29,9 +30,10 @@ def main() -> None:
     model = nn.Sequential(
         nn.Linear(8, 250), nn.GELU(), nn.Linear(250, 250), nn.GELU(), nn.Linear(250, 1)
     )
-    mesh = init_device_mesh("cpu", (world,))
+    mesh = init_device_mesh(device.type, (world,))
     for part in (model[0], model[2], model):
         fully_shard(part, mesh=mesh)
+    print(f"the model is on {model[0].weight.device}", flush=True)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
     checkpoints = runtime.CheckpointManager(options.out, keep_last_n=2)
@@ -41,7 +43,8 @@ def main() -> None:
         say(f"resumed step {state['step']} on {world} ranks: {fingerprint(optimizer)}")
 
     for step in range(state["step"] + 1, options.steps + 1):
-        x = torch.randn(BATCH, 8, generator=torch.Generator().manual_seed(step))[rank::world]
+        batch = torch.randn(BATCH, 8, generator=torch.Generator().manual_seed(step))
+        x = batch[rank::world].to(device)
         loss = (model(x) - x.sin().sum(1, keepdim=True)).square().mean()
         optimizer.zero_grad()
         loss.backward()
@@ -59,13 +62,30 @@ def main() -> None:
     dist.destroy_process_group()
 
 
+def join_process_group() -> torch.device:
+    """Form the process group and return this rank's device: a GPU if each rank can have its own."""
+    gpus = torch.cuda.device_count()
+    ranks = int(os.environ["LOCAL_WORLD_SIZE"])
+    local_rank = int(os.environ["LOCAL_RANK"])
+    if gpus >= ranks:
+        torch.cuda.set_device(local_rank)
+        dist.init_process_group("cpu:gloo,cuda:nccl")
+        return torch.device("cuda", local_rank)
+    if gpus > 0 and local_rank == 0:
+        print(
+            f"NCCL needs a GPU for each of {ranks} ranks, and this host has {gpus}: using the CPU"
+        )
+    dist.init_process_group("gloo")
+    return torch.device("cpu")
+
+
 def fingerprint(optimizer: torch.optim.Optimizer) -> str:
     """Of all weights and moments, however they are sharded."""
     digest = hashlib.sha256()
     for parameter in optimizer.param_groups[0]["params"]:
         moments = optimizer.state[parameter]
         for tensor in (parameter, moments["exp_avg"], moments["exp_avg_sq"]):
-            digest.update(tensor.detach().full_tensor().numpy().tobytes())
+            digest.update(tensor.detach().full_tensor().cpu().numpy().tobytes())
     return digest.hexdigest()[:16]
 
 

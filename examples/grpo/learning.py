@@ -7,6 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from examples.common.devices import get_device
 from examples.grpo.model import answer_logs, chosen
 from examples.grpo.problems import LENGTH, answered, encode
 from examples.grpo.settings import Settings
@@ -22,7 +23,9 @@ class Sample(NamedTuple):
 
 def supervised_loss(model: nn.Module, texts: list[str]) -> Tensor:
     """Nats per symbol of the right answers."""
-    tokens, counts = encode(texts, LENGTH), answered(texts)
+    device = get_device(model)
+    tokens = encode(texts, LENGTH).to(device)
+    counts = answered(texts).to(device)
     return -(chosen(answer_logs(model, tokens), tokens) * counts).sum() / counts.sum()
 
 
@@ -43,12 +46,17 @@ def policy_loss(model: nn.Module, samples: list[Sample], settings: Settings) -> 
     rewards = torch.tensor([sample.reward for sample in samples]).view(-1, settings.group)
     telling = rewards.min(dim=1).values < rewards.max(dim=1).values
     telling[0] = True
-    better = advantages(rewards)[telling].view(-1, 1)
     rows = telling.repeat_interleave(settings.group).nonzero().flatten().tolist()
     texts = [samples[row].text for row in rows]
-    tokens, counts = encode(texts, LENGTH), answered(texts)
+
+    device = get_device(model)
+    better = advantages(rewards)[telling].view(-1, 1).to(device)
+    tokens = encode(texts, LENGTH).to(device)
+    counts = answered(texts).to(device)
+    sampled_logs = torch.tensor([samples[row].logs for row in rows], device=device)
+
     logs = answer_logs(model, tokens)
-    ratio = (chosen(logs, tokens) - torch.tensor([samples[row].logs for row in rows])).exp()
+    ratio = (chosen(logs, tokens) - sampled_logs).exp()
     clipped = ratio.clamp(1 - settings.clip, 1 + settings.clip)
     gain = torch.minimum(ratio * better, clipped * better)
     entropy = -(logs.exp() * logs).sum(dim=2)

@@ -6,6 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from examples.common.devices import get_device
 from examples.grpo.problems import ANSWER, END, LENGTH, QUESTION, SYMBOLS
 from examples.grpo.settings import Settings
 
@@ -79,7 +80,9 @@ def sample(
     """Answer each question `times` times: the whole texts, and the logarithms of their chances.
 
     Each symbol is drawn with the chance that the model gives it. Behind a line end there are only more.
+    `chance` must be a generator of the model's device.
     """
+    questions = questions.to(get_device(model))
     memories: list[Memory] = [[] for _ in model.blocks]
     following = model(questions, memories)[:, -1].repeat_interleave(times, dim=0)
     memories = [[part.repeat_interleave(times, dim=0) for part in memory] for memory in memories]

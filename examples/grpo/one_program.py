@@ -5,6 +5,7 @@ import sys
 
 import torch
 
+from examples.common.devices import choose_own_device, print_device
 from examples.grpo.learning import Sample, policy_loss, supervised_loss
 from examples.grpo.model import Adder, sample
 from examples.grpo.problems import QUESTION, decode, encode, questions, reward, solved
@@ -18,8 +19,10 @@ SETTINGS = Settings()
 
 class Generator:
     def __init__(self) -> None:
-        self.model = Adder(SETTINGS)
-        self.chance = torch.Generator().manual_seed(current_worker().actor_info.rank)
+        device = choose_own_device()
+        self.model = Adder(SETTINGS).to(device)
+        print_device(self.model)
+        self.chance = torch.Generator(device).manual_seed(current_worker().actor_info.rank)
 
     def load_weights(self, weights: dict[str, torch.Tensor]) -> None:
         self.model.load_state_dict(weights)
@@ -34,7 +37,8 @@ class Generator:
 class Policy:
     def __init__(self) -> None:
         torch.manual_seed(SETTINGS.seed)
-        self.model = ddp(Adder(SETTINGS))
+        self.model = ddp(Adder(SETTINGS).to(choose_own_device()))
+        print_device(self.model)
         self.new_optimizer()
 
     def new_optimizer(self) -> None:
@@ -56,10 +60,15 @@ class Policy:
 
 
 def main(steps: int) -> None:
-    problems, draw = questions(held_out=False), random.Random(SETTINGS.seed)
+    problems = questions(held_out=False)
+    draw = random.Random(SETTINGS.seed)
+    # Each policy worker shares a GPU with a generator. NCCL allows no two policy workers on one.
+    workers = 1 if torch.cuda.device_count() == 1 else 2
 
     def prompts(each: int) -> list[BatchedDataDict]:
-        return BatchedDataDict(question=draw.sample(problems, 2 * each)).shard_by_batch_size(2)
+        """Draw what two workers take, and divide it among those that there are."""
+        batch = BatchedDataDict(question=draw.sample(problems, 2 * each))
+        return batch.shard_by_batch_size(workers)
 
     def roll_out() -> BatchedDataDict:
         policy.run_rank_0("publish", generators)
@@ -68,8 +77,9 @@ def main(steps: int) -> None:
         batch["reward"] = torch.tensor(list(map(reward, batch["text"])))
         return batch
 
-    with VirtualCluster([2], use_gpus=False, enable_colocation=True) as cluster:
-        policy, generators = WorkerGroup(cluster, Policy), WorkerGroup(cluster, Generator)
+    with VirtualCluster([workers], enable_colocation=True) as cluster:
+        policy = WorkerGroup(cluster, Policy)
+        generators = WorkerGroup(cluster, Generator)
         for step in range(2000):  # supervised, until some answers are right
             if step % 10 == 0 and roll_out()["reward"].mean() >= SETTINGS.warm_reward:
                 break
@@ -82,7 +92,8 @@ def main(steps: int) -> None:
             if step % 10 == 0:
                 print(f"step {step}: mean reward {batch['reward'].mean():.2f}", flush=True)
             rate = SETTINGS.learning_rate * min(1, (step + 1) / 20) * (1 - 0.9 * step / steps)
-            policy.run_all_workers_multiple_data("train", batch.shard_by_batch_size(2), rate=rate)
+            shards = batch.shard_by_batch_size(workers)
+            policy.run_all_workers_multiple_data("train", shards, rate=rate)
 
 
 if __name__ == "__main__":

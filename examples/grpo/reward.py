@@ -5,7 +5,7 @@ from __future__ import annotations
 from examples.grpo.learning import Sample
 from examples.grpo.problems import reward
 from examples.grpo.settings import Settings
-from runtime import DataQueue, current_worker, rpc
+from runtime import DataQueue, RoleGroup, current_worker, rpc
 
 QUEUE = "samples"
 
@@ -15,8 +15,8 @@ class Reward:
 
     def __init__(self) -> None:
         settings = Settings(**current_worker().job_info.user_config)
-        # Room for what two trainers take in one step: rollouts cannot run far ahead.
-        size = 2 * settings.groups * settings.group
+        # Room for what all trainers take in one step: rollouts cannot run far ahead.
+        size = len(RoleGroup("trainer")) * settings.groups * settings.group
         self.queue = DataQueue[Sample](QUEUE, is_master=True, size=size)
 
     @rpc

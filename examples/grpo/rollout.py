@@ -8,6 +8,7 @@ import threading
 import torch
 from torch import Tensor
 
+from examples.common.devices import choose_helper_device, print_device
 from examples.grpo.learning import Sample
 from examples.grpo.model import Adder, sample
 from examples.grpo.problems import QUESTION, decode, encode, questions
@@ -28,7 +29,9 @@ class Rollout:
         self.me = worker.actor_info
         self.newest: tuple[int, Weights] | None = None
         self.has_weights = threading.Event()
-        self.model = Adder(self.settings).eval()
+        self.device = choose_helper_device()
+        self.model = Adder(self.settings).to(self.device).eval()
+        print_device(self.model)
 
     @rpc
     def load_weights(self, weights: Weights, version: int) -> None:
@@ -46,7 +49,8 @@ class Rollout:
         self.has_weights.wait()
 
         seed = (self.settings.seed * 100 + self.me.rank) * 100 + self.me.restart_count
-        self.draw, self.chance = random.Random(seed), torch.Generator().manual_seed(seed)
+        self.draw = random.Random(seed)
+        self.chance = torch.Generator(self.device).manual_seed(seed)
         problems = questions(held_out=False)
         try:
             while not current_worker().should_stop:

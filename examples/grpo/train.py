@@ -1,6 +1,6 @@
 """The trainers: a supervised warm-up, then GRPO with what the rollouts sample.
 
-Both take whole groups from the queue and step together (DDP). Rank 0 also gives out the weights after each
+All take whole groups from the queue and step together (DDP). Rank 0 also gives out the weights after each
 step, measures, draws and saves. The gang can be killed at any moment and goes on from the last checkpoint.
 """
 
@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from examples.common.devices import choose_own_device, copy_weights, print_device
 from examples.common.report import Curve, Progress
 from examples.common.saving import Checkpoints
 from examples.grpo.learning import Sample, policy_loss, supervised_loss
@@ -46,7 +47,9 @@ class Trainer:
     def run(self) -> None:
         settings = self.settings
         torch.manual_seed(settings.seed)
-        self.model = Adder(settings)
+        self.device = choose_own_device()
+        self.model = Adder(settings).to(self.device)
+        print_device(self.model)
         self.parallel = DistributedDataParallel(self.model)
         self.reward = RoleGroup("reward")[0].options(idempotent=True, retry=3)
         self.rollouts = RoleGroup("rollout").options(return_exceptions=True)
@@ -85,7 +88,7 @@ class Trainer:
     def publish(self, version: int) -> None:
         """Nobody waits for the rollouts to have them. One that is dead asks when it starts again: a copy is kept for
         that, while what is broadcast is taken as it is now."""
-        weights = {name: tensor.clone() for name, tensor in self.model.state_dict().items()}
+        weights = copy_weights(self.model)
         self.published = (version, weights)
         self.rollouts.broadcast(weights, version=version)
 
@@ -122,7 +125,7 @@ class Trainer:
     def mean_reward(self, held_out: bool = False) -> float:
         """Of the newest weights: one fresh sample for each of the same 810 problems (or those never trained
         on), marked by the reward role."""
-        chance = torch.Generator().manual_seed(self.settings.seed)
+        chance = torch.Generator(self.device).manual_seed(self.settings.seed)
         problems = questions(held_out)[:MEASURED]
         tokens, _ = sample(self.model, encode(problems, QUESTION), 1, chance)
         rewards = self.reward.call("score", decode(tokens)).result(timeout=60)
@@ -183,7 +186,7 @@ class Watcher:
         figures = queue.statistics()
         values = self.curve.values
         self.curve.draw(self.out / "curve.png", "mean reward", top=1.05)
-        torch.save(self.trainer.model.state_dict(), self.out / "model.pt")
+        torch.save(copy_weights(self.trainer.model), self.out / "model.pt")
         print(f"{figures.got_total:,} samples used, {figures.dropped:,} dropped as too old")
         print(f"mean reward {unseen:.2f} on the problems that were never trained on")
         print(f"mean reward {values[min(values)]:.2f} -> {values[max(values)]:.2f}")

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import torch
 
+from examples.common.devices import choose_helper_device, print_device
 from examples.sft.data import load_text, random_rows
 from examples.sft.model import GPT, nats_per_byte, write
 from examples.sft.settings import Settings
@@ -26,11 +27,15 @@ class Evaluator:
     def __init__(self) -> None:
         torch.set_num_threads(1)
         self.settings = Settings(**current_worker().job_info.user_config)
-        self.model = GPT(self.settings).eval()
+        device = choose_helper_device()
+        self.model = GPT(self.settings).to(device).eval()
+        print_device(self.model)
         text = load_text(held_out=True)
-        self.data, self.targets = random_rows(
+        data, targets = random_rows(
             text, self.settings.held_out_rows, self.settings.context, self.settings.seed
         )
+        self.data = data.to(device)
+        self.targets = targets.to(device)
 
     @rpc
     def evaluate(self, step: int, weights: dict[str, torch.Tensor]) -> Evaluation:

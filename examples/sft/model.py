@@ -8,14 +8,15 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from examples.common.devices import get_device
 from examples.sft.settings import Settings
 
 
 def rotate(x: Tensor) -> Tensor:
     """Turn each pair of features by an angle that grows with the position (rotary embedding)."""
     length, width = x.shape[-2:]
-    speeds = 1000.0 ** (-torch.arange(0, width, 2) / width)
-    angles = torch.outer(torch.arange(length), speeds)
+    speeds = 1000.0 ** (-torch.arange(0, width, 2, device=x.device) / width)
+    angles = torch.outer(torch.arange(length, device=x.device), speeds)
     first, second = x.chunk(2, dim=-1)
     cos, sin = angles.cos(), angles.sin()
     return torch.cat([first * cos - second * sin, first * sin + second * cos], dim=-1)
@@ -79,8 +80,9 @@ def nats_per_byte(scores: Tensor, targets: Tensor) -> Tensor:
 @torch.no_grad()
 def write(model: GPT, start: bytes, length: int, seed: int) -> bytes:
     """Let the model go on from `start` for `length` bytes."""
-    chance = torch.Generator().manual_seed(seed)
-    text = torch.tensor([list(start)])
+    device = get_device(model)
+    chance = torch.Generator(device).manual_seed(seed)
+    text = torch.tensor([list(start)], device=device)
     for _ in range(length):
         scores = model(text[:, -model.context :])[0, -1]
         following = torch.multinomial(F.softmax(scores / 0.8, dim=-1), 1, generator=chance)
@@ -92,5 +94,5 @@ def fingerprint(model: GPT) -> str:
     """SHA-256 of all weights: two models have the same one only if they agree in every bit."""
     digest = hashlib.sha256()
     for name, tensor in sorted(model.state_dict().items()):
-        digest.update(name.encode() + tensor.numpy().tobytes())
+        digest.update(name.encode() + tensor.cpu().numpy().tobytes())
     return digest.hexdigest()

@@ -12,12 +12,9 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent.parent))
 
 from examples.common.start import options, start  # noqa: E402 - found only from the repository's folder
-from examples.sft.settings import FAST  # noqa: E402
+from examples.sft.settings import FAST, Settings  # noqa: E402
 
 if __name__ == "__main__":
     about = "Train a small GPT with two trainers and an evaluator."
-    start(
-        options(about, 300, "out/sft", "a tiny model, 40 steps: is everything in place?"),
-        HERE,
-        FAST,
-    )
+    parser = options(about, 300, "out/sft", "a tiny model, 40 steps: is everything in place?")
+    start(parser, HERE, FAST, batch_sizes={"batch": Settings.batch})

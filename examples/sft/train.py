@@ -1,7 +1,7 @@
 """The trainers: data-parallel training that can be killed at any moment and goes on with the same bits.
 
-`main` runs in every trainer. The process group is there when it is called. Everything that decides
-about the weights stands in the checkpoint, the position in the data too; the
+`main` runs in every trainer. Its GPU is selected and the process group is there when it is called.
+Everything that decides about the weights stands in the checkpoint, the position in the data too; the
 evaluator gets copies, and nothing waits for it but the end.
 """
 
@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from examples.common.devices import choose_own_device, copy_weights, print_device
 from examples.common.report import Curve, Progress
 from examples.common.saving import Checkpoints
 from examples.sft.data import batches
@@ -30,7 +31,9 @@ def main(config: dict[str, Any]) -> None:
     torch.set_num_threads(1)
     torch.use_deterministic_algorithms(True)
     torch.manual_seed(settings.seed)
-    model = GPT(settings)
+    device = choose_own_device()
+    model = GPT(settings).to(device)
+    print_device(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=settings.learning_rate, betas=(0.9, 0.95))
     loader = batches(settings)
     checkpoints = Checkpoints(settings.out, model, optimizer, settings.seed, data=loader)
@@ -46,7 +49,7 @@ def main(config: dict[str, Any]) -> None:
     parallel = DistributedDataParallel(model)
     watcher = Watcher(settings, first, resume, model) if dist.get_rank() == 0 else None
     for step in range(first, settings.steps):
-        loss = train_step(parallel, optimizer, next(epochs), settings, step)
+        loss = train_step(parallel, optimizer, next(epochs).to(device), settings, step)
         current_worker().report(step=step + 1, loss=loss)
         if watcher:
             watcher.after_step(step + 1, loss, model)
@@ -117,8 +120,7 @@ class Watcher:
 
     def ask(self, step: int, model: GPT) -> None:
         """A call takes its arguments as they are now. The copy is for asking once more, if the evaluator dies."""
-        weights = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-        self.question = (step, weights)
+        self.question = (step, copy_weights(model))
         self.lost = 0
         self.answer = self.evaluator.call("evaluate", *self.question)
 
@@ -148,7 +150,7 @@ class Watcher:
             self.take_answer()
 
         self.curve.draw(self.out / "curve.png", "held-out loss, nats per byte")
-        torch.save(model.state_dict(), self.out / "model.pt")
+        torch.save(copy_weights(model), self.out / "model.pt")
         digest = fingerprint(model)
         (self.out / "weights.sha256").write_text(digest + "\n")
         losses = self.curve.values

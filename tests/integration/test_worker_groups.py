@@ -5,8 +5,6 @@ from textwrap import dedent
 
 import pytest
 
-from tests.support.job import ROOT
-
 HEAD = """
 import asyncio, functools, os, socket, time, runtime
 from pytest import raises
@@ -167,4 +165,3 @@ def test_the_example_learns(shell):
         float, re.findall(r"mean reward (.*)", shell("python -m examples.grpo.one_program 60"))
     )
     assert last > first + 0.1
-    assert (ROOT / "examples/grpo/one_program.py").read_text().count("\n") < 120

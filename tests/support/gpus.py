@@ -6,12 +6,14 @@ import hashlib
 import importlib.metadata
 import importlib.util
 import os
+import shlex
 import subprocess
 from pathlib import Path
 
 SOURCES = Path(__file__).resolve().parent / "standin"
+ROOT = SOURCES.parents[2]
 # Inside the checkout, because test hosts see that, and each of them has a /tmp of its own.
-BUILDS = SOURCES.parents[2] / "build" / "standin"
+BUILDS = ROOT / "build" / "standin"
 COMPILER = ["g++", "-std=c++20", "-O0", "-w", "-shared", "-fPIC", "-DUSE_DISTRIBUTED"]
 
 
@@ -28,6 +30,14 @@ def standin_env(count: int) -> dict[str, str]:
         "USE_HUB_KERNELS": "0",
         "HF_HUB_OFFLINE": "1",
     }
+
+
+def export_standin(count: int) -> str:
+    """Return a line of bash that gives `count` GPUs to the commands after it."""
+    variables = standin_env(count)
+    variables["PYTHONPATH"] += os.pathsep + str(ROOT)
+    assignments = [f"{name}={value}" for name, value in variables.items()]
+    return f"export {shlex.join(assignments)}\n"
 
 
 @functools.cache

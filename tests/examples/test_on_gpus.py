@@ -1,0 +1,112 @@
+"""Every example runs on a machine with 1, 2 and 8 stand-in GPUs, and its models are on them.
+
+The other tests of each example run it without GPUs.
+"""
+
+import re
+
+import pytest
+import torch
+
+from tests.support.gpus import export_standin
+from tests.support.job import ROOT
+
+EXAMPLES = ROOT / "examples"
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture(params=[1, 2, 8], ids=lambda count: f"{count}-gpus")
+def gpus(request):
+    return request.param
+
+
+@pytest.fixture
+def run(shell, gpus):
+    """Return a function that runs a command on a machine with so many GPUs."""
+    return lambda command: shell(export_standin(gpus) + command)
+
+
+def find_devices(output, role=""):
+    """Return the devices on which the workers of a role say that their models are, sorted."""
+    return sorted(re.findall(rf"{role}.*?the model is on (cpu|cuda:\d)", output))
+
+
+def find_change(output, figure):
+    """Return the first and the last value of a figure, from an example's summary."""
+    first, last = re.search(rf"{figure} ([\d.]+) -> ([\d.]+)", output).groups()
+    return float(first), float(last)
+
+
+def test_sft_learns_and_resumes_with_the_same_bits(run, gpus, tmp_path):
+    command = f"python {EXAMPLES}/sft/run.py --fast --out out"
+    output = run(command)
+    assert find_devices(output, "trainer") == ["cuda:0", "cuda:1"][:gpus]
+    assert find_devices(output, "evaluator") == [f"cuda:{gpus - 1}"]
+    before, after = find_change(output, "held-out loss")
+    assert before == pytest.approx(5.6, abs=0.2)
+    assert after < 5.0
+    saved = torch.load(tmp_path / "out" / "model.pt")
+    assert {tensor.device.type for tensor in saved.values()} == {"cpu"}
+
+    if gpus == 2:  # A restore does not depend on the count, so one is enough.
+        weights = re.search(r"weights \w{64}", output)[0]
+        resumed = run(f"peer-runtime ckpt rm out/checkpoints 40; {command} --resume")
+        assert "steps 35 to 40" in resumed
+        assert weights in resumed
+
+
+def test_grpo_learns(run, gpus):
+    # With eight GPUs there is room for more trainers than the usual two.
+    options = "--trainers 4" if gpus == 8 else ""
+    output = run(f"python {EXAMPLES}/grpo/run.py --fast --steps 20 --out out {options}")
+    trainers, rollouts = {
+        1: ([0], [0, 0]),
+        2: ([0, 1], [0, 1]),
+        8: ([0, 1, 2, 3], [6, 7]),
+    }[gpus]
+    assert find_devices(output, "trainer") == [f"cuda:{index}" for index in trainers]
+    assert find_devices(output, "rollout") == [f"cuda:{index}" for index in rollouts]
+    assert "20,480 samples used" in output
+    before, after = find_change(output, "mean reward")
+    assert 0.3 <= before < after
+
+
+def test_grpo_as_one_program_learns(run, gpus):
+    output = run("python -m examples.grpo.one_program 10")
+    kinds = [device.partition(":")[0] for device in find_devices(output)]
+    assert kinds == ["cuda"] * 2 * min(gpus, 2)
+    rewards = re.findall(r"mean reward (.*)", output)
+    assert float(rewards[-1]) > 0.2
+
+
+def test_fsdp_resumes_on_another_number_of_ranks(run, gpus):
+    launch = f"peer-runtime launch --preload torch._dynamo -n {{}} {EXAMPLES}/fsdp/train.py"
+    first_ranks, second_ranks = {1: (2, 1), 2: (2, 3), 8: (2, 3)}[gpus]
+    first = run(launch.format(first_ranks) + " --steps 2")
+    second = run(launch.format(second_ranks) + " --steps 3")
+    assert_a_gpu_each_or_the_cpu(first, first_ranks, gpus)
+    assert_a_gpu_each_or_the_cpu(second, second_ranks, gpus)
+    fingerprint = re.search(r"saved step 2 on 2 ranks: (\w+)", first)[1]
+    assert f"resumed step 2 on {second_ranks} ranks: {fingerprint}" in second
+    assert "saved step 3" in second
+
+
+def test_the_script_under_torchrun_learns(run, gpus):
+    output = run(f"torchrun --standalone --nproc-per-node 2 {EXAMPLES}/torchrun/train.py")
+    assert_a_gpu_each_or_the_cpu(output, 2, gpus)
+    first, second = re.search(r"loss by rank: ([\d.]+), ([\d.]+)", output).groups()
+    assert max(float(first), float(second)) < 0.01
+
+
+def assert_a_gpu_each_or_the_cpu(output, ranks, gpus):
+    if ranks <= gpus:
+        assert find_devices(output) == [f"cuda:{index}" for index in range(ranks)]
+    else:
+        assert find_devices(output) == ["cpu"] * ranks
+        assert "using the CPU" in output
+
+
+def test_the_examples_without_models_run(run):
+    assert re.search(r"[\d,]+ words of \d+ files", run(f"python {EXAMPLES}/stream/words.py"))
+    assert "[player 0]" in run(f"peer-runtime launch --job {EXAMPLES}/remote_call/job.toml")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+import tomllib
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -32,6 +33,7 @@ def start(
     given = {name: value for name, value in vars(options).items() if value is not None}
     chosen = fast if given.pop("fast") else {}
     trainers = given.pop("trainers", None)
+    given.update(given.pop("set", []))
     job = job_from_toml((folder / "job.toml").read_text())
     out = Path(given.pop("out", job.config["out"])).resolve()
     job = replace(job, config={**job.config, **chosen, **given, "out": str(out)})
@@ -64,6 +66,16 @@ def resize_trainers(job: JobSpec, count: int, batch_sizes: Mapping[str, int]) ->
     return replace(job, config=config, roles={**job.roles, "trainer": resized})
 
 
+def parse_setting(text: str) -> tuple[str, Any]:
+    """Read `name=value` as a line of job.toml."""
+    try:
+        (setting,) = tomllib.loads(text).items()
+    except ValueError:
+        message = f"{text!r}: write NAME=VALUE as in job.toml, such as learning_rate=1e-3"
+        raise argparse.ArgumentTypeError(message) from None
+    return setting
+
+
 def options(description: str, steps: int, out: str, fast: str) -> argparse.ArgumentParser:
     """The options that every example has, with their defaults in the help."""
     parser = argparse.ArgumentParser(description=description)
@@ -82,6 +94,13 @@ def options(description: str, steps: int, out: str, fast: str) -> argparse.Argum
     parser.add_argument("--checkpoint-every", type=int, metavar="N", help="save every N steps (25)")
     parser.add_argument(
         "--resume", action="store_true", default=None, help="go on from the newest checkpoint"
+    )
+    parser.add_argument(
+        "--set",
+        type=parse_setting,
+        action="append",
+        metavar="NAME=VALUE",
+        help="any other setting of settings.py",
     )
     parser.add_argument("--fast", action="store_true", help=fast)
     return parser

@@ -12,6 +12,9 @@ from tests.support.gpus import export_standin
 from tests.support.job import ROOT
 
 EXAMPLES = ROOT / "examples"
+# GRPO's warm-up takes a minute, so it runs in full only on two GPUs. This one ends at the first
+# right answers, and still takes every path.
+BRIEF_GRPO = {"warm_reward": 0.002, "warm_batch": 16, "groups": 4, "sampled_groups": 4}
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -24,7 +27,7 @@ def gpus(request):
 @pytest.fixture
 def run(shell, gpus):
     """Return a function that runs a command on a machine with so many GPUs."""
-    return lambda command: shell(export_standin(gpus) + command)
+    return lambda command: shell(export_standin(gpus) + command, timeout=540)
 
 
 def find_devices(output, role=""):
@@ -57,9 +60,19 @@ def test_sft_learns_and_resumes_with_the_same_bits(run, gpus, tmp_path):
 
 
 def test_grpo_learns(run, gpus):
-    # With eight GPUs there is room for more trainers than the usual two.
-    options = "--trainers 4" if gpus == 8 else ""
-    output = run(f"python {EXAMPLES}/grpo/run.py --fast --steps 20 --out out {options}")
+    command = f"python {EXAMPLES}/grpo/run.py --fast --out out"
+    if gpus == 2:
+        output = run(f"{command} --steps 20")
+        assert "20,480 samples used" in output
+        before, after = find_change(output, "mean reward")
+        assert 0.3 <= before < after
+    else:
+        # With eight GPUs there is room for more trainers than the usual two.
+        options = ["--trainers 4"] if gpus == 8 else []
+        options += [f"--set {name}={value}" for name, value in BRIEF_GRPO.items()]
+        output = run(f"{command} --steps 3 {' '.join(options)}")
+        assert "192 samples used" in output
+
     trainers, rollouts = {
         1: ([0], [0, 0]),
         2: ([0, 1], [0, 1]),
@@ -67,25 +80,33 @@ def test_grpo_learns(run, gpus):
     }[gpus]
     assert find_devices(output, "trainer") == [f"cuda:{index}" for index in trainers]
     assert find_devices(output, "rollout") == [f"cuda:{index}" for index in rollouts]
-    assert "20,480 samples used" in output
-    before, after = find_change(output, "mean reward")
-    assert 0.3 <= before < after
 
 
-def test_grpo_as_one_program_learns(run, gpus):
-    output = run("python -m examples.grpo.one_program 10")
+def test_grpo_as_one_program_learns(run, gpus, write):
+    if gpus == 2:
+        output = run("python -m examples.grpo.one_program 10")
+        assert float(re.search(r"step 10: mean reward (.*)", output)[1]) > 0.2
+    else:
+        program = f"""
+            from examples.grpo import one_program, settings
+
+            one_program.SETTINGS = settings.Settings(**{BRIEF_GRPO})
+            one_program.main(steps=2)
+            """
+        output = run(f"python {write('brief.py', program)}")
+        assert "step 0: mean reward" in output
+
     kinds = [device.partition(":")[0] for device in find_devices(output)]
     assert kinds == ["cuda"] * 2 * min(gpus, 2)
-    rewards = re.findall(r"mean reward (.*)", output)
-    assert float(rewards[-1]) > 0.2
 
 
 def test_fsdp_resumes_on_another_number_of_ranks(run, gpus):
     launch = f"peer-runtime launch --preload torch._dynamo -n {{}} {EXAMPLES}/fsdp/train.py"
-    first_ranks, second_ranks = {1: (2, 1), 2: (2, 3), 8: (2, 3)}[gpus]
-    first = run(launch.format(first_ranks) + " --steps 2")
+    # With one GPU the checkpoint goes from the CPU to a GPU, and with two the other way.
+    second_ranks = 1 if gpus == 1 else 3
+    first = run(launch.format(2) + " --steps 2")
     second = run(launch.format(second_ranks) + " --steps 3")
-    assert_a_gpu_each_or_the_cpu(first, first_ranks, gpus)
+    assert_a_gpu_each_or_the_cpu(first, 2, gpus)
     assert_a_gpu_each_or_the_cpu(second, second_ranks, gpus)
     fingerprint = re.search(r"saved step 2 on 2 ranks: (\w+)", first)[1]
     assert f"resumed step 2 on {second_ranks} ranks: {fingerprint}" in second

@@ -48,7 +48,7 @@ def launch(tmp_path: Path) -> Iterator[Callable[..., Job]]:
 def shell(tmp_path: Path) -> Callable[..., str]:
     """`shell(script, code=0)`: what bash prints on both streams. It runs in the test's folder, which is its home, too."""
 
-    def shell(script: str, code: int = 0) -> str:
+    def shell(script: str, code: int = 0, timeout: float = 170) -> str:
         path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
         env = os.environ | {
             "PATH": path,
@@ -66,7 +66,7 @@ def shell(tmp_path: Path) -> Callable[..., str]:
             argv, cwd=tmp_path, env=env, start_new_session=True, **streams
         ) as bash:
             try:
-                text = bash.communicate(timeout=170)[0].decode(errors="replace")
+                text = bash.communicate(timeout=timeout)[0].decode(errors="replace")
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(bash.pid, signal.SIGKILL)

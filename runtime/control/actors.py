@@ -13,7 +13,7 @@ from typing import Any
 from runtime.control import admission, answers, reservations, restart
 from runtime.control.failures import TIMED_OUT
 from runtime.control.messages import asked, flag, listed, mapping, operation, text, whole
-from runtime.control.roster import Actor, Node, Role, Roster, Settings, TiedBundles
+from runtime.control.roster import Actor, Node, Role, Roster, Settings
 from runtime.errors import MisuseError, nearest
 from runtime.job import actor_name
 from runtime.machine import Call, Effect, Emit, Later, Message, Reply
@@ -269,7 +269,7 @@ class Actors:
     def _reserve(self, message: Message, call: Call) -> None:
         reservations.reserve(self._job, message, call)
 
-    def _assign(self, message: Message, call: Call) -> list[TiedBundles]:
+    def _assign(self, message: Message, call: Call) -> list[list[Any]]:
         return reservations.assign(self._job, reservations.Assign.from_message(message))
 
     def _vacate(self, message: Message, call: Call) -> None:

@@ -121,7 +121,7 @@ def reserve(job: Roster, message: Message, call: Call) -> None:
     job.out.append(Reply(call, [asdict(node) for node in nodes]))
 
 
-def assign(job: Roster, entry: Assign) -> list[TiedBundles]:
+def assign(job: Roster, entry: Assign) -> list[list[Any]]:
     """Give a role its bundles, the least used ones first. Raises `ResourceInsufficientError`."""
     reservation = job.reservations.get(entry.key)
     if reservation is None:
@@ -145,8 +145,10 @@ def assign(job: Roster, entry: Assign) -> list[TiedBundles]:
         raise ResourceInsufficientError(
             f"{listed(list(reservation.roles))} has these bundles of {reservation.name}; {advice}"
         )
-    reservation.roles[entry.role] = tied
-    return tied
+    # Lists, since a copy of the state on another voter has lists in place of tuples.
+    assigned = [[node, list(bundles)] for node, bundles in tied]
+    reservation.roles[entry.role] = assigned
+    return assigned
 
 
 def vacate(job: Roster, entry: Vacate) -> None:

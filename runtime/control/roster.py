@@ -166,8 +166,8 @@ class Reservation:
     owner: str
     gpus_per_bundle: float
     nodes: list[ReservedNode]
-    roles: dict[str, list[TiedBundles]] = field(default_factory=dict)
-    """By the name of a role, its bundles in the order of its ranks."""
+    roles: dict[str, list[list[Any]]] = field(default_factory=dict)
+    """By the name of a role, its `TiedBundles` as lists, in the order of its ranks."""
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> Reservation:

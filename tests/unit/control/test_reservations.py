@@ -158,17 +158,17 @@ def test_workers_of_a_lost_host_are_not_moved_onto_reserved_gpus():
 def test_groups_take_free_bundles_and_share_them_only_as_allowed():
     rig = job_on(FOUR)
     reserve(rig, "a", [3])
-    assert send(rig, Assign("a", "one", counts=[1])) == [(0, [0])]
-    assert send(rig, Assign("a", "two")) == [(0, [1]), (0, [2])]
+    assert send(rig, Assign("a", "one", counts=[1])) == [[0, [0]]]
+    assert send(rig, Assign("a", "two")) == [[0, [1]], [0, [2]]]
     with pytest.raises(ResourceInsufficientError, match="one, two has these bundles of a; enable_"):
         send(rig, Assign("a", "three"))
-    assert send(rig, Assign("a", "three", max_roles=2, tied=[(0, [2, 0])])) == [(0, [2, 0])]
+    assert send(rig, Assign("a", "three", max_roles=2, tied=[(0, [2, 0])])) == [[0, [2, 0]]]
     with pytest.raises(ResourceInsufficientError, match="max_colocated_worker_groups is 2"):
         send(rig, Assign("a", "four", max_roles=2, counts=[2]))
     assert len(send(rig, Assign("a", "four", max_roles=None))) == 3
     for name in ("two", "four"):
         send(rig, Vacate("a", name))
-    assert send(rig, Assign("a", "five")) == [(0, [1])]
+    assert send(rig, Assign("a", "five")) == [[0, [1]]]
 
 
 def test_a_group_cannot_start_without_its_bundles():

@@ -21,7 +21,7 @@ from tests.support.needs import need
 ROOT = Path(__file__).resolve().parents[2]
 
 COMMON = """
-import os, random, signal, sys, time
+import os, random, select, signal, sys, time
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager
 
 path = sys.argv[1]
@@ -80,6 +80,9 @@ def test_of_many_kills_none_leaves_a_torn_checkpoint_or_loses_a_durable_one(
                     os.write(tell, b"%d\\n" % step)
                     step += 1
             os.close(tell)
+            if kill % 2:
+                # However busy the machine is, every other child gets past its first save.
+                select.select([told], [], [])
             time.sleep(chance.random() * 0.1)
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)

@@ -14,6 +14,7 @@ from tests.support.needs import need
 from tests.support.testbed.slurm import run_slurm
 
 
+@pytest.mark.timeout(480)  # torch is imported ten times
 def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: Write) -> None:
     """Only the node whose rank died counts the restart, and the store still has the keys of all earlier rounds."""
     script = write(
@@ -62,7 +63,7 @@ def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: W
         with output.open("wb") as file:
             argv = (*TORCHRUN, *words, script, deaths)
             started.append(hosts.popen(output.name, *argv, stdout=file, stderr=file, env=env))
-    codes = [process.wait(150) for process in started]
+    codes = [process.wait(400) for process in started]
     text = "".join(output.read_text() for output in outputs)
     assert codes == [0, 0], text
     results = [line for line in text.splitlines() if line.startswith("RESULT")]

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,7 @@ class Hosts:
         self._changed_hosts: set[str] = set()
         self._mounts: list[tuple[str, Path | str]] = []
         self._is_cut = False
+        self._started: list[subprocess.Popen[bytes]] = []
 
     def address(self, host: str) -> str:
         """Return the IPv4 address of a host."""
@@ -62,11 +64,33 @@ class Hosts:
     def popen(self, host: str, *argv: object, **more: Any) -> subprocess.Popen[bytes]:
         """Start a program on a host. It dies with the returned process. `more` is for `Popen`."""
         env = _make_environment(host, more.pop("env", None))
-        return subprocess.Popen(self._hosts[host].wrap(argv), env=env, **more)
+        process = subprocess.Popen(self._hosts[host].wrap(argv), env=env, **more)
+        self._started.append(process)
+        return process
 
     def python(self, host: str, *argv: object, **more: Any) -> subprocess.CompletedProcess[str]:
         """Run this interpreter on a host."""
         return self.exec(host, sys.executable, *argv, **more)
+
+    def kill_unfinished(self, besides: Collection[int]) -> list[object]:
+        """Kill what `popen` has started and is still running, and return its command lines.
+
+        If there is any, its children cannot be told from other processes of the hosts. So all of
+        those are killed too, `besides` the given pids.
+        """
+        for process in self._started:
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(5)  # it may be on its way out
+        unfinished = [process for process in self._started if process.poll() is None]
+        self._started.clear()
+        if not unfinished:
+            return []
+        for pid in self.list_all_pids().difference(besides):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        for process in unfinished:
+            process.wait()
+        return [process.args for process in unfinished]
 
     # -- faults -------------------------------------------------------------------------------
 
@@ -146,6 +170,9 @@ class Hosts:
         """Return this machine's pids of a host's processes, without its init and its sshd."""
         return [process.pid for process in self._find_processes(host)]
 
+    def list_all_pids(self) -> set[int]:
+        return {pid for host in self.names for pid in self.pids(host)}
+
     def processes(self, host: str) -> list[str]:
         """Return the command lines of the same processes."""
         return [process.command for process in self._find_processes(host)]
@@ -205,5 +232,9 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 @pytest.fixture
 def hosts(testbed: Hosts) -> Iterator[Hosts]:
     """Provide the hosts as they were when the test run began."""
+    before = testbed.list_all_pids()
     yield testbed
+    # Processes of a failed test would make the next tests fail too, and its own second run.
+    unfinished = testbed.kill_unfinished(besides=before)
     testbed.restore()
+    assert not unfinished, "the test left these running"

@@ -88,7 +88,12 @@ class Allowance:
 
 
 def default_size() -> int:
-    """A part of the memory that this host's processes may use: the least limit of our cgroups, or all."""
+    """Return the part of `memory_limit` that the workers of a host may share by default."""
+    return memory_limit() // _PART
+
+
+def memory_limit() -> int:
+    """Return the memory that this host's processes may use: our cgroups' least limit, or all."""
     limits: list[int | None] = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     try:
         with open("/proc/self/cgroup") as file:
@@ -103,7 +108,7 @@ def default_size() -> int:
             continue
         inside = PurePosixPath(path.lstrip("/"))
         limits += [_number(f"{root}/{above}/{name}") for above in (inside, *inside.parents)]
-    return min(limit for limit in limits if limit is not None) // _PART
+    return min(limit for limit in limits if limit is not None)
 
 
 def _number(path: str) -> int | None:

@@ -153,14 +153,15 @@ class _Agent:
         configure_logging(assignment.settings.log, self._log)
         try:
             refuse_taken(assignment.ports)
-            folder = await make_log_folder(assignment.log_dir, assignment.job_id)
-            assignment = replace(assignment, log_dir=os.path.dirname(folder))
             make_job_dir(assignment.job_dir)
             if self._guard is not None:
                 os.write(self._guard, os.fsencode(assignment.job_dir))
         except RuntimeFault as error:
             return {"event": "refused", "text": str(error)}
         try:
+            # After the job's folder, since the logs of a traceless job lie in that.
+            folder = await make_log_folder(assignment.log_dir, assignment.job_id)
+            assignment = replace(assignment, log_dir=os.path.dirname(folder))
             output = replace(assignment.output, log_dir=folder)
             async with _endpoint(assignment) as endpoint, Outputs(output, self._show) as outputs:
                 end = await self._take_part(assignment, endpoint, outputs)
@@ -169,7 +170,7 @@ class _Agent:
                     logger.warning("output of the workers is still held open by somebody else")
                 await outputs.flush(_LAST_FILES_S)
                 return await self._last_words(assignment, end, outputs.missing)
-        except ConfigError as error:  # of the sockets: nothing has been started
+        except ConfigError as error:  # of the logs or the sockets: nothing has been started
             return {"event": "refused", "text": str(error)}
         finally:
             remove_job_dir(assignment.job_dir)

@@ -70,7 +70,12 @@ def assign(
         )  # fmt: skip
         if chosen is not None:
             own = replace(own, address=chosen.address[name], env={**chosen.variables(name), **env})
-        assignments.append(replace(own, job_dir=link.hello.job_dir) if link.hello else own)
+        if link.hello:
+            own = replace(own, job_dir=link.hello.job_dir)
+        if options.traceless and options.log_dir is None:
+            # The job's folder is removed however the job ends.
+            own = replace(own, log_dir=os.path.join(own.job_dir, "logs"))
+        assignments.append(own)
     with_key = options.rdzv_endpoint and facts.env.get(byhand.KEY) and is_open(options, plan)
     endpoint = byhand.endpoint(options) if with_key or byhand.is_meant(options, facts.env) else None
     assignments[0] = replace(assignments[0], entry=plan.begin, endpoint=endpoint)
@@ -142,6 +147,7 @@ def _common(options: LaunchOptions, plan: Plan, settings: Config) -> Assignment:
         port_range=options.port_range,
         drain_timeout_s=options.drain_timeout,
         notice_s=options.notice,
+        traceless=options.traceless,
     )
 
 

@@ -58,6 +58,22 @@ async def dial_all(
     return [dials.links[host.name] for host in hosts if host.name in dials.links]
 
 
+async def greet_all(
+    hosts: Sequence[Host], settings: DialSettings
+) -> tuple[dict[str, greeting.Hello], list[Failure]]:
+    """Ask each host what it is, and leave again.
+
+    Return the answers by host name, and why a launch would refuse each host that it would refuse.
+    """
+    allow_links(len(hosts))
+    dials = _Dials(hosts, settings, spawn.start_agent)
+    try:
+        await dials.all()
+    finally:
+        await asyncio.gather(*(link.close() for link in dials.links.values()))
+    return dials.hellos(), dials.failures()
+
+
 def carried(host: Host, settings: DialSettings, command: str, connect_s: float) -> list[str]:
     """The local command that runs `command` on the host; connecting may take `connect_s` seconds."""
     if settings.carrier == "srun":
@@ -110,12 +126,19 @@ class _Dials:
             for host in self._hosts:
                 group.create_task(self._host(host), name=f"dial {host.name}")
 
+    def hellos(self) -> dict[str, greeting.Hello]:
+        """Return what each host that has answered says of itself."""
+        return {name: link.hello for name, link in self.links.items() if link.hello is not None}
+
+    def failures(self) -> list[Failure]:
+        """Return why hosts failed or do not fit, in the order of the hosts."""
+        unfit = greeting.check(self.hellos(), greeting.describe({}))
+        by_name = {failure.host: failure for failure in (*self._failures.values(), *unfit)}
+        return [by_name[host.name] for host in self._hosts if host.name in by_name]
+
     def check(self, lost: list[Failure] | None) -> None:
         """Raise `HostsFailed` if any host failed or does not fit."""
-        hellos = {name: link.hello for name, link in self.links.items() if link.hello is not None}
-        unfit = greeting.check(hellos, greeting.describe({}))
-        by_name = {failure.host: failure for failure in (*self._failures.values(), *unfit)}
-        failures = [by_name[host.name] for host in self._hosts if host.name in by_name]
+        failures = self.failures()
         if lost is not None and self.links and all(failure.unreachable for failure in failures):
             lost += failures
         elif failures:

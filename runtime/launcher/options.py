@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple
 from runtime.errors import ConfigError, nearest
 from runtime.job import Entry, JobSpec, parse_entry
 from runtime.launcher.flags import BY_NAME, FLAGS, GROUPS, INSTEAD, Flag, Streams, modules
+from runtime.plan.plan import Host
 
 
 @dataclass(frozen=True)
@@ -102,6 +103,10 @@ class LaunchOptions:
     """The launching program is a driver of the job."""
     join: str | None = None
     """The job that this machine joins; `hosts` is where its record is."""
+    chosen_hosts: tuple[Host, ...] = ()
+    """In place of the hosts that the flags or a Slurm allocation name."""
+    traceless: bool = False
+    """The job leaves no record for `status` and `list`, and no logs unless `log_dir` is given."""
 
 
 # Parsing

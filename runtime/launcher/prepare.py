@@ -172,6 +172,8 @@ def _witness(options: LaunchOptions, named: Sequence[Host], facts: Facts) -> lis
 
 def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     """The hosts that `--hosts` names, else the host file, else Slurm's allocation, else this machine."""
+    if options.chosen_hosts:
+        return options.chosen_hosts
     in_slurm = slurm.is_meant(options, facts.env)
     if in_slurm:
         hosts = slurm.allocated(options, facts.env)

@@ -293,6 +293,8 @@ class Session(aio.Service):
 
     async def _register(self, event: Mapping[str, Any]) -> None:
         """Let the job be found by those who want to see or stop it."""
+        if self._assignment.traceless:
+            return
         first = self.job.hosts[0]._replace(
             log_dir=event["log_dir"], process=tuple(event["process"])
         )

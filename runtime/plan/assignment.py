@@ -78,6 +78,8 @@ class Assignment:
     """The first host's slots, for a host that joins."""
     endpoint: tuple[str, int] | None = None
     """Where the first agent listens for hosts that join."""
+    traceless: bool = False
+    """No record of the job is written, on any host."""
 
     @property
     def log_folder(self) -> str:

@@ -1,4 +1,4 @@
-"""The commands of `peer-runtime` other than `launch`: status, logs, stop, list, join, ckpt and coordinator.
+"""The commands of `peer-runtime` other than `launch`: status, logs, stop, list, join, check, ckpt and coordinator.
 
 Exit codes: 0 done, 1 no such job, or it cannot be reached (a line says which), 2 usage, 130 Ctrl-C.
 """
@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from runtime import aio
+from runtime.check import flags as check_flags
 from runtime.errors import RuntimeFault
 from runtime.launcher import queries
 from runtime.launcher.flags import BY_NAME
@@ -84,6 +85,7 @@ def _parser() -> argparse.ArgumentParser:
     stop.add_argument("--force", action="store_true", help="kill it, and agents that hang")
     command("list", _list, "jobs that run, and those that ended lately")
     _add_join(commands)
+    _add_check(commands)
     _add_ckpt(commands)
     text = "serve datasets and barriers to workers that are no job, until Ctrl-C"
     coordinator = commands.add_parser("coordinator", help=text, description=text)
@@ -124,6 +126,19 @@ def _add_join(commands: Any) -> None:
         join.add_argument(
             name, type=flag.convert or str, metavar=flag.metavar, help="as for launch"
         )
+
+
+def _add_check(commands: Any) -> None:
+    text = "test this machine or a cluster: ssh, versions, GPUs, all-reduce, calls, checkpoints"
+    check = commands.add_parser("check", help=text, description=text, allow_abbrev=False)
+    check.set_defaults(run=_check)
+    check_flags.add_flags(check)
+
+
+def _check(arguments: argparse.Namespace) -> int:
+    from runtime.check.command import run
+
+    return run(arguments)
 
 
 def _add_ckpt(commands: Any) -> None:

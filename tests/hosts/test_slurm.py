@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.checking import CHECK, PATIENT, Report
 from tests.support.driving import PRELUDE
 from tests.support.hosts import Hosts
 from tests.support.testbed.slurm import run_slurm
@@ -162,3 +163,13 @@ def test_agents_have_their_whole_node_whatever_a_task_is_to_have(hosts, on_host1
     before = "salloc -Q -N2 -whost[1-2] --ntasks-per-node=2 -c1 env SRUN_CPUS_PER_TASK=1"
     done = hosts.exec("host1", *on_host1(*before.split(), options="--include host2", script=script))
     assert ranks(done.stdout) == ["2 1"] * 2
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("on_host1")
+def test_check_takes_the_nodes_of_the_allocation(hosts: Hosts, tmp_path: Path) -> None:
+    argv = ("salloc", "-N2", "--nodelist=host2,host3", *CHECK, "--json", *PATIENT)
+    report = Report(hosts.exec("host1", *argv, cwd=tmp_path, timeout=500))
+
+    assert report.line("ssh", "host3") == "ok: reached by srun"
+    assert report.line("all-reduce between hosts", "host2").startswith("ok: gloo, 2 ranks")

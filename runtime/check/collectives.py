@@ -1,0 +1,90 @@
+"""Times and verifies all-reduces in the default process group."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from runtime.errors import RuntimeFault
+
+_MIB = 1 << 20
+_SIZES = {
+    "cuda": (_MIB, 4 * _MIB, 16 * _MIB, 64 * _MIB, 256 * _MIB),
+    "cpu": (_MIB, 4 * _MIB, 16 * _MIB),
+}
+_ROUNDS = 5
+_LONG_ENOUGH_S = 0.05
+"""When one all-reduce takes this long, no larger one is tried: a slow network must not time out."""
+_PERIOD = 1021
+"""The values repeat after a prime number of elements, so that a misplaced chunk shows."""
+
+
+def measure_all_reduce() -> dict[str, Any]:
+    """Time all-reduces of growing size on this rank's device, and return the largest."""
+    device = torch.device("cpu")
+    if torch.cuda.is_available():
+        # The runtime has chosen the device, and that choice is under test, too.
+        device = torch.device("cuda", torch.cuda.current_device())
+
+    for size in _SIZES[device.type]:
+        tensor = _allocate(size, device)
+        _verify(tensor)  # also the warm-up: NCCL connects and allocates at the first use
+        seconds = _time(tensor)
+        measured_bytes = tensor.nbytes
+        del tensor
+        if seconds > _LONG_ENOUGH_S:
+            break
+
+    # Jobs all-reduce flags and metrics on the CPU. In a group of GPUs, gloo carries those.
+    _verify(_allocate(_MIB, torch.device("cpu")))
+    return {"device": str(device), "bytes": measured_bytes, "seconds": seconds}
+
+
+def _allocate(size: int, device: torch.device) -> torch.Tensor:
+    rows = size // (_PERIOD * torch.float32.itemsize)
+    return torch.empty(rows, _PERIOD, dtype=torch.float32, device=device)
+
+
+def _verify(tensor: torch.Tensor) -> None:
+    """All-reduce small whole numbers, whose sum is exact in any order, and check every element."""
+    ranks = dist.get_world_size()
+    pattern = torch.arange(_PERIOD, dtype=torch.float32).to(tensor.device)
+    tensor.copy_(pattern + _share_of(dist.get_rank()))
+    dist.all_reduce(tensor)
+
+    expected = pattern * ranks + sum(_share_of(rank) for rank in range(ranks))
+    if not bool((tensor == expected).all()):
+        raise RuntimeFault(
+            f"an all-reduce of {tensor.nbytes} bytes on {tensor.device} gave a wrong sum"
+        )
+
+
+def _share_of(rank: int) -> int:
+    return rank % 16 + 1
+
+
+def _time(tensor: torch.Tensor) -> float:
+    """Return the seconds that one all-reduce takes on the slowest rank."""
+    tensor.zero_()  # repeated sums of anything else would overflow
+    dist.all_reduce(tensor)  # the ranks leave this one together
+    _synchronize(tensor.device)
+
+    began = time.perf_counter()
+    for _ in range(_ROUNDS):
+        dist.all_reduce(tensor)
+    _synchronize(tensor.device)
+    seconds = (time.perf_counter() - began) / _ROUNDS
+
+    # All ranks need the same number, or they would disagree on whether to go on.
+    slowest = torch.tensor([seconds], dtype=torch.float32).to(tensor.device)
+    dist.all_reduce(slowest, dist.ReduceOp.MAX)
+    return float(slowest.item())
+
+
+def _synchronize(device: torch.device) -> None:
+    """Wait for the GPU: a collective returns as soon as it is queued."""
+    if device.type == "cuda":
+        torch.cuda.synchronize(device)

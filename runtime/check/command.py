@@ -1,0 +1,113 @@
+"""`peer-runtime check`: from the command line to a table or a report, and an exit code."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import Any
+
+from runtime.check import table
+from runtime.check.flags import launch_options
+from runtime.check.judging import has_failed, judge
+from runtime.check.records import Finding, Survey
+from runtime.check.survey import Surveyor
+from runtime.errors import ConfigError
+from runtime.launcher import slurm
+from runtime.launcher.around import look_around
+
+_FAILED = 1
+_USAGE = 2
+_REPORT_FORMAT = 1
+_WIDEST = 120
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Check the hosts that the arguments name, print the result, and return the exit code."""
+    try:
+        surveyor = _make_surveyor(arguments)
+    except ConfigError as error:
+        for line in str(error).splitlines():
+            _tell(f"error: {line}")
+        return _USAGE
+    if surveyor is None:
+        return 0
+
+    began = time.monotonic()
+    stopped_by = asyncio.run(_survey_until_signal(surveyor))
+    seconds = time.monotonic() - began
+
+    findings = judge(surveyor.survey)
+    if stopped_by is not None:
+        summary = f"stopped by {stopped_by.name}"
+        code = 128 + stopped_by
+    else:
+        summary = table.summarize(findings)
+        code = _FAILED if has_failed(findings) else 0
+
+    if arguments.json:
+        report = _make_report(surveyor.survey, findings, summary, code, seconds)
+        _print(json.dumps(report, indent=2) + "\n")
+    else:
+        width = min(shutil.get_terminal_size((_WIDEST, 0)).columns, _WIDEST)
+        _print(f"{table.render(findings, width)}\n{summary} ({seconds:.0f} s)\n")
+    return code
+
+
+def _make_surveyor(arguments: argparse.Namespace) -> Surveyor | None:
+    """Read the options. Return None in a task of `srun` that leaves the check to the first one."""
+    options = launch_options(arguments, os.environ)
+    if slurm.is_to_submit(options, os.environ):
+        raise ConfigError("--launcher slurm: run the check inside an allocation (salloc, sbatch)")
+    if slurm.is_follower(options, os.environ):
+        return None
+    facts = look_around(options)
+    return Surveyor(options, facts, arguments.step_timeout, _tell)
+
+
+async def _survey_until_signal(surveyor: Surveyor) -> signal.Signals | None:
+    """Run the survey. If a signal comes first, end all jobs and return that signal."""
+    loop = asyncio.get_running_loop()
+    received: list[signal.Signals] = []
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(surveyor.run())
+
+        def stop(number: signal.Signals) -> None:
+            # A second signal must not interrupt the cleaning up, which takes a bounded time.
+            if not received:
+                received.append(number)
+                task.cancel()
+
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, stop, number)
+    return received[0] if received else None
+
+
+def _make_report(
+    survey: Survey, findings: Sequence[Finding], summary: str, code: int, seconds: float
+) -> dict[str, Any]:
+    return {
+        "format": _REPORT_FORMAT,
+        "version": sys.modules["runtime"].__version__,
+        "passed": code == 0,
+        "summary": summary,
+        "seconds": round(seconds, 1),
+        "findings": [asdict(finding) for finding in findings],
+        "survey": asdict(survey),
+    }
+
+
+def _print(text: str) -> None:
+    sys.stdout.buffer.write(text.encode(errors="backslashreplace"))
+
+
+def _tell(text: str) -> None:
+    sys.stderr.write(f"runtime: {text}\n")
+    sys.stderr.flush()

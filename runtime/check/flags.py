@@ -1,0 +1,79 @@
+"""The command line of `check`: two flags of its own, and those of `launch` that concern hosts."""
+
+from __future__ import annotations
+
+import argparse
+import math
+from collections.abc import Mapping
+
+from runtime.launcher.flags import BY_NAME
+from runtime.launcher.options import LaunchOptions, parse_options
+
+_DEFAULT_STEP_TIMEOUT_S = 30.0
+_LAUNCH_FLAGS = (
+    "--hosts",
+    "--hostfile",
+    "--include",
+    "--exclude",
+    "--launcher",
+    "--iface",
+    "--port-range",
+    "--connect-timeout",
+    "--ssh-port",
+    "--ssh-config",
+    "--ssh-args",
+    "--python",
+    "--env",
+    "--env-file",
+    "--transport",
+    "--config",
+    "--log-dir",
+)
+
+
+def add_flags(parser: argparse.ArgumentParser) -> None:
+    """Declare the flags. Those of `launch` stay text, for `launch_options` to read."""
+    parser.add_argument(
+        "--json", action="store_true", help="print a report to attach to a bug report"
+    )
+    parser.add_argument(
+        "--step-timeout",
+        type=_positive_seconds,
+        default=_DEFAULT_STEP_TIMEOUT_S,
+        metavar="SECONDS",
+        help=f"a step that takes longer has failed ({_DEFAULT_STEP_TIMEOUT_S:g})",
+    )
+    group = parser.add_argument_group("as for launch")
+    for name in _LAUNCH_FLAGS:
+        flag = BY_NAME[name]
+        group.add_argument(
+            *flag.spellings,
+            action="append",
+            default=[],
+            dest=flag.field,
+            metavar=flag.metavar.partition("[")[0],  # argparse takes brackets for its own
+            help=flag.help,
+        )
+
+
+def launch_options(arguments: argparse.Namespace, env: Mapping[str, str]) -> LaunchOptions:
+    """Read the flags of `launch`, and their variables, with its parser. Raise `ConfigError`."""
+    words = []
+    for name in _LAUNCH_FLAGS:
+        for text in getattr(arguments, BY_NAME[name].field):
+            words.append(f"{name}={text}")
+    parsed = parse_options([*words, "--job=check"], env)
+
+    # Variables such as RUNTIME_DETACH or PET_NNODES are meant for the user's own jobs.
+    fields = [BY_NAME[name].field for name in _LAUNCH_FLAGS]
+    return LaunchOptions(**{field: getattr(parsed, field) for field in fields})
+
+
+def _positive_seconds(text: str) -> float:
+    try:
+        seconds = float(text)
+    except ValueError:
+        seconds = math.nan
+    if not 0 < seconds < math.inf:
+        raise argparse.ArgumentTypeError(f"{text!r} is no number of seconds above 0")
+    return seconds

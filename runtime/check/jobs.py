@@ -1,0 +1,150 @@
+"""Runs one job of the check through the launcher, within a time limit, and records what it says."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from runtime.check import workers
+from runtime.check.records import JobRecord, Result, Step
+from runtime.errors import RuntimeFault
+from runtime.job import Entry, JobSpec, Restart, RoleSpec
+from runtime.launcher.link import HostsFailed
+from runtime.launcher.options import LaunchOptions
+from runtime.launcher.run import Run
+from runtime.launcher.session import Event
+from runtime.plan.plan import Facts, Host
+from runtime.status import report
+
+_ROLE = "check"
+_KEPT_LINES = 100
+_SHUTDOWN_S = 2.0
+_NCCL_WARNING = "NCCL WARN"
+
+
+@dataclass(frozen=True)
+class Task:
+    """What the workers of a job do: a function of `workers`, and the steps that it reports."""
+
+    function: str
+    steps: tuple[Step, ...]
+    needs_torch: bool = True
+    needs_group: bool = False
+
+
+INSPECT = Task(workers.inspect_host.__name__, workers.INSPECTION_STEPS)
+CALL = Task(workers.call_next_host.__name__, workers.CALL_STEPS, needs_torch=False)
+ALL_REDUCE = Task(workers.all_reduce.__name__, workers.ALL_REDUCE_STEPS, needs_group=True)
+
+
+def options_for(
+    options: LaunchOptions, task: Task, ranks: int = 1, hosts: int = 1
+) -> LaunchOptions:
+    """Add a job of one elastic role to the user's options."""
+    role = RoleSpec(
+        name=_ROLE,
+        kind="elastic",
+        entry=Entry("object", f"{workers.__name__}:{task.function}"),
+        total=ranks,
+        nnodes=(hosts, hosts),
+        restart=Restart("never", 0),
+        comm_auto_setup_process_group=task.needs_group,
+        comm_pre_check=task.needs_group,
+        preload=("torch",) if task.needs_torch else (),
+    )
+    # Without this, NCCL's errors only say to set it. `-x` and `--env-file` override it.
+    env = {"NCCL_DEBUG": os.environ.get("NCCL_DEBUG", "WARN")}
+    job = JobSpec(_ROLE, {_ROLE: role}, config=pickle.dumps({}), global_env=env)
+    return replace(
+        options,
+        job_file=_ROLE,
+        job=job,
+        traceless=True,
+        shutdown_timeout=_SHUTDOWN_S,
+        drain_timeout=_SHUTDOWN_S,
+    )
+
+
+class Job:
+    """One job, with a worker for each slot of `hosts`. `record` fills while it runs."""
+
+    def __init__(
+        self,
+        task: Task,
+        hosts: Sequence[Host],
+        options: LaunchOptions,
+        facts: Facts,
+        step_timeout_s: float,
+    ) -> None:
+        ranks = {host.name: host.slots or 1 for host in hosts}
+        self.record = JobRecord(task.steps, ranks)
+        options = options_for(options, task, sum(ranks.values()), len(hosts))
+        self._options = replace(options, chosen_hosts=tuple(hosts))
+        facts = replace(facts, job_id=f"{facts.job_id}-{os.urandom(3).hex()}")
+        self._step_timeout_s = step_timeout_s
+        self._run = Run(self._options, facts)
+        self._alarm: asyncio.TimerHandle | None = None
+
+    async def run(self) -> None:
+        """Run the job to its end. What goes wrong is recorded, not raised."""
+        # Logins and the import of torch come before the first step.
+        start_s = self._options.connect_timeout + self._step_timeout_s
+        self._set_alarm(start_s, f"the workers did not start within {start_s:g} s")
+        try:
+            outcome = await self._run.run(self._take)
+        except HostsFailed as error:
+            self.record.refused = {failure.host: failure.reason for failure in error.failures}
+            self.record.failure = str(error)
+        except (RuntimeFault, OSError) as error:
+            self.record.failure = str(error)
+        else:
+            assert outcome is not None  # it is not detached
+            self._take_outcome(outcome)
+        finally:
+            self._cancel_alarm()
+        self.record.ended = True
+
+    async def _take(self, event: Event) -> None:
+        if event.kind == "started":
+            self._note_progress()
+        elif event.kind == "message":
+            self._keep(event.text)
+        for line in event.data.decode(errors="replace").splitlines():
+            result = Result.from_line(line)
+            if result is None:
+                self._keep(line)
+            else:
+                self.record.results.append(result)
+                self._note_progress()
+
+    def _take_outcome(self, outcome: report.Outcome) -> None:
+        if outcome.code and not self.record.timed_out:
+            self.record.failure = outcome.reason
+            for line in report.failure_box(outcome).splitlines():
+                self._keep(line)
+
+    def _keep(self, line: str) -> None:
+        if _NCCL_WARNING in line and not self.record.nccl_warning:
+            self.record.nccl_warning = line[line.index(_NCCL_WARNING) :]
+        self.record.output.append(line)
+        del self.record.output[:-_KEPT_LINES]
+
+    def _note_progress(self) -> None:
+        if not self.record.timed_out:
+            self._set_alarm(self._step_timeout_s, f"no result within {self._step_timeout_s:g} s")
+
+    def _set_alarm(self, seconds: float, failure: str) -> None:
+        self._cancel_alarm()
+        self._alarm = asyncio.get_running_loop().call_later(seconds, self._give_up, failure)
+
+    def _cancel_alarm(self) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+
+    def _give_up(self, failure: str) -> None:
+        self.record.timed_out = True
+        self.record.failure = failure
+        self._run.stop(failure, force=True)

@@ -1,0 +1,209 @@
+"""Judges what hosts are: their logins, versions, GPUs and limits. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import TypeVar
+
+from runtime.check.records import Check, Finding, HostRecord, Limits, Software, Status
+
+T = TypeVar("T")
+
+_GIB = 1 << 30
+_ENOUGH_SHM = _GIB // 2
+"""Half of the `--shm-size=1g` that NVIDIA gives its containers: some of that may be in use."""
+_ENOUGH_DESCRIPTORS = 4096
+
+_LOGIN_ADVICE = {
+    "local": "This machine cannot start an agent. Look at its load and at `ulimit -a`.",
+    "ssh": (
+        "`ssh HOST true` must work without a question. --ssh-args, --ssh-port and --ssh-config "
+        "pass options to ssh, and --connect-timeout gives it more time."
+    ),
+    "srun": "`srun --overlap --nodes=1 --nodelist=HOST true` must work in this allocation.",
+}
+_SAME_ENVIRONMENT = (
+    "Every host needs the working directory, and the same Python, torch and peer-runtime as this "
+    "machine. Install them there, or name another interpreter with --python."
+)
+_CPU_BUILD = "Install a build of torch with CUDA; pytorch.org/get-started has the command."
+_DRIVER = (
+    "Run `nvidia-smi` there. The CUDA version that it shows must have at least the major number of "
+    "torch's: update the driver, or install a torch for an older CUDA. Reboot after an update."
+)
+_NO_ACCESS = (
+    "Run `nvidia-smi` there. Load the driver, give the container GPUs (`docker run --gpus all`), "
+    "or ask Slurm for them (--gpus-per-node). To check without GPUs, add -x CUDA_VISIBLE_DEVICES=."
+)
+_MISSING_GPU = (
+    "Compare `nvidia-smi -L` and CUDA_VISIBLE_DEVICES there, and look for Xid errors in `dmesg`."
+)
+
+
+def judge_hosts(hosts: Sequence[HostRecord]) -> Iterator[Finding]:
+    """Judge each host by itself, and against what most hosts have."""
+    software = [host.software for host in hosts]
+    with_gpus = [found for found in software if found and found.gpus]
+    for host, own in zip(hosts, software, strict=True):
+        if host.reached is not None:
+            yield _judge_login(host)
+        if host.reached:
+            yield _judge_versions(host)
+        if not host.usable:
+            yield Finding(Check.OTHERS, host.name, Status.SKIPPED, "no job was started there")
+        if own is not None:
+            yield _judge_cuda(host.name, own, with_gpus)
+            yield _judge_gpus(host, own, with_gpus)
+        limits = host.limits
+        if limits is not None:
+            yield _judge_shm(host.name, limits)
+            yield _judge_memory(host.name, limits, own.gpu_memory if own else 0)
+            yield _judge_locked_memory(host.name, limits)
+            yield _judge_descriptors(host.name, limits)
+
+
+def _judge_login(host: HostRecord) -> Finding:
+    finding = partial(Finding, Check.SSH, host.name)
+    if not host.reached:
+        return finding(Status.FAILED, host.refusal, _LOGIN_ADVICE[host.way])
+    if host.way == "local":
+        return finding(Status.OK, "not needed for this machine")
+    return finding(Status.OK, f"reached by {host.way}")
+
+
+def _judge_versions(host: HostRecord) -> Finding:
+    finding = partial(Finding, Check.VERSIONS, host.name)
+    if host.refusal or host.versions is None:
+        return finding(Status.FAILED, host.refusal, _SAME_ENVIRONMENT)
+    if not host.versions.torch:
+        return finding(Status.FAILED, "torch is not installed", "Run `pip install torch` there.")
+    # The workers know better: with --python, this machine's agent has another interpreter.
+    known = host.software or host.versions
+    text = f"Python {known.python}, torch {known.torch}, peer-runtime {host.versions.package}"
+    return finding(Status.OK, text)
+
+
+def _judge_cuda(host: str, own: Software, with_gpus: Sequence[Software]) -> Finding:
+    finding = partial(Finding, Check.CUDA, host)
+    text = f"CUDA {own.cuda or 'none'}, NCCL {own.nccl or 'none'}, driver {own.driver or 'none'}"
+    if not own.gpus:
+        return finding(Status.OK, text)
+    if not own.nccl:
+        return finding(Status.FAILED, text, "Install a build of torch that has NCCL.")
+
+    cuda, nccl = _most_common([(other.cuda, other.nccl) for other in with_gpus])
+    if (own.cuda, own.nccl) != (cuda, nccl):
+        text += f"; other hosts have CUDA {cuda}, NCCL {nccl}"
+        return finding(Status.FAILED, text, "Install the same build of torch on all hosts.")
+    driver = _most_common([other.driver for other in with_gpus])
+    if own.driver != driver:
+        text += f"; other hosts have driver {driver}"
+        advice = "If only these hosts fail or are slow, give them the driver of the others."
+        return finding(Status.WARNING, text, advice)
+    return finding(Status.OK, text)
+
+
+def _judge_gpus(host: HostRecord, own: Software, with_gpus: Sequence[Software]) -> Finding:
+    if not own.gpus:
+        return _judge_no_gpus(host.name, own, others_have_gpus=bool(with_gpus))
+
+    finding = partial(Finding, Check.GPUS, host.name)
+    count = len(own.gpus)
+    text = _describe_gpus(own.gpus)
+    if count < own.launcher_gpus:
+        text += f", but the driver has {own.launcher_gpus}"
+        return finding(Status.FAILED, text, _MISSING_GPU)
+    if host.slots is not None and count < host.slots:
+        text += f", but the host is given {host.slots} slots"
+        advice = f"NCCL needs a GPU for each rank, so give fewer slots. {_MISSING_GPU}"
+        return finding(Status.FAILED, text, advice)
+    if count > own.launcher_gpus and host.slots is None:
+        text += f", but the launcher counts {own.launcher_gpus}"
+        return finding(Status.WARNING, text, f"Say how many there are: --hosts HOST:{count}.")
+
+    usual = _most_common([(len(other.gpus), _describe_gpus(other.gpus)) for other in with_gpus])
+    if text != usual[1]:
+        text += f"; other hosts have {usual[1]}"
+        return finding(Status.WARNING, text, f"Jobs run on unequal hosts, too. {_MISSING_GPU}")
+    return finding(Status.OK, text)
+
+
+def _judge_no_gpus(host: str, own: Software, others_have_gpus: bool) -> Finding:
+    finding = partial(Finding, Check.GPUS, host)
+    if own.launcher_gpus:
+        text = f"the host has {own.launcher_gpus}, but torch can use none: {own.cuda_error}"
+        return finding(Status.FAILED, text, _DRIVER if own.cuda else _CPU_BUILD)
+    if own.pci_gpus and own.mask is None:
+        text = f"the host has {own.pci_gpus}, but no driver gives this job access to them"
+        return finding(Status.FAILED, text, _NO_ACCESS)
+
+    text = "none"
+    if own.mask is not None:
+        text += f" with CUDA_VISIBLE_DEVICES={own.mask}"
+    if others_have_gpus:
+        return finding(Status.WARNING, f"{text}, but other hosts have some", _MISSING_GPU)
+    return finding(Status.OK, f"{text}, so the check uses the CPU and gloo")
+
+
+def _describe_gpus(gpus: Sequence[str]) -> str:
+    return ", ".join(f"{count} x {name}" for name, count in sorted(Counter(gpus).items()))
+
+
+def _most_common(values: Sequence[T]) -> T:
+    """Return the most common value. Of equally common ones, take the greatest, or the newest."""
+    counts = Counter(values)
+    return max(counts, key=lambda value: (counts[value], value))
+
+
+def _judge_shm(host: str, limits: Limits) -> Finding:
+    finding = partial(Finding, Check.SHM, host, value=limits.shm_free / _GIB, unit="GiB free")
+    if limits.shm_free >= _ENOUGH_SHM:
+        return finding(Status.OK, "")
+    advice = (
+        "NCCL and the workers of a DataLoader need room there. Give it 1 GiB or more: `docker run "
+        "--shm-size=16g`, or in Kubernetes an emptyDir with `medium: Memory` at /dev/shm."
+    )
+    return finding(Status.WARNING, "", advice)
+
+
+def _judge_memory(host: str, limits: Limits, gpu_memory: int) -> Finding:
+    if limits.cgroup_memory is None:
+        size = limits.memory / _GIB
+        return Finding(Check.MEMORY, host, Status.OK, "no cgroup limit", value=size, unit="GiB")
+
+    finding = partial(Finding, Check.MEMORY, host, value=limits.cgroup_memory / _GIB, unit="GiB")
+    if limits.cgroup_memory >= gpu_memory:
+        return finding(Status.OK, "limited by a cgroup")
+    advice = (
+        "A save copies the state of all ranks into shared memory, which counts against this limit. "
+        "For a large model, raise the container's memory or Slurm's --mem."
+    )
+    return finding(Status.WARNING, "limited by a cgroup to less than the GPUs hold", advice)
+
+
+def _judge_locked_memory(host: str, limits: Limits) -> Finding:
+    if limits.locked_memory is None:
+        return Finding(Check.LOCKED_MEMORY, host, Status.OK, "unlimited")
+
+    size = limits.locked_memory / 2**20
+    finding = partial(Finding, Check.LOCKED_MEMORY, host, value=size, unit="MiB")
+    if not limits.rdma_devices:
+        return finding(Status.OK, "no RDMA device needs more")
+    advice = (
+        "InfiniBand and RoCE lock their buffers. Set `memlock unlimited` in "
+        "/etc/security/limits.conf, or use `docker run --ulimit memlock=-1`."
+    )
+    return finding(Status.WARNING, "limited, and the host has RDMA devices", advice)
+
+
+def _judge_descriptors(host: str, limits: Limits) -> Finding:
+    finding = partial(Finding, Check.DESCRIPTORS, host, value=limits.descriptors, unit="a process")
+    if limits.descriptors >= _ENOUGH_DESCRIPTORS:
+        return finding(Status.OK, "")
+    advice = (
+        "A large job needs one for each connection and each shared buffer. Run `ulimit -n 65536` "
+        "before the launch; for hosts behind ssh, set `nofile` in /etc/security/limits.conf."
+    )
+    return finding(Status.WARNING, "", advice)

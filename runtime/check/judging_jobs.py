@@ -1,0 +1,234 @@
+"""Judges what the jobs of a check did: calls, tensors, checkpoints and all-reduces. Pure."""
+
+from __future__ import annotations
+
+import statistics
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from runtime.check.records import (
+    Check,
+    Finding,
+    HostRecord,
+    JobRecord,
+    Result,
+    Status,
+    Step,
+    Survey,
+)
+
+_SLOW_SHARE = 0.5
+"""A host whose all-reduce has less than this share of the median bandwidth is pointed out."""
+
+_INSPECTION_CHECKS = {
+    Step.LIMITS: Check.OTHERS,
+    Step.CALL: Check.CALL,
+    Step.SOFTWARE: Check.CUDA,
+    Step.DEVICE: Check.DEVICE,
+    Step.TENSOR_CALL: Check.TENSOR_CALL,
+    Step.CHECKPOINT: Check.CHECKPOINT,
+}
+_REPORT_IT = "this is a bug of peer-runtime: report it with the output of --json."
+_ADVICE = {
+    Check.OTHERS: (
+        'A job cannot run there. Try `python -c "import torch"` on that host; --json has the '
+        "job's last lines."
+    ),
+    Check.CUDA: 'Try `nvidia-smi` and `python -c "import torch; torch.cuda.init()"` on that host.',
+    Check.DEVICE: (
+        "Look in `nvidia-smi` for processes that hold the GPU and for an exclusive compute mode, "
+        "and in `dmesg` for Xid errors. "
+        '"No kernel image" means that this build of torch does not support the GPU.'
+    ),
+    Check.CALL: f"Try --transport zmq. If the host's limits are in order, {_REPORT_IT}",
+    Check.TENSOR_CALL: f"If the matmul and the call have passed, {_REPORT_IT}",
+    Check.CHECKPOINT: (
+        "The check writes 9 MiB a rank into $XDG_RUNTIME_DIR or /tmp. If there is room and the "
+        f"matmul has passed, {_REPORT_IT}"
+    ),
+    Check.ALL_REDUCE: (
+        "Run again with -x NCCL_DEBUG=INFO --log-dir DIR, and read the logs. If it passes with "
+        "-x NCCL_P2P_DISABLE=1, look at PCI ACS and the IOMMU; with -x NCCL_SHM_DISABLE=1, at "
+        "/dev/shm."
+    ),
+    Check.CALL_BETWEEN: (
+        "Hosts must reach each other by TCP. Name the network with --iface, and the ports that a "
+        "firewall leaves open with --port-range."
+    ),
+    Check.ALL_REDUCE_BETWEEN: (
+        "Name the network with --iface, and open all TCP ports between the hosts. If it passes "
+        "with -x NCCL_IB_DISABLE=1, look at InfiniBand or RoCE. -x NCCL_DEBUG=INFO --log-dir DIR "
+        "shows what NCCL tries."
+    ),
+}
+_GLOO_ADVICE = (
+    "Gloo connects by TCP, on any port. Name the network with --iface or -x "
+    "GLOO_SOCKET_IFNAME=NAME, and open the firewall between the hosts."
+)
+_SLOW_ADVICE = (
+    "Compare `nvidia-smi topo -m` and `nvidia-smi nvlink --status` with another host's, and look "
+    "for other processes on the GPUs."
+)
+_WARNED_ADVICE = "The result was right, but jobs will meet the same. --json has all warnings."
+_MAYBE_SLOW = " If the hosts are only slow, raise --step-timeout."
+
+
+def judge_jobs(survey: Survey) -> Iterator[Finding]:
+    """Judge every step of every job."""
+    usable = [host for host in survey.hosts if host.usable]
+    slow_hosts = _find_slow_hosts(usable)
+    for host in usable:
+        if host.inspection is not None:
+            yield from _judge_inspection(host.inspection, host.name)
+        on_gpus = bool(host.software and host.software.gpus)
+        within = _judge_all_reduce(Check.ALL_REDUCE, host.all_reduce, host.name, on_gpus)
+        if within.status is Status.OK and host.name in slow_hosts:
+            text = f"{within.text}, less than half as fast as other hosts"
+            within = replace(within, status=Status.WARNING, text=text, advice=_SLOW_ADVICE)
+        yield within
+
+        if len(survey.hosts) > 1:
+            yield _judge_call_between(survey.calls_between, host.name)
+            between = survey.all_reduce_between
+            yield _judge_all_reduce(Check.ALL_REDUCE_BETWEEN, between, host.name, on_gpus)
+
+
+def bus_bandwidth(size: int, seconds: float, ranks: int) -> float:
+    """Return the bus bandwidth of an all-reduce in GB/s, as nccl-tests defines it."""
+    algorithm_bandwidth = size / seconds / 1e9
+    return algorithm_bandwidth * 2 * (ranks - 1) / ranks
+
+
+def _judge_inspection(job: JobRecord, host: str) -> Iterator[Finding]:
+    for step in job.steps:
+        check = _INSPECTION_CHECKS[step]
+        results = job.results_of(step, host)
+        errors = [result for result in results if result.error]
+        if errors:
+            text = f"rank {errors[0].rank}: {errors[0].error}"
+            yield Finding(check, host, Status.FAILED, text, _ADVICE[check])
+        if len(results) < job.ranks[host]:
+            # The job got no further. Later steps are not to blame.
+            if not errors:
+                yield _judge_unfinished(check, job, host)
+            yield from _skip_after(step, job, host)
+            return
+        if not errors and step not in (Step.LIMITS, Step.SOFTWARE):  # `judging_hosts` has those
+            yield _describe_passed(check, results)
+    if job.failure:
+        text = f"the job did not end in order: {job.failure}"
+        advice = f"Unless something killed it, {_REPORT_IT}"
+        yield Finding(Check.OTHERS, host, Status.FAILED, text, advice)
+
+
+def _skip_after(last: Step, job: JobRecord, host: str) -> Iterator[Finding]:
+    for step in job.steps[job.steps.index(last) + 1 :]:
+        yield Finding(_INSPECTION_CHECKS[step], host, Status.SKIPPED, "the job ended before it")
+
+
+def _describe_passed(check: Check, results: Sequence[Result]) -> Finding:
+    finding = partial(Finding, check, results[0].host, Status.OK)
+    if check in (Check.CALL, Check.CALL_BETWEEN):
+        slowest_s = max(result.values["round_trip_s"] for result in results)
+        return finding("", value=slowest_s * 1000, unit="ms a round trip")
+
+    warnings = [warning for result in results for warning in result.values.get("warnings", [])]
+    if warnings:
+        return Finding(check, results[0].host, Status.WARNING, warnings[0], _WARNED_ADVICE)
+
+    devices = sorted({result.values["device"] for result in results})
+    where = devices[0] if len(devices) == 1 else f"each of {len(devices)} GPUs"
+    texts = {
+        Check.DEVICE: f"right on {where}",
+        Check.TENSOR_CALL: f"bit for bit from {where}",
+        Check.CHECKPOINT: f"two saves restored bit for bit on {where}",
+    }
+    return finding(texts[check])
+
+
+def _judge_call_between(job: JobRecord | None, host: str) -> Finding:
+    finding = partial(Finding, Check.CALL_BETWEEN, host)
+    if job is not None and host in job.refused:
+        return finding(Status.FAILED, job.refused[host], _ADVICE[Check.CALL_BETWEEN])
+    if job is None or job.refused.keys() & job.ranks.keys():
+        return finding(Status.SKIPPED, "no other host to call")
+
+    results = job.results_of(Step.CALL, host)
+    if results and results[0].error:
+        return finding(Status.FAILED, results[0].error, _ADVICE[Check.CALL_BETWEEN])
+    # If only some hosts lack a result, the job's failure is theirs.
+    failed_at_the_end = job.failure and len(job.results) == len(job.ranks)
+    if not results or failed_at_the_end:
+        return _judge_unfinished(Check.CALL_BETWEEN, job, host)
+    return _describe_passed(Check.CALL_BETWEEN, results)
+
+
+def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: bool) -> Finding:
+    finding = partial(Finding, check, host)
+    if job is None and check is Check.ALL_REDUCE:
+        return finding(Status.SKIPPED, "torch has not answered there")
+    if job is None:
+        return finding(Status.SKIPPED, "it needs two hosts that have passed so far")
+    if host not in job.ranks:
+        return finding(Status.SKIPPED, "left out after a failure, or for want of GPUs")
+
+    values = job.values_of(Step.ALL_REDUCE, host)
+    if values is None or job.failure:
+        advice = _ADVICE[check] if on_gpus else _GLOO_ADVICE
+        return _judge_unfinished(check, job, host, advice)
+
+    ranks = sum(job.ranks.values())
+    backend = "gloo" if values["device"] == "cpu" else "NCCL"
+    if ranks == 1:
+        return finding(Status.OK, f"{backend} starts; one GPU has nothing to exchange")
+    text = f"{backend}, {ranks} ranks, {values['bytes'] / 2**20:.0f} MiB"
+    bandwidth = bus_bandwidth(values["bytes"], values["seconds"], ranks)
+    return finding(Status.OK, text, value=bandwidth, unit="GB/s bus bandwidth")
+
+
+def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "") -> Finding:
+    """Judge a step that the job did not bring to its end."""
+    if not job.ended and not job.failure:
+        return Finding(check, host, Status.SKIPPED, "interrupted")
+
+    text = job.failure or "the workers ended without a result"
+    advice = advice or _ADVICE[check]
+    if job.timed_out:
+        advice += _MAYBE_SLOW
+        if Step.GROUP in job.steps:
+            text += f": {_where_it_hung(job)}"
+    if job.nccl_warning:
+        text += f" ({job.nccl_warning})"
+    return Finding(check, host, Status.FAILED, text, advice)
+
+
+def _where_it_hung(job: JobRecord) -> str:
+    ranks = sum(job.ranks.values())
+    if sum(result.step == Step.GROUP for result in job.results) < ranks:
+        return "the process group did not form"
+    if sum(result.step == Step.ALL_REDUCE for result in job.results) < ranks:
+        return "the process group formed, but the all-reduce hangs"
+    return "the all-reduce passed, but the workers do not exit"
+
+
+def _find_slow_hosts(hosts: Sequence[HostRecord]) -> set[str]:
+    """Find the hosts whose GPUs exchange much less than the same GPUs of other hosts do."""
+    bandwidths: dict[object, dict[str, float]] = defaultdict(dict)
+    for host in hosts:
+        job = host.all_reduce
+        software = host.software
+        if job is None or software is None or not software.gpus:
+            continue
+        values = job.values_of(Step.ALL_REDUCE, host.name)
+        if values is not None:
+            ranks = job.ranks[host.name]
+            bandwidth = bus_bandwidth(values["bytes"], values["seconds"], ranks)
+            bandwidths[software.gpus[0], ranks][host.name] = bandwidth
+
+    slow = set()
+    for alike in bandwidths.values():
+        usual = statistics.median_high(alike.values())
+        slow |= {name for name, bandwidth in alike.items() if bandwidth < _SLOW_SHARE * usual}
+    return slow

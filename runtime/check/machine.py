@@ -1,0 +1,89 @@
+"""What Linux says about this host, as a worker sees it: limits, GPUs and their driver."""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import resource
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+import psutil
+
+from runtime.check.records import Limits
+from runtime.transport.allowance import memory_limit
+
+_NVIDIA_VENDOR = "0x10de"
+_DISPLAY_CLASS = "0x03"
+_RELEVANT_PREFIXES = (
+    "NCCL_",
+    "CUDA_",
+    "NVIDIA_VISIBLE_DEVICES",
+    "TORCH_NCCL_",
+    "PYTORCH_CUDA_",
+    "PYTORCH_ALLOC_",
+    "GLOO_",
+    "UCX_",
+    "FI_",
+    "OMP_NUM_THREADS",
+)
+_SECRET_NAME = re.compile("KEY|TOKEN|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE)
+
+
+def read_limits() -> Limits:
+    """Read the limits that apply to this process."""
+    memory = psutil.virtual_memory().total
+    allowed_memory = memory_limit()
+    locked_memory, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return Limits(
+        shm_free=_free_bytes("/dev/shm"),
+        memory=memory,
+        cgroup_memory=allowed_memory if allowed_memory < memory else None,
+        locked_memory=None if locked_memory == resource.RLIM_INFINITY else locked_memory,
+        descriptors=descriptors,
+        rdma_devices=sorted(path.name for path in Path("/sys/class/infiniband").glob("*")),
+        kernel=platform.release(),
+        variables=relevant_variables(os.environ),
+    )
+
+
+def relevant_variables(env: Mapping[str, str]) -> dict[str, str]:
+    """Pick the variables that steer CUDA and the collectives, and hide what may be a secret."""
+    relevant = {}
+    for name, value in sorted(env.items()):
+        if name.startswith(_RELEVANT_PREFIXES):
+            relevant[name] = "(hidden)" if _SECRET_NAME.search(name) else value
+    return relevant
+
+
+def read_driver_version() -> str:
+    """Return the version of NVIDIA's kernel module, or "" if none is loaded."""
+    match = re.search(r"\s(\d{3,}(\.\d+)+)\s", _read(Path("/proc/driver/nvidia/version")))
+    return match[1] if match else ""
+
+
+def count_pci_gpus() -> int:
+    """Count the NVIDIA GPUs on the PCI bus. They are listed there without a driver, too."""
+    count = 0
+    for device in Path("/sys/bus/pci/devices").glob("*"):
+        is_nvidia = _read(device / "vendor").startswith(_NVIDIA_VENDOR)
+        if is_nvidia and _read(device / "class").startswith(_DISPLAY_CLASS):
+            count += 1
+    return count
+
+
+def _free_bytes(folder: str) -> int:
+    try:
+        return shutil.disk_usage(folder).free
+    except OSError:
+        return 0
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text()
+    except OSError:
+        return ""

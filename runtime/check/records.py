@@ -1,0 +1,218 @@
+"""What a check has seen, and what it makes of that, as plain data."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum
+from typing import Any
+
+_RESULT_MARKER = "runtime-check-result "
+
+
+class Step(StrEnum):
+    """Something that every worker of a job does and reports."""
+
+    LIMITS = "limits"
+    CALL = "call"
+    SOFTWARE = "software"
+    DEVICE = "device"
+    TENSOR_CALL = "tensor_call"
+    CHECKPOINT = "checkpoint"
+    GROUP = "group"
+    ALL_REDUCE = "all_reduce"
+
+
+@dataclass(frozen=True)
+class Result:
+    """What one worker reports of one step: values, or an error."""
+
+    step: str
+    host: str
+    rank: int
+    values: dict[str, Any] = field(default_factory=dict)
+    error: str = ""
+
+    def to_line(self) -> str:
+        """Encode the result as a line of the worker's output."""
+        return _RESULT_MARKER + json.dumps(asdict(self)) + "\n"
+
+    @classmethod
+    def from_line(cls, line: str) -> Result | None:
+        """Decode a line of a worker's output. Return None if it holds no result."""
+        # The launcher's prefix, or a line that a library left unfinished, stands before the marker.
+        _, _, text = line.partition(_RESULT_MARKER)
+        try:
+            return cls(**json.loads(text))
+        except (TypeError, ValueError):
+            return None
+
+
+@dataclass(frozen=True)
+class Limits:
+    """The values of `Step.LIMITS`. Sizes are bytes, and None is no limit."""
+
+    shm_free: int
+    memory: int
+    cgroup_memory: int | None
+    locked_memory: int | None
+    descriptors: int
+    rdma_devices: list[str]
+    kernel: str
+    variables: dict[str, str]
+
+
+@dataclass(frozen=True)
+class Software:
+    """The values of `Step.SOFTWARE`. A version is "" where there is no such thing."""
+
+    python: str
+    torch: str
+    cuda: str
+    nccl: str
+    driver: str
+    gpus: list[str]
+    """The name and size of each GPU that torch can use."""
+    gpu_memory: int
+    """The bytes of all those together."""
+    launcher_gpus: int
+    """How many GPUs the launcher counts, from the driver's device files."""
+    pci_gpus: int
+    """How many NVIDIA GPUs are plugged in, whether or not a driver serves them."""
+    mask: str | None
+    cuda_error: str
+    """Why torch has no GPU."""
+
+
+@dataclass
+class JobRecord:
+    """One job of the check."""
+
+    steps: tuple[Step, ...]
+    ranks: dict[str, int]
+    """How many workers each host has."""
+    results: list[Result] = field(default_factory=list)
+    ended: bool = False
+    failure: str = ""
+    timed_out: bool = False
+    refused: dict[str, str] = field(default_factory=dict)
+    """The hosts that the launcher could not use for this job, with the reason."""
+    nccl_warning: str = ""
+    """NCCL's first warning, which often names the cause where torch's error does not."""
+    output: list[str] = field(default_factory=list)
+    """The last lines of the workers and the launcher, other than results."""
+
+    def results_of(self, step: Step, host: str) -> list[Result]:
+        """Return what the workers of one host have reported of a step."""
+        return [result for result in self.results if result.step == step and result.host == host]
+
+    def values_of(self, step: Step, host: str) -> dict[str, Any] | None:
+        """Return the values of the first worker of the host that has passed the step."""
+        for result in self.results_of(step, host):
+            if not result.error:
+                return result.values
+        return None
+
+    @property
+    def passed(self) -> bool:
+        """Tell whether the job has ended without any error."""
+        has_errors = any(result.error for result in self.results)
+        return self.ended and not self.failure and not has_errors
+
+
+@dataclass(frozen=True)
+class Versions:
+    """What a host says of itself before any job runs. `torch` is "" if it has none."""
+
+    python: str
+    torch: str
+    package: str
+
+
+@dataclass
+class HostRecord:
+    """All that is known of one host."""
+
+    name: str
+    way: str
+    """How it is reached: "local", "ssh" or "srun"."""
+    slots: int | None = None
+    reached: bool | None = None
+    """None until the login has succeeded or failed."""
+    refusal: str = ""
+    """Why a launch would not use this host."""
+    versions: Versions | None = None
+    inspection: JobRecord | None = None
+    all_reduce: JobRecord | None = None
+
+    @property
+    def usable(self) -> bool:
+        """Tell whether jobs can be started on this host."""
+        return not self.refusal and self.versions is not None and bool(self.versions.torch)
+
+    @property
+    def limits(self) -> Limits | None:
+        """Return the host's limits, if a worker has reported them."""
+        values = self.inspection and self.inspection.values_of(Step.LIMITS, self.name)
+        return Limits(**values) if values else None
+
+    @property
+    def software(self) -> Software | None:
+        """Return what torch finds on the host, if a worker has reported that."""
+        values = self.inspection and self.inspection.values_of(Step.SOFTWARE, self.name)
+        return Software(**values) if values else None
+
+
+@dataclass
+class Survey:
+    """All that a check has seen so far."""
+
+    hosts: list[HostRecord]
+    calls_between: JobRecord | None = None
+    all_reduce_between: JobRecord | None = None
+
+
+class Status(StrEnum):
+    """How a check came out. Only `FAILED` changes the exit code."""
+
+    FAILED = "failed"
+    WARNING = "warning"
+    OK = "ok"
+    SKIPPED = "skipped"
+
+
+class Check(StrEnum):
+    """The rows of the table, in their order."""
+
+    SSH = "ssh"
+    VERSIONS = "versions"
+    CUDA = "CUDA"
+    GPUS = "GPUs"
+    DEVICE = "matmul"
+    CALL = "call"
+    TENSOR_CALL = "tensor in a call"
+    CHECKPOINT = "checkpoint"
+    ALL_REDUCE = "all-reduce in a host"
+    CALL_BETWEEN = "call between hosts"
+    ALL_REDUCE_BETWEEN = "all-reduce between hosts"
+    SHM = "/dev/shm"
+    MEMORY = "memory"
+    LOCKED_MEMORY = "locked memory"
+    DESCRIPTORS = "descriptors"
+    OTHERS = "other checks"
+
+
+@dataclass(frozen=True)
+class Finding:
+    """How one check came out on one host.
+
+    A measured number stands apart from `text`, so that hosts that differ only in it share a row.
+    """
+
+    check: Check
+    host: str
+    status: Status
+    text: str
+    advice: str = ""
+    value: float | None = None
+    unit: str = ""

@@ -1,0 +1,152 @@
+"""The order of a check: which jobs run on which hosts.
+
+A failure ends a whole job, and the launcher refuses a job of which one host is unfit. So each host
+is first tested by jobs of its own, and only those that pass meet in the all-reduce between hosts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from runtime.check import jobs
+from runtime.check.records import HostRecord, Survey, Versions
+from runtime.config import read_config
+from runtime.launcher.dial import allow_links, greet_all
+from runtime.launcher.options import LaunchOptions
+from runtime.launcher.prepare import dial_settings, hosts_from_options
+from runtime.plan.plan import Facts, Host
+
+_FEWEST_RANKS = 2
+"""A call needs two workers, and so does an all-reduce over gloo."""
+_JOBS_AT_ONCE = 2
+
+
+class Surveyor:
+    """Fills `survey`, which is valid at any moment. `tell` hears of each stage as it begins.
+
+    The constructor raises `ConfigError` for options that name no usable list of hosts.
+    """
+
+    def __init__(
+        self,
+        options: LaunchOptions,
+        facts: Facts,
+        step_timeout_s: float,
+        tell: Callable[[str], None],
+    ) -> None:
+        self._options = options
+        self._facts = facts
+        self._step_timeout_s = step_timeout_s
+        self._tell = tell
+
+        with_job = jobs.options_for(options, jobs.INSPECT)
+        # A host file may keep hosts for roles of the user's job. Here, all are tested alike.
+        hosts = [replace(host, role=None) for host in hosts_from_options(with_job, facts)]
+        self._hosts = {host.name: host for host in hosts}
+        self._dialling = dial_settings(with_job, hosts, facts, read_config(options.config_file))
+        self._counted_gpus: dict[str, int] = {}
+
+        self.survey = Survey([])
+        for host in hosts:
+            way = "local" if host.local else self._dialling.carrier
+            self.survey.hosts.append(HostRecord(host.name, way, host.slots))
+
+    async def run(self) -> None:
+        """Run all stages. Cancelling ends every job."""
+        self._tell("asking each host for its versions")
+        await self._greet()
+        usable = [host for host in self.survey.hosts if host.usable]
+        if not usable:
+            return
+
+        self._tell("testing GPUs, calls, checkpoints and an all-reduce on each host")
+        allow_links(_JOBS_AT_ONCE * len(usable))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._call_between(usable))
+            for host in usable:
+                group.create_task(self._test_alone(host))
+
+        fit = self._fit_for_all_reduce()
+        if len(fit) > 1:
+            self._tell(f"testing an all-reduce between {len(fit)} hosts")
+            await self._all_reduce_between(fit)
+
+    async def _greet(self) -> None:
+        hellos, failures = await greet_all(list(self._hosts.values()), self._dialling)
+        failure_of = {failure.host: failure for failure in failures}
+        for host in self.survey.hosts:
+            host.reached = True
+            if host.name in failure_of:
+                host.reached = not failure_of[host.name].unreachable
+                host.refusal = failure_of[host.name].reason
+            if host.name in hellos:
+                hello = hellos[host.name]
+                host.versions = Versions(hello.python, hello.torch or "", hello.runtime)
+                self._counted_gpus[host.name] = hello.gpu_count
+
+    async def _test_alone(self, host: HostRecord) -> None:
+        ranks = max(_FEWEST_RANKS, _within_slots(host, self._counted_gpus[host.name]))
+        inspection = self._job(jobs.INSPECT, {host.name: ranks})
+        host.inspection = inspection.record
+        await inspection.run()
+        if host.software is None:
+            return  # torch cannot be imported, or CUDA hangs: another job would only wait again
+
+        all_reduce = self._job(jobs.ALL_REDUCE, {host.name: _gpu_ranks(host) or _FEWEST_RANKS})
+        host.all_reduce = all_reduce.record
+        await all_reduce.run()
+
+    async def _call_between(self, hosts: Sequence[HostRecord]) -> None:
+        """Call between as many hosts as can reach each other."""
+        names = [host.name for host in hosts]
+        refused: dict[str, str] = {}
+        while len(names) > 1:
+            job = self._job(jobs.CALL, dict.fromkeys(names, 1))
+            self.survey.calls_between = job.record
+            await job.run()
+            cut_off = _blame(names, job.record.refused)
+            refused |= cut_off
+            job.record.refused = refused
+            if not cut_off:
+                return
+            names = [name for name in names if name not in cut_off]
+
+    def _fit_for_all_reduce(self) -> list[HostRecord]:
+        calls = self.survey.calls_between
+        cut_off = calls.refused if calls else {}
+        fit = []
+        for host in self.survey.hosts:
+            if host.all_reduce and host.all_reduce.passed and host.name not in cut_off:
+                fit.append(host)
+        # Ranks with NCCL and ranks with only gloo cannot form one group.
+        with_gpus = [host for host in fit if _gpu_ranks(host)]
+        return with_gpus or fit
+
+    async def _all_reduce_between(self, hosts: Sequence[HostRecord]) -> None:
+        job = self._job(jobs.ALL_REDUCE, {host.name: _gpu_ranks(host) or 1 for host in hosts})
+        self.survey.all_reduce_between = job.record
+        await job.run()
+
+    def _job(self, task: jobs.Task, ranks: dict[str, int]) -> jobs.Job:
+        hosts: list[Host] = [replace(self._hosts[name], slots=ranks[name]) for name in ranks]
+        return jobs.Job(task, hosts, self._options, self._facts, self._step_timeout_s)
+
+
+def _gpu_ranks(host: HostRecord) -> int:
+    """Return how many ranks with a GPU of their own the host takes."""
+    software = host.software
+    return _within_slots(host, len(software.gpus)) if software else 0
+
+
+def _within_slots(host: HostRecord, gpus: int) -> int:
+    return min(gpus, host.slots or gpus)
+
+
+def _blame(names: Sequence[str], refused: dict[str, str]) -> dict[str, str]:
+    """Choose the hosts to go on without. The launcher names those that cannot reach the first."""
+    first, *others = names
+    if len(others) > 1 and refused.keys() == set(others):
+        return {first: f"no other host can reach it ({others[0]}: {refused[others[0]]})"}
+    return refused

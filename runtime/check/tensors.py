@@ -1,0 +1,179 @@
+"""The steps that use one device: what torch finds, a matmul, tensors in calls and checkpoints."""
+
+from __future__ import annotations
+
+import logging
+import os
+import platform
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from runtime.check import machine
+from runtime.check.records import Software
+from runtime.checkpoint.manager import CheckpointManager
+from runtime.errors import RuntimeFault
+from runtime.launcher.around import gpu_count
+from runtime.peer import context
+from runtime.plan.devices import MASK
+from runtime.worker import current_worker
+
+_SIDE = 1024
+
+Tensors = dict[str, torch.Tensor]
+
+
+def read_software() -> Software:
+    """Ask torch for its versions and GPUs, and Linux for the GPUs that torch should have found."""
+    properties = []
+    cuda_error = ""
+    try:
+        # Unlike `is_available`, this says why there is no GPU.
+        torch.cuda.init()  # type: ignore[no-untyped-call]
+        for index in range(torch.cuda.device_count()):
+            properties.append(torch.cuda.get_device_properties(index))
+    except (AssertionError, RuntimeError) as error:
+        cuda_error = str(error).strip().partition("\n")[0]
+
+    nccl = ""
+    if dist.is_nccl_available():
+        nccl = ".".join(map(str, torch.cuda.nccl.version()))  # type: ignore[no-untyped-call]
+    return Software(
+        python=platform.python_version(),
+        torch=str(torch.__version__),
+        cuda=torch.version.cuda or "",
+        nccl=nccl,
+        driver=machine.read_driver_version(),
+        gpus=[f"{gpu.name} ({gpu.total_memory / 2**30:.0f} GiB)" for gpu in properties],
+        gpu_memory=sum(gpu.total_memory for gpu in properties),
+        launcher_gpus=gpu_count(),
+        pci_gpus=machine.count_pci_gpus(),
+        mask=os.environ.get(MASK),
+        cuda_error=cuda_error,
+    )
+
+
+def multiply() -> dict[str, Any]:
+    """Multiply by a permutation matrix, so that the exact result is known on any hardware."""
+    device = _use_own_device()
+    matrix = torch.randint(256, (256, 256)).float()
+    reversal = torch.eye(256).flip(0)
+    product = reversal.to(device) @ matrix.to(device)
+    if not torch.equal(product.cpu(), matrix.flip(0)):
+        raise RuntimeFault(f"a matmul on {device} gave a wrong result")
+    return {"device": str(device)}
+
+
+def send_tensors(echo: Callable[[Any], Any]) -> dict[str, Any]:
+    """Send tensors from this rank's device to another worker and back."""
+    device = _use_own_device()
+    expected = _draw_tensors(seed=0)
+    returned = echo(_copy_to(expected, device))
+    _compare(returned, expected, torch.device("cpu"), "after a call")
+    return {"device": str(device)}
+
+
+def save_and_restore() -> dict[str, Any]:
+    """Test checkpoints of this rank's device, and return the warnings that they cause."""
+    device = _use_own_device()
+    # A save whose memory cannot be pinned is right but slow, and only a warning tells.
+    warnings = _Warnings()
+    logging.getLogger("runtime.checkpoint").addHandler(warnings)
+    _save_twice_and_compare(device)
+    return {"device": str(device), "warnings": warnings.messages}
+
+
+def _save_twice_and_compare(device: torch.device) -> None:
+    """Save two steps and restore both. From the second save on, the memory is pinned."""
+    checkpoints = CheckpointManager(_checkpoint_folder(), "local", keep_last_n=None)
+    steps = (1, 2)
+
+    holder = _Holder(_copy_to(_draw_tensors(seed=0), device))
+    for step in steps:
+        for name, tensor in _copy_to(_draw_tensors(seed=step), device).items():
+            holder.tensors[name].copy_(tensor)
+        checkpoints.save({"holder": holder}, step)
+
+        # A trainer goes on at once. A copy that is still under way would save these zeros.
+        for tensor in holder.tensors.values():
+            tensor.zero_()
+    checkpoints.wait_sync()
+
+    for step in steps:
+        checkpoints.restore({"holder": holder}, step)
+        _compare(holder.tensors, _draw_tensors(seed=step), device, f"after save {step}")
+
+
+class _Warnings(logging.Handler):
+    """Collects the messages of warnings and errors."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.messages: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.messages.append(record.getMessage())
+
+
+class _Holder:
+    """An object that keeps the very tensors that it is given, as an EMA of weights often does."""
+
+    def __init__(self, tensors: Tensors) -> None:
+        self.tensors = tensors
+
+    def state_dict(self) -> Tensors:
+        return dict(self.tensors)
+
+    def load_state_dict(self, saved: Tensors) -> None:
+        self.tensors = dict(saved)
+
+
+def _use_own_device() -> torch.device:
+    """Choose the device as a script does. A host with one GPU has two workers on it."""
+    if not torch.cuda.is_available():
+        return torch.device("cpu")
+    local_rank = current_worker().actor_info.local_rank
+    device = torch.device("cuda", local_rank % torch.cuda.device_count())
+    torch.cuda.set_device(device)
+    return device
+
+
+def _checkpoint_folder() -> str:
+    """Return a path in the job's own folder, which is removed however the job ends."""
+    spec = context.identity()
+    assert spec is not None
+    job_folder = os.path.dirname(spec.address.removeprefix("ipc://"))
+    return os.path.join(job_folder, "checkpoints")
+
+
+def _draw_tensors(seed: int) -> Tensors:
+    """Draw tensors on the CPU that differ from seed to seed and from rank to rank."""
+    me = current_worker().actor_info
+    generator = torch.Generator().manual_seed(seed * me.world_size + me.rank)
+    return {
+        "float32": torch.randn(_SIDE, _SIDE, generator=generator),
+        "bfloat16": torch.randn(_SIDE, generator=generator).bfloat16(),
+        "transposed": torch.randn(_SIDE, 8, generator=generator).t(),
+    }
+
+
+def _copy_to(tensors: Tensors, device: torch.device) -> Tensors:
+    return {name: tensor.to(device, copy=True) for name, tensor in tensors.items()}
+
+
+def _compare(
+    found: Mapping[str, torch.Tensor], expected: Tensors, device: torch.device, when: str
+) -> None:
+    """Raise `RuntimeFault` unless all tensors are on `device` and have the expected bits."""
+    for name, wanted in expected.items():
+        tensor = found[name]
+        if tensor.device != device:
+            raise RuntimeFault(f"{when}, a {name} tensor is on {tensor.device}, not on {device}")
+        if tensor.dtype != wanted.dtype or not torch.equal(_bits(tensor), _bits(wanted)):
+            raise RuntimeFault(f"{when}, a {name} tensor has other bits than before")
+
+
+def _bits(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.cpu().contiguous().view(torch.uint8)

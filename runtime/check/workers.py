@@ -1,0 +1,118 @@
+"""The entries of the check's jobs.
+
+Workers print each result as soon as they have it. So it reaches the launcher even if calls do not
+work, or if the next step hangs or crashes. Calls between hosts are tested without importing torch.
+"""
+
+from __future__ import annotations
+
+import os
+import statistics
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from dataclasses import asdict
+from typing import Any
+
+from runtime.check import machine
+from runtime.check.records import Result, Step
+from runtime.control.public import barrier
+from runtime.errors import RuntimeFault
+from runtime.peer.group import RoleGroup
+from runtime.peer.method import rpc
+from runtime.worker import current_worker
+
+_CALLS = 20
+_PAYLOAD_BYTES = 1 << 20
+
+INSPECTION_STEPS = (
+    Step.LIMITS,
+    Step.CALL,
+    Step.SOFTWARE,
+    Step.DEVICE,
+    Step.TENSOR_CALL,
+    Step.CHECKPOINT,
+)
+CALL_STEPS = (Step.CALL,)
+ALL_REDUCE_STEPS = (Step.GROUP, Step.ALL_REDUCE)
+
+
+def inspect_host() -> None:
+    """Test all that needs neither a process group nor another host."""
+    _attempt(Step.LIMITS, lambda: asdict(machine.read_limits()))
+    _attempt(Step.CALL, _time_calls)
+
+    from runtime.check import tensors
+
+    _attempt(Step.SOFTWARE, lambda: asdict(tensors.read_software()))
+    _attempt(Step.DEVICE, tensors.multiply)
+    _attempt(Step.TENSOR_CALL, lambda: tensors.send_tensors(_echo_from_neighbour))
+    _attempt(Step.CHECKPOINT, tensors.save_and_restore)
+    _wait_for_callers()
+
+
+def call_next_host() -> None:
+    """Call the worker of the next host, so that the calls of all hosts form a ring."""
+    _attempt(Step.CALL, _time_calls)
+    _wait_for_callers()
+
+
+def all_reduce() -> None:
+    """Measure the process group that the runtime has made for this role.
+
+    An error ends the job, since the other ranks would wait. The launcher names the first one.
+    """
+    from runtime.check import collectives
+
+    _report(Step.GROUP, {})
+    _report(Step.ALL_REDUCE, collectives.measure_all_reduce())
+
+
+@rpc
+def echo(value: Any) -> Any:
+    """Return the argument."""
+    return value
+
+
+def _echo_from_neighbour(value: Any) -> Any:
+    me = current_worker().actor_info
+    neighbour = RoleGroup(me.role)[(me.rank + 1) % me.world_size]
+    return neighbour.call("echo", value).result()
+
+
+def _time_calls() -> dict[str, Any]:
+    # This call also makes the connection. It is large, since a wrong MTU lets small packets pass.
+    payload = os.urandom(_PAYLOAD_BYTES)
+    if _echo_from_neighbour(payload) != payload:
+        raise RuntimeFault("a call returned other bytes than were sent")
+
+    durations = []
+    for number in range(_CALLS):
+        began = time.perf_counter()
+        _echo_from_neighbour(number)
+        durations.append(time.perf_counter() - began)
+    return {"round_trip_s": statistics.median(durations)}
+
+
+def _wait_for_callers() -> None:
+    """Stay until all workers are done: a worker that has returned answers no calls."""
+    barrier("done")
+
+
+def _attempt(step: Step, work: Callable[[], dict[str, Any]]) -> None:
+    """Do one step and report it. Its failure does not keep the next steps from running."""
+    try:
+        values = work()
+    except Exception as error:  # noqa: BLE001 - whatever it is, it is the step's result
+        traceback.print_exc()
+        first_line = str(error).strip().partition("\n")[0]
+        _report(step, {}, f"{type(error).__name__}: {first_line}")
+    else:
+        _report(step, values)
+
+
+def _report(step: Step, values: dict[str, Any], error: str = "") -> None:
+    me = current_worker().actor_info
+    sys.stdout.write(Result(step, me.host, me.rank, values, error).to_line())
+    sys.stdout.flush()

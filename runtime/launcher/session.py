@@ -404,6 +404,8 @@ def _lost_words(hosts: Sequence[_Host], voters: list[int]) -> str:
         or [*filter(_loss_of, hosts)][:3]
         or hosts[:1]
     )
+    # A host that could still report its end has usually given up only because of the others.
+    lost = sorted(lost, key=lambda host: host.end is not None)
     name, why = lost[0].name, _loss_of(lost[0]) or "given up"
     if len(lost) > 1:
         causes = "; ".join(f"host {host.name}: {_loss_of(host)}" for host in lost)

@@ -292,6 +292,20 @@ async def test_a_host_without_a_sign_of_life_is_given_up_after_the_timeout(local
         job.ends_with(69, reason="h2")
 
 
+async def test_a_master_that_lost_its_quorum_is_named_after_the_hosts_that_failed() -> None:
+    async with play("h1", "h2", "h3") as job:
+        master, *others = job.agents
+        master.says("voters", view=1, voters=[0, 1, 2])
+        await asyncio.sleep(0.1)
+        master.says("end", lost="h1 lost its place as master")
+        master.dies()
+        for agent in others:
+            agent.dies(Exit(signal=9))
+    assert "QuorumLost" in job.box
+    words = " ".join(job.box.split())
+    assert words.index("host h2") < words.index("host h1")
+
+
 async def test_a_host_of_which_nonsense_comes_is_given_up() -> None:
     async with play("h1", "h2") as job:
         for agent in job.agents:

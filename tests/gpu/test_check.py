@@ -40,3 +40,13 @@ def test_a_wrong_sum_fails_the_all_reduce_only(tmp_path):
     assert report.code == 1
     assert list(report.failures()) == [("all-reduce in a host", "localhost")]
     assert "gave a wrong sum" in report.line("all-reduce in a host")
+
+
+def test_gpus_that_torch_cannot_use_are_a_failure(tmp_path):
+    env = faulty_env(2, {socket.gethostname(): {"cpu_build": True}})
+    report = Report(check_here(tmp_path, "--json", *PATIENT, env=env))
+
+    assert report.code == 1
+    assert list(report.failures()) == [("GPUs", "localhost")]
+    assert "has 2, but torch can use none: Torch not compiled with CUDA" in report.line("GPUs")
+    assert report.line("all-reduce in a host").startswith("ok: gloo")

@@ -91,3 +91,17 @@ def test_ctrl_c_during_a_hang_between_hosts_leaves_nothing(hosts, tmp_path):
     assert "two saves restored bit for bit on cuda:0" in table
     assert "interrupted" in table
     assert_nothing_is_left(hosts, tmp_path)
+
+
+def test_a_hang_between_hosts_is_ended_and_named(hosts, tmp_path):
+    faults = {"host3": {"all_reduce": "hang", "between_hosts": True}}
+    env = faulty_env(1, faults) | {"HOME": str(tmp_path)}
+
+    report = check(hosts, tmp_path, "--hosts", "host2,host3", *HANG_LIMITS, env=env)
+
+    text = "no result within 30 s: the process group formed, but the all-reduce hangs"
+    assert report.failures() == {
+        ("all-reduce between hosts", "host2"): text,
+        ("all-reduce between hosts", "host3"): text,
+    }
+    assert_nothing_is_left(hosts, tmp_path)

@@ -17,7 +17,8 @@ def faulty_env(gpus, hosts):
     """Return the variables that give each host stand-in GPUs, and some hosts a fault.
 
     `hosts` maps a host name to any of: "env", variables of that host alone; "all_reduce", which is
-    "hang", "crash" or "wrong"; "between_hosts", to break that all-reduce and not the host's own.
+    "hang", "crash" or "wrong"; "between_hosts", to break that all-reduce and not the host's own;
+    "cpu_build", for a torch that cannot use the host's GPUs.
     """
     env = standin_env(gpus)
     folder = Path(__file__).resolve().parent / "faulty_hosts"

@@ -43,4 +43,8 @@ class BeforeTheMeasurement:
 os.environ.update(HERE.get("env", {}))
 if "all_reduce" in HERE:
     sys.meta_path.insert(0, BeforeTheMeasurement())
+finders = list(sys.meta_path)
 runpy.run_path(FAULTS["standin"])
+if HERE.get("cpu_build"):
+    # The device files stay, but torch is imported as it is.
+    sys.meta_path[:] = finders

@@ -35,7 +35,6 @@ def test_groups_keep_the_rules_of_nccl():
 
 
 def test_libraries_train_on_it(tmp_path, monkeypatch):
-    pytest.importorskip("transformers")
     monkeypatch.chdir(tmp_path)
     assert run("libraries.py", gpus=1)[-1] == "all have trained"
 

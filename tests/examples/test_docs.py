@@ -24,7 +24,7 @@ class Machine:
     def __init__(self, shell, gpus):
         self.shell = shell
         self.gpus = gpus
-        self.prelude = "trap 'peer-runtime stop --force > /dev/null' ERR\n"
+        self.prelude = "trap 'peer-runtime stop --force > /dev/null || true' ERR\n"
         if gpus > 0:
             self.prelude += export_standin(gpus)
 

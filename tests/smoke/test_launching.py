@@ -1,6 +1,7 @@
-"""Starting a job, and each way in which it can end."""
+"""Checking a machine, starting a job, and each way in which a job can end."""
 
 import json
+import re
 import signal
 
 from tests.support.processes import is_alive
@@ -144,3 +145,9 @@ def test_ranks_of_torchrun_call_each_other(write, shell):
     )
     output = shell("torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 train.py")
     assert "ranks [0, 1]" in output
+
+
+def test_the_check_of_this_machine_passes(shell):
+    table = shell("peer-runtime check")
+    assert re.search(r"^call +ok ", table, re.MULTILINE), table
+    assert re.search(r"^checkpoint +ok ", table, re.MULTILINE), table

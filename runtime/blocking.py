@@ -62,7 +62,7 @@ class _DaemonThreads(concurrent.futures.ThreadPoolExecutor):
             if not future.set_running_or_notify_cancel():
                 return
             try:
-                gpu.follow()
+                gpu.apply_to_thread()
                 result = fn(*args, **kwargs)
             except BaseException as error:  # noqa: BLE001 - it is the result
                 future.set_exception(error)

@@ -60,7 +60,7 @@ def select(index: int) -> None:
     _thread.followed = index
 
 
-def adopt() -> None:
+def adopt_main_threads_choice() -> None:
     """Make the GPU that user code has set on the main thread the GPU of this process."""
     if threading.current_thread() is not threading.main_thread():
         return
@@ -70,7 +70,7 @@ def adopt() -> None:
         _process.selected = index
 
 
-def follow() -> None:
+def apply_to_thread() -> None:
     """Put the calling thread on the GPU of this process, if one is selected.
 
     A thread is moved once for each selection, so user code that moves it again is respected. The
@@ -84,7 +84,7 @@ def follow() -> None:
     _thread.followed = index
 
 
-def carry(target: Callable[P, T]) -> Callable[P, T]:
+def bind_to_current(target: Callable[P, T]) -> Callable[P, T]:
     """Wrap the target of a new thread so that it runs on the GPU of the calling thread."""
     index = get_current()
     if not index:

@@ -74,7 +74,7 @@ def destroy() -> None:
 def run_on_thread(name: str, work: Callable[[], T]) -> Future[T]:
     """Start `work`, which may hang in C code, on a daemon thread that has the caller's GPU."""
     future: Future[T] = Future()
-    work_on_gpu = gpu.carry(work)
+    work_on_gpu = gpu.bind_to_current(work)
 
     def run() -> None:
         try:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Literal
 
 from runtime import gpu, process_group
 from runtime.errors import RendezvousError, RuntimeFault
+from runtime.plan.devices import MASK
 
 if TYPE_CHECKING:
     from runtime.job import ActorInfo, JobSpec
@@ -98,7 +99,7 @@ class HandlerGpu:
             if gpu.get_selected() is None:
                 _select_gpu(self._spec)
             self._is_undecided = False
-        gpu.follow()
+        gpu.apply_to_thread()
 
 
 def _set_up(spec: WorkerSpec) -> None:
@@ -136,8 +137,7 @@ def _refuse_shared_gpus(spec: WorkerSpec) -> None:
     """Say in plain words what NCCL would report as "Duplicate GPU detected"."""
     import torch
 
-    mask = "CUDA_VISIBLE_DEVICES"
-    if os.environ.get(mask) != spec.env.get(mask):
+    if os.environ.get(MASK) != spec.env.get(MASK):
         return  # The entry's module has chosen this rank's devices itself.
     ranks = spec.info.local_world_size
     gpus = torch.cuda.device_count()

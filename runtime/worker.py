@@ -253,7 +253,9 @@ class _UserLoop:
 
         if self._runner is None:
             self._runner = asyncio.Runner()
-            executor = ThreadPoolExecutor(thread_name_prefix="asyncio", initializer=gpu.follow)
+            executor = ThreadPoolExecutor(
+                thread_name_prefix="asyncio", initializer=gpu.apply_to_thread
+            )
             self._runner.get_loop().set_default_executor(executor)
         return self._runner.run(result)
 
@@ -339,7 +341,7 @@ class _Run:
         with self._starting:
             if context.installed() is not None:
                 return
-            gpu.adopt()
+            gpu.adopt_main_threads_choice()
             peer = self._begin_node()
             peer.start(self._spec.start_timeout_s)
             method.listen(self._declared)
@@ -353,7 +355,7 @@ class _Run:
         if self._peer is None or not self._peer.running:
             self._start_for_program()  # which comes back here, for each function defined so far
             return
-        gpu.adopt()
+        gpu.adopt_main_threads_choice()
         self._peer.node.endpoint.export_function(function)
         self._to_declare.discard(function.__name__)
         self._join_when_declared()
@@ -413,9 +415,10 @@ class _Run:
         if not serves:
             self._handlers.use_thread()
         try:
-            gpu.adopt()
+            # Both the constructor and `setup` may choose the GPU that handlers are to use.
+            gpu.adopt_main_threads_choice()
             self._call_if_there(instance, "setup")
-            gpu.adopt()
+            gpu.adopt_main_threads_choice()
             if serves and not endpoint.exported() and not peer.run(peer.node.control.owned_names()):
                 raise MisuseError(
                     f"entry {self._spec.entry.target!r} has neither run() nor an @rpc method, and owns no "

@@ -132,6 +132,7 @@ class Crew:
         builder = self._builder
         kind = builder.entry.code or builder.entry.target
         settings = self._settings | {"workers": self._workers()}
+        settings["shares_gpus"] = self._has_gpus and len(set(self.places)) < len(self.places)
         # The arguments follow in a call of their own: unpickling them may import a module that
         # starts CUDA, which then no longer looks at the variables of the first step.
         self._run_step(ranks, "group.load", kind, settings)

@@ -65,7 +65,7 @@ class Host:
         """Run the constructor, expose the object's methods, and return their names."""
         with _warning_of_late_variables():
             self._worker = worker = self._class(*args, **kwargs | self._configured_kwargs)
-        gpu.adopt()
+        gpu.adopt_main_threads_choice()
         names = [name for name in dir(worker) if _is_public_method(worker, name)]
         for name in names:
             export_rpc_method(name, self._watched(name, getattr(worker, name)))
@@ -186,9 +186,7 @@ def _select_gpu(device: str) -> None:
     This starts CUDA. Until that is done, torch's `init_device_mesh` takes `LOCAL_RANK` for the
     number of the device, which here it is not.
     """
-    spec = context.identity()
-    assert spec is not None
-    if find_device_type(spec.job) == "CPU":
+    if not _may_use_gpus():
         return  # The bundles stand for the slots of a host without GPUs.
     import torch
 
@@ -222,9 +220,23 @@ def _warning_of_late_variables() -> Iterator[None]:
 def _join_process_group() -> None:
     import torch
 
-    if not torch.distributed.is_initialized():
-        on_gpu = _settings.get("backend") != "gloo" and torch.cuda.is_available()
-        process_group.create(describe_rank(current_worker().actor_info), on_gpu=on_gpu)
+    if torch.distributed.is_initialized():
+        return
+    on_gpu = _settings.get("backend") != "gloo" and _may_use_gpus() and torch.cuda.is_available()
+    if on_gpu and _settings.get("shares_gpus"):
+        raise MisuseError(
+            "workers of this group share a GPU, and NCCL needs a different GPU for each rank. Give "
+            "the cluster communication_backend='nccl', which keeps its bundles apart, or 'gloo'"
+        )
+    spec = context.identity()  # `ddp` also works in a script that torchrun has started
+    who = describe_rank(spec.info) if spec else f"rank {os.environ.get('RANK')}"
+    process_group.create(who, on_gpu=on_gpu)
+
+
+def _may_use_gpus() -> bool:
+    """Return False if the job or its host is known to compute on the CPU. This imports no torch."""
+    spec = context.identity()
+    return spec is None or find_device_type(spec.job) == "GPU"
 
 
 def ddp(model: Any, **options: Any) -> Any:

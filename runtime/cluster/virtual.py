@@ -96,10 +96,13 @@ class VirtualCluster:
         `ResourceInsufficientError`."""
         with self._reserving:
             if not self._placed:
+                key = secrets.token_hex(8)
                 try:
-                    self._reserve()
+                    self._reserve(key)
                 except BaseException:
-                    # The master may have granted it just as the wait was given up.
+                    # The master may have granted it just as the wait was given up, or just after
+                    # another thread has shut the cluster down.
+                    _send(Release(key))
                     self._release(None)
                     raise
             return list(self._placed)
@@ -126,11 +129,11 @@ class VirtualCluster:
         self._release(error)
         return all(ended)
 
-    def _reserve(self) -> None:
+    def _reserve(self, key: str) -> None:
         with session.lock:
             session.join(self._hosts, self._options)
             session.clusters.append(self)
-            key = self._key = secrets.token_hex(8)
+            self._key = key
         hosts = parse_hosts(self._hosts, "hosts") if self._hosts else []
         wish = Reserve(
             key=key,
@@ -163,8 +166,7 @@ class VirtualCluster:
         with session.lock:
             if not self._key:
                 return
-            with suppress(RuntimeFault):  # the job has ended
-                session.ask(**Release(self._key).to_message())
+            _send(Release(self._key))
             self._key = ""
             self._placed = []
             session.clusters.remove(self)
@@ -192,8 +194,13 @@ class VirtualCluster:
             if group not in self._groups:
                 return
             self._groups.remove(group)
-            with suppress(RuntimeFault):  # the job has ended
-                session.ask(**Vacate(self._key, group.name).to_message())
+            _send(Vacate(self._key, group.name))
+
+
+def _send(entry: Release | Vacate) -> None:
+    """Give something back to the master, unless the job has ended."""
+    with suppress(RuntimeFault):
+        session.ask(**entry.to_message())
 
 
 def _check_counts(counts: Sequence[int]) -> list[int]:

@@ -9,6 +9,8 @@ bundle is a share of one GPU or, without GPUs, a place for one worker. Its life:
     vacate    takes that name's bundles back
     release   ends the reservation, as does the end of the process that made it
 
+In this file a *node* is one of a reservation, and a *host* is the number of a node of the job.
+
 A role that outlives its reservation holds its GPUs itself, like any other role.
 """
 
@@ -220,7 +222,8 @@ def _find_usable_hosts(job: Roster, wish: Reserve) -> list[int]:
     numbers = {job.nodes[number].name: number for number in placing.find_usable_nodes(job)}
     unknown = [name for name in wish.hosts if name not in numbers]
     if unknown:
-        raise ConfigError(
+        # This is no lack of room, so a request does not wait for it to change.
+        raise ResourceInsufficientError(
             f"{wish.name}: the job has {listed(list(numbers), 8)}, not {listed(unknown, 8)}. Its "
             "hosts are those of the cluster that is used first, as far as they can be reached"
         )
@@ -256,7 +259,8 @@ def _describe_lack(
     wanted = f"{wish.gpu_ids[node] if wish.gpu_ids else count} GPUs free"
     if wish.gpus_per_bundle < 1:
         wanted = f"{wish.gpus_per_bundle:.3g} of a GPU free {count} times"
-        wanted += ", on different GPUs as NCCL needs them," * wish.apart
+        if wish.apart:
+            wanted += ", on different GPUs as NCCL needs them,"
     sizes = [f"{job.nodes[host].name} has {len(job.nodes[host].devices)}" for host in usable]
     own = sum(len(one.devices) for one in placed) * wish.gpus_per_bundle
     parts = [

@@ -91,7 +91,7 @@ class Dispatcher:
             self.status, self._begun = "running", time.monotonic()
             run = partial(settle, self._done, self._run)
             name = f"pipeline {self.id}"
-            threading.Thread(target=gpu.carry(run), name=name, daemon=False).start()
+            threading.Thread(target=gpu.bind_to_current(run), name=name, daemon=False).start()
 
     def wait(self, timeout: float | None = None) -> Result:
         """Raises `DataflowError`, and `Timeout` while it goes on. Ctrl-C ends it."""

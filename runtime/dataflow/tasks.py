@@ -86,7 +86,9 @@ class _Task:
     def start(self) -> None:
         """Run it on a thread."""
         name = f"{self.ctx.name}-{self.ctx.parallel_index}"
-        self._thread = threading.Thread(target=gpu.carry(self.run), name=name, daemon=True)
+        self._thread = threading.Thread(
+            target=gpu.bind_to_current(self.run), name=name, daemon=True
+        )
         self._thread.start()
 
     def stop(self) -> None:
@@ -203,7 +205,7 @@ class _Task:
                 self._fail(error)
 
         name = f"beside {self.ctx.name}"
-        threading.Thread(target=gpu.carry(run), name=name, daemon=True).start()
+        threading.Thread(target=gpu.bind_to_current(run), name=name, daemon=True).start()
 
 
 class BaseTask(_Task):

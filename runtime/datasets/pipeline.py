@@ -106,7 +106,9 @@ def _prefetched(source: Iterator[Any], count: int) -> Marked:
         except BaseException as error:  # noqa: BLE001 - the consumer raises it
             made.put(error)
 
-    thread = threading.Thread(target=gpu.carry(make), name="runtime-prefetch", daemon=True)
+    thread = threading.Thread(
+        target=gpu.bind_to_current(make), name="runtime-prefetch", daemon=True
+    )
     thread.start()
     try:
         while not isinstance(pair := made.get(), BaseException):

@@ -113,7 +113,10 @@ def test_clusters_and_roles_share_gpus_by_fractions_and_wait_for_room(run):
     assert halves.get_placement_groups()[0].gpu_ids == ("0", "0", "1")
     raises(runtime.ResourceInsufficientError, runtime.add_roles, judge(1)).match("halves holds 1.5")
     assert runtime.add_roles(judge(0.5)).call("gpu").result() == [1]
-    assert gpus(WorkerGroup(halves, Worker)) == [0, 0, 1]
+    sharing = WorkerGroup(halves, Worker)
+    assert gpus(sharing) == [0, 0, 1]
+    wrap = lambda _: runtime.cluster.ddp(torch.nn.Linear(1, 1).cuda())
+    raises(runtime.WorkerFailureError, each, sharing, wrap).match("communication_backend='nccl'")
 
     impatient = VirtualCluster([1], wait=True, timeout=0.2)
     raises(runtime.Timeout, impatient.get_placement_groups).match("halves holds 1.5")

@@ -67,7 +67,7 @@ def test_nodes_are_spread_over_the_hosts_unless_hosts_are_named():
     assert reserve(rig, "b", [1]) == [(1, "4")]
     assert reserve(rig, "c", [1, 1], hosts=["h2"]) == [(2, "5"), (2, "6")]
     with pytest.raises(ResourceInsufficientError, match="the job has h0, h1, h2, not h3"):
-        reserve(rig, "d", [1], hosts=["h3"])
+        reserve(rig, "d", [1], hosts=["h3"], wait=True)
 
 
 def test_gpu_ids_count_the_gpus_that_a_host_shows():

@@ -42,7 +42,7 @@ def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
     """
     if not (spec.init_process_group or spec.node_check):
         if spec.job.roles[spec.info.role].rank_based_gpu_selection:
-            _select_gpu(spec)
+            select_gpu(spec)
         yield
         return
     _set_up(spec)
@@ -97,18 +97,18 @@ class HandlerGpu:
             return  # It is on the device that the constructor has left it on.
         if self._is_undecided and "torch" in sys.modules:
             if gpu.get_selected() is None:
-                _select_gpu(self._spec)
+                select_gpu(self._spec)
             self._is_undecided = False
         gpu.apply_to_thread()
 
 
 def _set_up(spec: WorkerSpec) -> None:
     who = describe_rank(spec.info)
-    device = _select_gpu(spec)
+    device = select_gpu(spec)
     if device == "cpu" and spec.job.device_type == "GPU":
         logger.warning('%s computes on the CPU: device_type = "GPU", but torch finds none', who)
     if spec.node_check:
-        multiply = partial(_check_matmul, who, device)
+        multiply = partial(check_matmul, who, device)
         _run_node_check(f"a matmul on {device}", who, multiply, RuntimeFault)
     if not spec.init_process_group:
         return
@@ -121,7 +121,7 @@ def _set_up(spec: WorkerSpec) -> None:
         _run_node_check(what, who, reduce, RendezvousError)
 
 
-def _select_gpu(spec: WorkerSpec) -> str:
+def select_gpu(spec: WorkerSpec) -> str:
     """Select the GPU of this rank if it has one, and return the name of its device."""
     import torch
 
@@ -163,7 +163,7 @@ def _run_node_check(
         raise error_type(f"node check: {what} failed in {who}: {error}") from error
 
 
-def _check_matmul(who: str, device: str) -> None:
+def check_matmul(who: str, device: str) -> None:
     """Multiply by a permutation, whose result is exact whatever the hardware's rounding."""
     import torch
 

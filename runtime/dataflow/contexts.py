@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from runtime import gpu
 from runtime.dataflow.graph import Node
 from runtime.dataflow.packets import Packet, pack, unpack
 from runtime.dataflow.queues import Aborted, QueueDescriptor
@@ -132,7 +133,7 @@ class ServiceContext:
         self._room.acquire()
         self._open.add(over)
         future.add_done_callback(answered)
-        self._threads.submit(run)
+        self._threads.submit(gpu.carry(run))
         return future
 
     def wait_for_calls(self) -> None:

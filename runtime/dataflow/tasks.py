@@ -418,7 +418,7 @@ class BaseServiceTask(_Task):
             args, kwargs = unpack(arguments)
             async with self._turns:
                 future, work = Future[Any](), partial(function, *args, **kwargs)
-                self._threads.submit(partial(settle, future, work))
+                self._threads.submit(gpu.carry(partial(settle, future, work)))
                 result = await asyncio.wrap_future(future)
                 if inspect.iscoroutine(result):
                     result = await _without_exit(result)
@@ -431,9 +431,15 @@ class BaseServiceTask(_Task):
 
     def _hook(self, name: str) -> None:
         if inspect.iscoroutine(result := super()._hook(name)):
+            self._move_loop_to_gpu()
             self._loop.submit(_without_exit(result)).result()
 
+    def _move_loop_to_gpu(self) -> None:
+        """Put the service's loop on the GPU that its constructor has left this thread on."""
+        self._loop.call(gpu.carry(lambda: None))
+
     def _work(self) -> None:
+        self._move_loop_to_gpu()
         self._loop.call(self._ready.set)
         self._late_acks.append(self.ctx.input_qd.lease(self.ctx.aborted)[1])
         self.ctx.wait_for_calls()

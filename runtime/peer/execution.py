@@ -148,13 +148,16 @@ class Execution:
         if tasks:
             await asyncio.wait(tasks)
 
+    def _prepare_thread(self, call: Incoming) -> None:
+        """Prepare the calling thread for the user's code of `call`."""
+        if self._prepare is not None and not call.exported.is_internal:
+            self._prepare()
+
     def _enter(self, call: Incoming) -> Any:
         """Call the handler, on the thread and in the context that it runs in."""
         (body, buffers), call.parcel = call.parcel, None
         if call.exported.raw:
             return call.exported.function(codec.Encoded(body, buffers))
-        if self._prepare is not None and not call.exported.is_internal:
-            self._prepare()
         try:
             args, kwargs = codec.decode_arguments(body, buffers, pickle=call.exported.pickle)
         except WireError as error:
@@ -199,6 +202,7 @@ class Execution:
         error: BaseException | None = None
         current_handler.set(call)
         try:
+            self._prepare_thread(call)
             work = self._enter(call)
             if call.stream is not None:
                 await call.stream.run(work, partial(self._encode_on_loop, call))
@@ -281,6 +285,8 @@ class Execution:
 
     def _execute(self, call: Incoming) -> Any:
         current_handler.set(call)
+        # Also for each item of a generator, since any thread of a pool may make the next one.
+        self._prepare_thread(call)
         if call.stream is not None:
             return call.stream.step(partial(self._enter, call), partial(self.encode, call))
         return self.encode(call, self._enter(call))
@@ -309,6 +315,7 @@ class Execution:
 
     def _close_on_thread(self, call: Incoming) -> None:
         try:
+            self._prepare_thread(call)
             call.stream.context.run(call.stream.generator.close)
         except Exception:  # user code; there is nobody left to be told
             logger.exception("closing the generator of %s failed", self.label(call))

@@ -18,6 +18,7 @@ from concurrent.futures._base import CANCELLED, FINISHED, PENDING, RUNNING
 from functools import partial
 from typing import Any, NoReturn, TypeVar, cast
 
+from runtime import gpu
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.outgoing import Outgoing
@@ -328,6 +329,8 @@ def end_left_over() -> None:
 
 def _call_back(callback: Callable[[Future[T]], object], done: Future[T]) -> None:
     try:
+        if done._mailbox.on_loop_thread():
+            gpu.follow()
         callback(done)
     except BaseException:  # user code: not even its `sys.exit()` ends anything else
         logger.exception("a callback of %r raised", done)

@@ -32,5 +32,9 @@ def test_a_busy_gpu_does_not_stall_the_loop(run):
     run("busy.py", ranks=2)
 
 
+def test_generators_callbacks_and_services_run_on_the_ranks_gpu(run):
+    run("threads.py", ranks=1)
+
+
 def test_batches_are_pinned_ahead_on_the_ranks_gpu(run):
     run("pinning.py", ranks=1)

@@ -210,7 +210,7 @@ def _restore_tensor(
         size = count * kind.itemsize
         raise WireError("malformed tensor", f"{len(buffer)} bytes, {dtype}{shape} has {size}")
     if count == 0:
-        return torch.empty(shape, dtype=kind, requires_grad=wanted)
+        return torch.empty(shape, dtype=kind, device="cpu", requires_grad=wanted)
     flat = torch.frombuffer(writable(buffer), dtype=torch.uint8)
     if flat.data_ptr() % min(kind.itemsize, 8):
         flat = flat.clone()

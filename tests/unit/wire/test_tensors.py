@@ -236,3 +236,10 @@ def test_tensors_can_be_encoded_in_many_threads_at_once() -> None:
     for thread in threads:
         thread.join()
     assert failures == []
+
+
+@pytest.mark.parametrize("size", [0, 3])
+def test_tensors_arrive_on_the_cpu_whatever_the_default_device_is(size: int) -> None:
+    encoded = codec.encode(torch.ones(size))
+    with torch.device("meta"):
+        assert codec.decode(*encoded).device.type == "cpu"

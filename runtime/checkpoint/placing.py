@@ -7,7 +7,7 @@ one would then be on the GPU twice, so it gets its own tensors back, filled with
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -61,6 +61,9 @@ class DeviceMemory:
         """The bytes that a restore may need beside the state: those of its largest tensor."""
         self._claims = defaultdict[Any, list[tuple[int, int, Any]]](list)
         self._contested: set[tuple[Any, int]] | None = None
+        self._claimed_bytes = Counter[tuple[Any, int]]()
+        """How much of each storage is claimed, by its device and address."""
+        self._starts: set[tuple[Any, int]] = set()
 
     def claim(self, local: Any, leaf: Mapping[str, Any]) -> None:
         """Note that the saved tensor `leaf` belongs where `local` is."""
@@ -72,6 +75,18 @@ class DeviceMemory:
         start = local.data_ptr()
         end = start + (last_element + 1) * local.element_size()
         self._claims[local.device].append((start, end, (start, local.stride(), leaf)))
+        if (local.device, start) not in self._starts:  # tied tensors count once
+            self._starts.add((local.device, start))
+            self._claimed_bytes[local.device, local.untyped_storage().data_ptr()] += local.nbytes
+
+    def is_borrowed(self, local: Any) -> bool:
+        """Tell whether this is a view of memory of which the state has only a part.
+
+        Such memory has another owner, like a data set on the GPU whose rows a replay buffer keeps.
+        Ask after the last `claim`.
+        """
+        storage = local.untyped_storage()
+        return bool(self._claimed_bytes[local.device, storage.data_ptr()] < storage.nbytes())
 
     def is_contested(self, local: Any) -> bool:
         """Tell whether different values belong in this memory. Ask after the last `claim`."""
@@ -148,13 +163,7 @@ class Loading:
 
     def _try_in_place(self, load: Callable[[], object]) -> bool:
         """Load through the object's own tensors. If that fails, they get their old values back."""
-        chosen = [
-            arrival
-            for arrival in self._arrivals
-            if arrival.host.numel()
-            and _is_dense(arrival.local)
-            and not self._memory.is_contested(arrival.local)
-        ]
+        chosen = [arrival for arrival in self._arrivals if self._may_overwrite(arrival)]
         old_values = [arrival.local.cpu() for arrival in chosen]
         has_worked = False
         try:
@@ -171,6 +180,13 @@ class Loading:
                     if not _is_freed(arrival.local):
                         arrival.local.copy_(old)
         return has_worked
+
+    def _may_overwrite(self, arrival: Arrival) -> bool:
+        local = arrival.local
+        if not local.numel() or not _is_dense(local) or self._memory.is_contested(local):
+            return False
+        # The rest of a shard's memory is padding.
+        return is_sharded(arrival.own) or not self._memory.is_borrowed(local)
 
 
 def can_be_filled(tensor: Any) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from runtime import gpu
 from runtime.checkpoint.blobs import stored_size
 from runtime.errors import MisuseError
 
@@ -134,6 +135,7 @@ class Snapshot:
         `new_file` is what `memory` maps, if that has no pages yet: writing to the file spares
         their faults and their zeroing. `pinned` says that CUDA has registered `memory`.
         """
+        self._wait_for_offloading()
         try:
             for name, at, source in self._sources:
                 start = self.blobs[name][0] + at
@@ -152,6 +154,18 @@ class Snapshot:
             if pinned:
                 for device in self.gpus:
                     sys.modules["torch"].cuda.current_stream(device).synchronize()
+
+    def _wait_for_offloading(self) -> None:
+        """Wait for the current stream if it may still write to host tensors of the state.
+
+        `non_blocking=True` only queues a copy into a pinned tensor, and the host reads it at once.
+        """
+        if not gpu.is_cuda_started():
+            return
+        tensors = (source for _, _, source in self._sources if is_tensor(source))
+        if any(tensor.is_cpu and tensor.is_pinned() for tensor in tensors):
+            for device in self.gpus or [gpu.get_selected()]:
+                sys.modules["torch"].cuda.current_stream(device).synchronize()
 
     def _encode(self, value: Any, path: Path) -> Any:
         if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):

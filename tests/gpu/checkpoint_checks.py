@@ -181,6 +181,30 @@ def check_a_save_waits_once_for_each_gpu_after_its_copies(checkpoints):
     assert waits == [(1, 2 * TENSOR_BYTES + 16), (2, 2 * TENSOR_BYTES + 16)]
 
 
+def check_a_save_waits_for_copies_into_pinned_tensors_of_the_state(checkpoints):
+    offloaded = torch.zeros(WIDTH, WIDTH, pin_memory=True)
+    # As after `offloaded.copy_(ones, non_blocking=True)` on a GPU that is still busy.
+    stream = SimpleNamespace(synchronize=lambda: offloaded.fill_(1))
+    states = {1: [*draw_matrices(1), offloaded], 2: [offloaded]}
+    for step, state in states.items():
+        offloaded.zero_()
+        with mock.patch("torch.cuda.current_stream", return_value=stream):
+            save(checkpoints, state, step)
+        assert checkpoints.restore(step=step)[-1].min() == 1
+
+
+def check_a_restore_leaves_the_tensor_alone_whose_rows_an_object_keeps(checkpoints):
+    data_set = torch.stack(draw_matrices(8))
+    before = describe(data_set)
+    replay_buffer = Assigns(list(data_set[:4]))
+    saved = describe(replay_buffer)
+    save(checkpoints, replay_buffer)
+    replay_buffer.values = list(data_set[4:])
+    checkpoints.restore(replay_buffer)
+    assert describe(replay_buffer) == saved
+    assert describe(data_set) == before
+
+
 def check_memory_is_unpinned_before_it_is_unmapped(checkpoints):
     with watching_registrations() as calls, tempfile.TemporaryDirectory() as folder:
         growing = runtime.CheckpointManager(folder)

@@ -27,10 +27,11 @@ class Way(NamedTuple):
 
 class Like(NamedTuple):
     """Stands for an optimizer's state of a parameter, which a new optimizer does not have yet. `same_shape`: the entries
-    that must have the parameter's shape."""
+    that must have the parameter's shape. `is_cast`: loading converts those to the parameter's dtype."""
 
     parameter: Any
     same_shape: tuple[str, ...]
+    is_cast: bool
 
 
 def is_sharded(value: Any) -> bool:
@@ -90,8 +91,22 @@ def of_optimizer(optimizer: Any, groups: list[Mapping[str, Any]], keys: list[Any
         }
         optimizer.load_state_dict(state | {"state": by_number})
 
-    likes = {key: Like(parameters[str(key)], moments) for key in keys if str(key) in parameters}
+    is_cast = not _has_custom_loading(optimizer)
+    likes = {
+        key: Like(parameters[str(key)], moments, is_cast) for key in keys if str(key) in parameters
+    }
     return Way({"state": likes}, _show_optimizer(optimizer, groups), load)
+
+
+def _has_custom_loading(optimizer: Any) -> bool:
+    """Tell whether user code takes part in `load_state_dict`, as to keep fp32 moments of bf16 weights."""
+    has_hooks = any(
+        getattr(optimizer, f"_optimizer_load_state_dict_{when}_hooks", None)
+        for when in ("pre", "post")
+    )
+    loader_module = getattr(optimizer.load_state_dict, "__module__", None) or ""
+    is_replaced = "load_state_dict" in vars(optimizer) or not loader_module.startswith("torch.")
+    return has_hooks or is_replaced
 
 
 def _show_optimizer(optimizer: Any, groups: list[Mapping[str, Any]]) -> dict[str, Any]:

@@ -274,7 +274,7 @@ class Restoring:
         parameter = like.parameter
         if path[-1] in like.same_shape:
             self._refuse_other_tensor("tensor", leaf, parameter, path)
-            if parameter.is_floating_point():
+            if like.is_cast and parameter.is_floating_point():
                 # Or torch would convert all moments while it holds them in the saved dtype too.
                 dtype = parameter.dtype
         exists = is_sharded(shown.value) and shown.is_like(leaf["shape"], dtype)

@@ -367,6 +367,23 @@ def test_only_a_dict_is_exported_by_key(tmp_path, capsys):
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_fp32_moments_of_bf16_weights_reach_the_optimizer_s_hooks_unrounded(tmp_path):
+    def make_optimizer():
+        return torch.optim.AdamW([torch.zeros(1, dtype=torch.bfloat16, requires_grad=True)])
+
+    saved = make_optimizer()
+    moment = torch.tensor([1.2345678])
+    (parameter,) = saved.param_groups[0]["params"]
+    saved.state[parameter] = {"step": torch.tensor(1.0), "exp_avg": moment, "exp_avg_sq": moment}
+    save(tmp_path, {"optimizer": saved})
+
+    fresh = make_optimizer()
+    seen = []
+    fresh.register_load_state_dict_pre_hook(lambda _, state: seen.append(state["state"][0]))
+    CheckpointManager(tmp_path).restore({"optimizer": fresh})
+    assert seen[0]["exp_avg"].tolist() == moment.tolist()
+
+
 def test_torch_s_saves_may_overlap_and_keep_an_optimizer_s_moments(tmp_path):
     import torch.distributed.checkpoint as dcp
 

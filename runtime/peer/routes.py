@@ -144,6 +144,8 @@ class Route:
             del self._broadcasts[call]
             later, self._later = self._later, {}
             if again is not None and again in self._staging:
+                # The broadcast is sent again but still waits for the GPU, so the calls that it has
+                # held back now wait in that queue, behind it. They stay counted as waiting.
                 self._staging = {again: None, **later, **self._staging}
                 self.send_staged()
                 return

@@ -25,7 +25,7 @@ class PlainRunner(Protocol):
 class ThreadRunner:
     """A `PlainRunner` of `threads` daemon threads, started with the first work.
 
-    `prepare` is called first in each thread (it sets the rank's device). The threads are daemons: a
+    `prepare` is called first in each thread (to set its GPU, for example). The threads are daemons: a
     handler that hangs must not keep a process alive that is to end.
     """
 
@@ -65,7 +65,7 @@ class ThreadRunner:
             if self._prepare is not None:
                 self._prepare()
         except Exception:  # user-visible set-up (a device): handlers can still say what they miss
-            logger.exception("%s: preparing the thread for handlers failed", self._name)
+            logger.exception("%s: preparing the thread failed", self._name)
         while (work := self._work.get()) is not None:
             try:
                 work()

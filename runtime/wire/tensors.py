@@ -41,6 +41,8 @@ _MISFITS = (
 """What numpy and torch raise for descriptions that make no sense."""
 
 _BUFFERS = frozenset({bytes, bytearray, memoryview})
+PINNED_LIMIT = 1 << 30
+"""The most that one value pins. Torch keeps pinned memory for good, and rounds its blocks up."""
 _module = cache(importlib.import_module)
 
 Description = list[Any]
@@ -52,11 +54,13 @@ Described = tuple[int, Description, Any]
 class Reading:
     """The state of reading the tensors of one value.
 
-    Without `wait_for_gpu`, a `GpuCopy` takes the place of the bytes of each CUDA tensor.
+    Without `wait_for_gpu`, a `GpuCopy` takes the place of the bytes of each CUDA tensor, up to
+    `PINNED_LIMIT` bytes in all.
     """
 
     def __init__(self, wait_for_gpu: bool) -> None:
-        self.wait_for_gpu = wait_for_gpu
+        self.pinned_room = 0 if wait_for_gpu else PINNED_LIMIT
+        """How many more bytes may be copied without waiting."""
         self.known: dict[tuple[int, int], Any] = {}
         """The first tensor that shows a stretch of memory, by address and size."""
         self.gpu_copies: dict[int, tuple[PickleBuffer, GpuCopy]] = {}
@@ -141,7 +145,8 @@ def _take_apart(tensor: Any, reading: Reading) -> Described | None:
         first = reading.known.setdefault((address, flat.nbytes), tensor)
         if first is not tensor:
             return TENSOR, description, first
-    if flat.is_cuda and flat.numel() and not reading.wait_for_gpu:
+    if flat.is_cuda and 0 < flat.nbytes <= reading.pinned_room:
+        reading.pinned_room -= flat.nbytes
         with suppress(RuntimeError):  # without pinned memory, waiting is the only way
             return TENSOR, description, GpuCopy(flat.view(torch.uint8))
     return TENSOR, description, _bytes_of(flat)

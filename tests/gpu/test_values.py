@@ -28,6 +28,10 @@ def test_shards_are_refused_and_replicas_arrive_whole(run):
     run("sharded.py", ranks=2)
 
 
+def test_a_value_pins_no_more_than_its_limit(run):
+    run("pinned_limit.py", ranks=1)
+
+
 def test_a_busy_gpu_does_not_stall_the_loop(run):
     run("busy.py", ranks=2)
 

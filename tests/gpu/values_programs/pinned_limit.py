@@ -1,0 +1,21 @@
+"""Return more GPU tensors from an async handler than one value may pin."""
+
+import standin
+import torch
+
+import runtime
+from runtime.wire import tensors
+
+tensors.PINNED_LIMIT = 2048
+
+
+@runtime.rpc
+async def give():
+    return [torch.full((256,), float(number), device="cuda") for number in range(3)]
+
+
+standin.reset()
+got = runtime.RoleGroup("default")[0].call("give").result()
+assert [set(one.tolist()) for one in got] == [{0}, {1}, {2}]
+counters = standin.counters()
+assert (counters["to_pinned"], counters["to_pageable"]) == (2048, 1024), counters

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Literal
 
 from runtime import gpu, process_group
 from runtime.errors import RendezvousError, RuntimeFault
-from runtime.plan.devices import MASK
+from runtime.plan.devices import MASK, visible
 
 if TYPE_CHECKING:
     from runtime.job import ActorInfo, JobSpec
@@ -33,6 +33,10 @@ _MATMUL_SIZE = 256
 _ALL_REDUCE_SIZE = 1024
 
 
+class TooFewGpusError(RendezvousError):
+    """A host has more ranks of a role than GPUs for them. No restart helps."""
+
+
 @contextlib.contextmanager
 def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
     """Set up what `spec` asks for around a block.
@@ -40,6 +44,7 @@ def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
     Raises `RendezvousError` when the ranks do not come together, and `RuntimeFault` when the node
     check fails.
     """
+    _warn_of_absent_gpus(spec)
     if not (spec.init_process_group or spec.node_check):
         if spec.job.roles[spec.info.role].rank_based_gpu_selection:
             select_gpu(spec)
@@ -102,6 +107,25 @@ class HandlerGpu:
         gpu.apply_to_thread()
 
 
+def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
+    """Warn if a mask that was given for all hosts names GPUs that this host does not have."""
+    mask = spec.job.global_env.get(MASK)
+    if not mask or spec.info.local_rank != 0:
+        return
+    from runtime.launcher.around import count_installed_gpus
+
+    installed = count_installed_gpus()
+    if installed and visible(mask, installed) != visible(mask):
+        logger.warning(
+            "%s=%s names GPUs that %s does not have: it has %d, numbered from 0. Workers that "
+            "are given those see no GPU",
+            MASK,
+            mask,
+            spec.info.host,
+            installed,
+        )
+
+
 def _set_up(spec: WorkerSpec) -> None:
     who = describe_rank(spec.info)
     device = select_gpu(spec)
@@ -142,7 +166,7 @@ def _refuse_shared_gpus(spec: WorkerSpec) -> None:
     ranks = spec.info.local_world_size
     gpus = torch.cuda.device_count()
     if ranks > gpus:
-        raise RendezvousError(
+        raise TooFewGpusError(
             f"role {spec.info.role} has {ranks} ranks on {spec.info.host}, but only {gpus} "
             f"GPU{'s' * (gpus > 1)} there, and NCCL needs a different GPU for each rank. Start "
             'fewer ranks on a host, or compute on the CPU with device_type = "CPU"'

@@ -485,9 +485,8 @@ class _Run:
         progress = self._worker.progress
         # In a child that the program forked, the error file is not ours to write.
         path = self._spec.error_file if os.getpid() == self._pid else ""
-        entrypoint.report_error(
-            error, path, progress.step if progress else None, final=not self._loaded
-        )
+        is_final = not self._loaded or isinstance(error, rank_setup.TooFewGpusError)
+        entrypoint.report_error(error, path, progress.step if progress else None, final=is_final)
 
     def _leave(self, error: BaseException | None) -> int:
         """What a normal interpreter exit does, then the end of the node."""

@@ -117,7 +117,7 @@ ONE_ROLE = """
 entry = "app:{entry}"
 kind = "elastic"
 total = 2
-restart = {{ policy = "never", max = 0 }}
+restart = {{ policy = "{restart}", max = 1 }}
 """
 
 
@@ -148,10 +148,10 @@ def found(tmp_path_factory):
 
 @pytest.fixture
 def one_role(write, launch):
-    def one_role(gpus, entry="Trainer", top="", **env):
+    def one_role(gpus, entry="Trainer", top="", restart="never", **env):
         write("where.py", WHERE)
         write("app.py", APP)
-        write("job.toml", ONE_ROLE.format(top=top, entry=entry))
+        write("job.toml", ONE_ROLE.format(top=top, entry=entry, restart=restart))
         return launch("--job", "job.toml", env=standin_env(gpus) | env)
 
     return one_role
@@ -186,8 +186,10 @@ def test_a_job_for_the_cpu_leaves_the_gpus_alone(one_role):
 
 
 def test_more_ranks_than_gpus_are_refused_with_what_to_do(one_role):
-    job = one_role(1)
+    job = one_role(1, restart="gang", top='global_env = { CUDA_VISIBLE_DEVICES = "0,1" }')
     assert job.wait(170) == 1
+    assert "CUDA_VISIBLE_DEVICES=0,1 names GPUs that" in job.err
+    assert "restarting" not in job.err, job.describe()
     assert re.search(r"has 2 ranks on \S+, but only 1 GPU there", job.err), job.describe()
 
 

@@ -133,7 +133,7 @@ class ServiceContext:
         self._room.acquire()
         self._open.add(over)
         future.add_done_callback(answered)
-        self._threads.submit(gpu.carry(run))
+        self._threads.submit(gpu.bind_to_current(run))
         return future
 
     def wait_for_calls(self) -> None:

@@ -418,7 +418,7 @@ class BaseServiceTask(_Task):
             args, kwargs = unpack(arguments)
             async with self._turns:
                 future, work = Future[Any](), partial(function, *args, **kwargs)
-                self._threads.submit(gpu.carry(partial(settle, future, work)))
+                self._threads.submit(gpu.bind_to_current(partial(settle, future, work)))
                 result = await asyncio.wrap_future(future)
                 if inspect.iscoroutine(result):
                     result = await _without_exit(result)
@@ -436,7 +436,7 @@ class BaseServiceTask(_Task):
 
     def _move_loop_to_gpu(self) -> None:
         """Put the service's loop on the GPU that its constructor has left this thread on."""
-        self._loop.call(gpu.carry(lambda: None))
+        self._loop.call(gpu.bind_to_current(lambda: None))
 
     def _work(self) -> None:
         self._move_loop_to_gpu()

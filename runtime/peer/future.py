@@ -330,7 +330,7 @@ def end_left_over() -> None:
 def _call_back(callback: Callable[[Future[T]], object], done: Future[T]) -> None:
     try:
         if done._mailbox.on_loop_thread():
-            gpu.follow()
+            gpu.apply_to_thread()
         callback(done)
     except BaseException:  # user code: not even its `sys.exit()` ends anything else
         logger.exception("a callback of %r raised", done)

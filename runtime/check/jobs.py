@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import pickle
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from runtime.check import workers
-from runtime.check.records import JobRecord, Result, Step
-from runtime.errors import RuntimeFault
+from runtime.check.records import GROUP_LIMIT_SETTING, JobRecord, Result, Step
+from runtime.errors import RendezvousError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.launcher.link import HostsFailed
 from runtime.launcher.options import LaunchOptions
@@ -23,6 +24,8 @@ _ROLE = "check"
 _KEPT_LINES = 100
 _SHUTDOWN_S = 2.0
 _NCCL_WARNING = "NCCL WARN"
+_GROUP_STEP_TIMEOUTS = 3
+"""A process group has so many step timeouts to form: NCCL connects slowly on many hosts."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +44,7 @@ ALL_REDUCE = Task(workers.all_reduce.__name__, workers.ALL_REDUCE_STEPS, needs_g
 
 
 def options_for(
-    options: LaunchOptions, task: Task, ranks: int = 1, hosts: int = 1
+    options: LaunchOptions, task: Task, step_timeout_s: float, ranks: int = 1, hosts: int = 1
 ) -> LaunchOptions:
     """Add a job of one elastic role to the user's options."""
     role = RoleSpec(
@@ -55,8 +58,12 @@ def options_for(
         comm_pre_check=task.needs_group,
         preload=("torch",) if task.needs_torch else (),
     )
-    # Without this, NCCL's errors only say to set it. `-x` and `--env-file` override it.
-    env = {"NCCL_DEBUG": os.environ.get("NCCL_DEBUG", "WARN")}
+    # `-x` and `--env-file` override these.
+    env = {
+        # Without this, NCCL's errors only say to set it.
+        "NCCL_DEBUG": os.environ.get("NCCL_DEBUG", "WARN"),
+        GROUP_LIMIT_SETTING: str(_compute_group_limit(step_timeout_s)),
+    }
     job = JobSpec(_ROLE, {_ROLE: role}, config=pickle.dumps({}), global_env=env)
     return replace(
         options,
@@ -66,6 +73,20 @@ def options_for(
         shutdown_timeout=_SHUTDOWN_S,
         drain_timeout=_SHUTDOWN_S,
     )
+
+
+def _compute_group_limit(step_timeout_s: float) -> int:
+    """Return the whole seconds after which a process group gives up forming."""
+    return math.ceil(_GROUP_STEP_TIMEOUTS * step_timeout_s)
+
+
+def _describe_failure(outcome: report.Outcome) -> str:
+    """Say why a job has failed. `outcome.reason` would cut a process group's message short."""
+    if outcome.failures:
+        error = outcome.failures[0].error
+        if error and error["type"].endswith(RendezvousError.__name__):
+            return " ".join(error["message"].split())
+    return outcome.reason
 
 
 class Job:
@@ -81,10 +102,15 @@ class Job:
     ) -> None:
         ranks = {host.name: host.slots or 1 for host in hosts}
         self.record = JobRecord(task.steps, ranks)
-        options = options_for(options, task, sum(ranks.values()), len(hosts))
+        options = options_for(options, task, step_timeout_s, sum(ranks.values()), len(hosts))
         self._options = replace(options, chosen_hosts=tuple(hosts))
         facts = replace(facts, job_id=f"{facts.job_id}-{os.urandom(3).hex()}")
         self._step_timeout_s = step_timeout_s
+        self._first_result_s = step_timeout_s
+        if task.needs_group:
+            # CUDA starts within one step timeout, and then the group's own limit begins. The group
+            # must give up before the check does, since only it knows in which step it hangs.
+            self._first_result_s += _compute_group_limit(step_timeout_s)
         self._run = Run(self._options, facts)
         self._alarm: asyncio.TimerHandle | None = None
 
@@ -109,7 +135,7 @@ class Job:
 
     async def _take(self, event: Event) -> None:
         if event.kind == "started":
-            self._note_progress()
+            self._expect_result(self._first_result_s)
         elif event.kind == "message":
             self._keep(event.text)
         for line in event.data.decode(errors="replace").splitlines():
@@ -118,11 +144,11 @@ class Job:
                 self._keep(line)
             else:
                 self.record.results.append(result)
-                self._note_progress()
+                self._expect_result(self._step_timeout_s)
 
     def _take_outcome(self, outcome: report.Outcome) -> None:
         if outcome.code and not self.record.timed_out:
-            self.record.failure = outcome.reason
+            self.record.failure = _describe_failure(outcome)
             for line in report.failure_box(outcome).splitlines():
                 self._keep(line)
 
@@ -132,9 +158,9 @@ class Job:
         self.record.output.append(line)
         del self.record.output[:-_KEPT_LINES]
 
-    def _note_progress(self) -> None:
+    def _expect_result(self, seconds: float) -> None:
         if not self.record.timed_out:
-            self._set_alarm(self._step_timeout_s, f"no result within {self._step_timeout_s:g} s")
+            self._set_alarm(seconds, f"no result within {seconds:g} s")
 
     def _set_alarm(self, seconds: float, failure: str) -> None:
         self._cancel_alarm()

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 from runtime.check.records import (
+    GROUP_LIMIT_SETTING,
     Check,
     Finding,
     HostRecord,
@@ -66,6 +67,14 @@ _ADVICE = {
 _GLOO_ADVICE = (
     "Gloo connects by TCP, on any port. Name the network with --iface or -x "
     "GLOO_SOCKET_IFNAME=NAME, and open the firewall between the hosts."
+)
+_STORE_ADVICE = (
+    "The ranks meet by TCP at a port of the first host. Name the network with --iface, and open "
+    "the firewall between the hosts."
+)
+_UNKNOWN_STEP_ADVICE = (
+    "No rank has said where it hangs, so starting CUDA may have used up the time. Try "
+    "`nvidia-smi` on the hosts, and run again with --log-dir DIR."
 )
 _SLOW_ADVICE = (
     "Compare `nvidia-smi topo -m` and `nvidia-smi nvlink --status` with another host's, and look "
@@ -176,7 +185,7 @@ def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: b
 
     values = job.values_of(Step.ALL_REDUCE, host)
     if values is None or job.failure:
-        advice = _ADVICE[check] if on_gpus else _GLOO_ADVICE
+        advice = _choose_all_reduce_advice(check, job, on_gpus)
         return _judge_unfinished(check, job, host, advice)
 
     ranks = sum(job.ranks.values())
@@ -188,6 +197,18 @@ def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: b
     return finding(Status.OK, text, value=bandwidth, unit="GB/s bus bandwidth")
 
 
+def _choose_all_reduce_advice(check: Check, job: JobRecord, on_gpus: bool) -> str:
+    """Advise on the part that has failed. The ranks meet, and gloo connects, before NCCL does."""
+    # These are the words in which `runtime.process_group` names its steps.
+    if "meeting the other ranks" in job.failure:
+        return _STORE_ADVICE
+    if "the other ranks with gloo" in job.failure or not on_gpus:
+        return _GLOO_ADVICE
+    if job.timed_out and not job.results:
+        return _UNKNOWN_STEP_ADVICE
+    return _ADVICE[check]
+
+
 def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "") -> Finding:
     """Judge a step that the job did not bring to its end."""
     if not job.ended and not job.failure:
@@ -195,10 +216,10 @@ def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "")
 
     text = job.failure or "the workers ended without a result"
     advice = advice or _ADVICE[check]
-    if job.timed_out:
+    if job.timed_out or GROUP_LIMIT_SETTING in job.failure:
         advice += _MAYBE_SLOW
-        if Step.GROUP in job.steps:
-            text += f": {_where_it_hung(job)}"
+    if job.timed_out and Step.GROUP in job.steps:
+        text += f": {_where_it_hung(job)}"
     if job.nccl_warning:
         text += f" ({job.nccl_warning})"
     return Finding(check, host, Status.FAILED, text, advice)

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any
 
+GROUP_LIMIT_SETTING = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
 _RESULT_MARKER = "runtime-check-result "
 
 

@@ -41,7 +41,7 @@ class Surveyor:
         self._step_timeout_s = step_timeout_s
         self._tell = tell
 
-        with_job = jobs.options_for(options, jobs.INSPECT)
+        with_job = jobs.options_for(options, jobs.INSPECT, step_timeout_s)
         # A host file may keep hosts for roles of the user's job. Here, all are tested alike.
         hosts = [replace(host, role=None) for host in hosts_from_options(with_job, facts)]
         self._hosts = {host.name: host for host in hosts}

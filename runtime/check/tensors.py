@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import platform
@@ -11,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from runtime import rank_setup
 from runtime.check import machine
 from runtime.check.records import Software
 from runtime.checkpoint.manager import CheckpointManager
@@ -21,6 +23,8 @@ from runtime.plan.devices import MASK
 from runtime.worker import current_worker
 
 _SIDE = 1024
+_QUEUED_MATMULS = 512
+"""These should keep a fast GPU busy for tens of milliseconds, longer than a handover takes."""
 
 Tensors = dict[str, torch.Tensor]
 
@@ -56,23 +60,62 @@ def read_software() -> Software:
 
 
 def multiply() -> dict[str, Any]:
-    """Multiply by a permutation matrix, so that the exact result is known on any hardware."""
+    """Do the matmul of the runtime's node check on this rank's device."""
     device = _use_own_device()
-    matrix = torch.randint(256, (256, 256)).float()
-    reversal = torch.eye(256).flip(0)
-    product = reversal.to(device) @ matrix.to(device)
-    if not torch.equal(product.cpu(), matrix.flip(0)):
-        raise RuntimeFault(f"a matmul on {device} gave a wrong result")
+    who = rank_setup.describe_rank(current_worker().actor_info)
+    rank_setup.check_matmul(who, str(device))
     return {"device": str(device)}
 
 
-def send_tensors(echo: Callable[[Any], Any]) -> dict[str, Any]:
-    """Send tensors from this rank's device to another worker and back."""
+def send_tensors(call_echo: Callable[[Any], Any]) -> dict[str, Any]:
+    """Send tensors from this rank's device to another worker and back.
+
+    `call_echo` starts the call and returns its future.
+    """
     device = _use_own_device()
     expected = _draw_tensors(seed=0)
-    returned = echo(_copy_to(expected, device))
+    returned = call_echo(_copy_to(expected, device)).result()
     _compare(returned, expected, torch.device("cpu"), "after a call")
+
+    if device.type == "cuda":
+        # The first round allocates pinned memory, which may wait for the GPU and so hide a race.
+        for seed in (1, 2):
+            expected = _draw_tensors(seed)
+            returned = asyncio.run(_send_from_busy_gpu(_copy_to(expected, device), call_echo))
+            _compare(returned, expected, torch.device("cpu"), "after a call from async code")
     return {"device": str(device)}
+
+
+async def _send_from_busy_gpu(values: Tensors, call_echo: Callable[[Any], Any]) -> Any:
+    """Send tensors that hold `values` only at the handover's place in a busy stream.
+
+    On an event loop, the runtime only queues its copy (`wire.gpu_copies`). If that copy comes too
+    early, too late or on another stream, or is not waited for, other bits arrive.
+    """
+    tensors = {name: torch.zeros_like(value) for name, value in values.items()}
+    torch.cuda.synchronize()  # the new stream does not wait for the default one
+
+    stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
+    with torch.cuda.stream(stream):
+        _keep_busy(stream)
+        for name, tensor in tensors.items():
+            tensor.copy_(values[name])
+        answer = call_echo(tensors)
+        for tensor in tensors.values():
+            tensor.zero_()
+    try:
+        return await answer
+    finally:
+        stream.synchronize()  # the tensors must not be freed while the stream writes to them
+
+
+def _keep_busy(stream: torch.cuda.Stream) -> None:
+    """Queue matmuls on `stream`, which is the current one."""
+    matrix = torch.ones(_SIDE, _SIDE, device=stream.device)
+    for _ in range(_QUEUED_MATMULS):
+        torch.mm(matrix, matrix)
+        if stream.query():
+            return  # Nothing queues up, as with CUDA_LAUNCH_BLOCKING=1.
 
 
 def save_and_restore() -> dict[str, Any]:
@@ -86,7 +129,7 @@ def save_and_restore() -> dict[str, Any]:
 
 
 def _save_twice_and_compare(device: torch.device) -> None:
-    """Save two steps and restore both. From the second save on, the memory is pinned."""
+    """Save two steps and restore both. The memory is pinned from the first save on."""
     checkpoints = CheckpointManager(_checkpoint_folder(), "local", keep_last_n=None)
     steps = (1, 2)
 
@@ -131,13 +174,8 @@ class _Holder:
 
 
 def _use_own_device() -> torch.device:
-    """Choose the device as a script does. A host with one GPU has two workers on it."""
-    if not torch.cuda.is_available():
-        return torch.device("cpu")
-    local_rank = current_worker().actor_info.local_rank
-    device = torch.device("cuda", local_rank % torch.cuda.device_count())
-    torch.cuda.set_device(device)
-    return device
+    """Select the device as for a rank of any job. A host with one GPU has two workers on it."""
+    return torch.device(rank_setup.select_gpu(context.identity()))
 
 
 def _checkpoint_folder() -> str:

@@ -47,7 +47,7 @@ def inspect_host() -> None:
 
     _attempt(Step.SOFTWARE, lambda: asdict(tensors.read_software()))
     _attempt(Step.DEVICE, tensors.multiply)
-    _attempt(Step.TENSOR_CALL, lambda: tensors.send_tensors(_echo_from_neighbour))
+    _attempt(Step.TENSOR_CALL, lambda: tensors.send_tensors(_call_echo))
     _attempt(Step.CHECKPOINT, tensors.save_and_restore)
     _wait_for_callers()
 
@@ -75,22 +75,23 @@ def echo(value: Any) -> Any:
     return value
 
 
-def _echo_from_neighbour(value: Any) -> Any:
+def _call_echo(value: Any) -> Any:
+    """Send `value` to the next worker, and return the future of its echo."""
     me = current_worker().actor_info
     neighbour = RoleGroup(me.role)[(me.rank + 1) % me.world_size]
-    return neighbour.call("echo", value).result()
+    return neighbour.call("echo", value)
 
 
 def _time_calls() -> dict[str, Any]:
     # This call also makes the connection. It is large, since a wrong MTU lets small packets pass.
     payload = os.urandom(_PAYLOAD_BYTES)
-    if _echo_from_neighbour(payload) != payload:
+    if _call_echo(payload).result() != payload:
         raise RuntimeFault("a call returned other bytes than were sent")
 
     durations = []
     for number in range(_CALLS):
         began = time.perf_counter()
-        _echo_from_neighbour(number)
+        _call_echo(number).result()
         durations.append(time.perf_counter() - began)
     return {"round_trip_s": statistics.median(durations)}
 

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from tests.support.checking import CHECK, PATIENT, Report, faulty_env
+from tests.support.checking import CHECK, PATIENT, Report, faulty_env, limit_group
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -26,7 +26,7 @@ def assert_nothing_is_left(hosts, home):
     assert not (home / ".runtime").exists()
 
 
-def test_unfit_hosts_hide_nothing_of_the_others(hosts, tmp_path):
+def test_unfit_hosts_do_not_hide_a_hang_between_the_others(hosts, tmp_path):
     metadata = importlib.metadata.distribution("torch")._path
     (tmp_path / "older").write_text("Metadata-Version: 2.1\nName: torch\nVersion: 2.0.1\n")
     hosts.mount("host3", tmp_path / "older", metadata / "METADATA")
@@ -35,8 +35,10 @@ def test_unfit_hosts_hide_nothing_of_the_others(hosts, tmp_path):
     (tmp_path / "empty").mkdir()
     hosts.mount("host5", tmp_path / "empty", metadata)
     (tmp_path / "hosts").write_text("host[1-5]\nnohost\n")
+    faults = {"host2": {"all_reduce": "hang", "between_hosts": True}}
+    env = faulty_env(0, faults) | {"HOME": str(tmp_path)}
 
-    report = check(hosts, tmp_path, "-H", "hosts", *PATIENT, env={"HOME": str(tmp_path)})
+    report = check(hosts, tmp_path, "-H", "hosts", *HANG_LIMITS, env=env)
 
     failures = report.failures()
     assert report.code == 1
@@ -44,9 +46,13 @@ def test_unfit_hosts_hide_nothing_of_the_others(hosts, tmp_path):
     assert "torch 2.0.1 there" in failures.pop(("versions", "host3"))
     assert "libcudnn.so.9" in failures.pop(("CUDA", "host4"))
     assert "torch none there" in failures.pop(("versions", "host5"))
-    assert failures == {}
+    hang = "no result within 30 s: the process group formed, but the all-reduce hangs"
+    assert failures == {
+        ("all-reduce between hosts", "host1"): hang,
+        ("all-reduce between hosts", "host2"): hang,
+    }
     assert report.line("call between hosts", "host4").startswith("ok")
-    assert report.line("all-reduce between hosts", "host2").startswith("ok: gloo, 2 ranks")
+    assert report.line("all-reduce in a host", "host2").startswith("ok: gloo, 2 ranks")
     assert_nothing_is_left(hosts, tmp_path)
 
 
@@ -62,14 +68,16 @@ def test_the_good_hosts_meet_without_those_that_hang_crash_or_are_cut_off(hosts,
     # Only IPv4 is cut, and left to itself the launcher would find the way by IPv6.
     words = ["--hosts", "host[2-5],host1", "--iface", f"{hosts.address('host1')}/24"]
 
-    report = check(hosts, tmp_path, *words, *HANG_LIMITS, env=env)
+    report = check(hosts, tmp_path, *words, *PATIENT, *limit_group(30), env=env)
 
     failures = report.failures()
-    assert "the process group did not form" in failures.pop(("all-reduce in a host", "host3"))
+    assert "the other ranks with NCCL" in failures.pop(("all-reduce in a host", "host3"))
     assert "SIGSEGV" in failures.pop(("all-reduce in a host", "host4"))
     assert "cannot reach host2" in failures.pop(("call between hosts", "host5"))
     assert failures == {}
     assert report.line("GPUs", "host2").startswith("warning: 1 x ")
+    assert report.line("all-reduce in a host", "host2").startswith("ok: NCCL starts")
+    assert report.line("all-reduce in a host", "host1").startswith("ok: NCCL, 2 ranks")
     assert report.line("checkpoint", "host3").startswith("ok")
     assert report.line("all-reduce between hosts", "host1").startswith("ok: NCCL, 3 ranks")
     assert_nothing_is_left(hosts, tmp_path)
@@ -90,18 +98,4 @@ def test_ctrl_c_during_a_hang_between_hosts_leaves_nothing(hosts, tmp_path):
     assert running.returncode == 130
     assert "two saves restored bit for bit on cuda:0" in table
     assert "interrupted" in table
-    assert_nothing_is_left(hosts, tmp_path)
-
-
-def test_a_hang_between_hosts_is_ended_and_named(hosts, tmp_path):
-    faults = {"host3": {"all_reduce": "hang", "between_hosts": True}}
-    env = faulty_env(1, faults) | {"HOME": str(tmp_path)}
-
-    report = check(hosts, tmp_path, "--hosts", "host2,host3", *HANG_LIMITS, env=env)
-
-    text = "no result within 30 s: the process group formed, but the all-reduce hangs"
-    assert report.failures() == {
-        ("all-reduce between hosts", "host2"): text,
-        ("all-reduce between hosts", "host3"): text,
-    }
     assert_nothing_is_left(hosts, tmp_path)

@@ -13,18 +13,29 @@ PATIENT = ["--connect-timeout=200", "--step-timeout=200"]
 """For a loaded machine, where no step is meant to hang."""
 
 
+def limit_group(seconds):
+    """Return the flags that shorten only the wait for a process group."""
+    return ["-x", f"RUNTIME_PROCESS_GROUP_START_TIMEOUT_S={seconds}"]
+
+
 def faulty_env(gpus, hosts):
     """Return the variables that give each host stand-in GPUs, and some hosts a fault.
 
     `hosts` maps a host name to any of: "env", variables of that host alone; "all_reduce", which is
     "hang", "crash" or "wrong"; "between_hosts", to break that all-reduce and not the host's own;
-    "cpu_build", for a torch that cannot use the host's GPUs.
+    "cpu_build", for a torch that cannot use the host's GPUs; "store_hangs", for ranks that never
+    meet; "late_copy", for a queued copy that reads a GPU tensor after it has been overwritten.
+
+    With no GPUs, the stand-in is not loaded.
     """
-    env = standin_env(gpus)
+    env = standin_env(gpus) if gpus else {"CUDA_VISIBLE_DEVICES": ""}
     folder = Path(__file__).resolve().parent / "faulty_hosts"
-    faults = {"hosts": hosts, "standin": str(SOURCES / "sitecustomize.py")}
+    faults = {"hosts": hosts}
+    if gpus:
+        faults["standin"] = str(SOURCES / "sitecustomize.py")
+    inherited = env.get("PYTHONPATH") or os.environ.get("PYTHONPATH")
     return env | {
-        "PYTHONPATH": f"{folder}{os.pathsep}{env['PYTHONPATH']}",
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(folder), inherited])),
         "PYTHON_HOST_FAULTS": json.dumps(faults),
     }
 

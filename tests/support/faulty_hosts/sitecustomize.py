@@ -7,6 +7,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 
 FAULTS = json.loads(os.environ["PYTHON_HOST_FAULTS"])
 HERE = FAULTS["hosts"].get(socket.gethostname(), {})
@@ -34,17 +35,39 @@ def break_all_reduce(how):
     dist.all_reduce = broken
 
 
-class BeforeTheMeasurement:
+def break_store():
+    """Let the meeting of the ranks hang. Workers are forked from a process that has torch."""
+    if "torch.distributed" in sys.modules:
+        sys.modules["torch.distributed"].rendezvous = lambda *_, **__: threading.Event().wait()
+
+
+def delay_gpu_copies():
+    """Let a queued copy read its source only once that has been overwritten with zeros."""
+    from runtime.wire.gpu_copies import GpuCopy
+
+    def wait(copy):
+        while copy._source.any():
+            time.sleep(0.01)
+        copy.view[:] = copy._source.cpu().numpy().data
+
+    GpuCopy.wait = wait
+
+
+class BeforeTheSteps:
     def find_spec(self, name, path, target=None):
-        if name == "runtime.check.collectives":
+        if name == "runtime.check.collectives" and "all_reduce" in HERE:
             break_all_reduce(HERE["all_reduce"])
+        if name == "runtime.check.tensors" and HERE.get("late_copy"):
+            delay_gpu_copies()
 
 
 os.environ.update(HERE.get("env", {}))
-if "all_reduce" in HERE:
-    sys.meta_path.insert(0, BeforeTheMeasurement())
+sys.meta_path.insert(0, BeforeTheSteps())
+if HERE.get("store_hangs"):
+    os.register_at_fork(after_in_child=break_store)
 finders = list(sys.meta_path)
-runpy.run_path(FAULTS["standin"])
+if "standin" in FAULTS:
+    runpy.run_path(FAULTS["standin"])
 if HERE.get("cpu_build"):
     # The device files stay, but torch is imported as it is.
     sys.meta_path[:] = finders

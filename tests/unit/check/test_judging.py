@@ -195,9 +195,13 @@ def test_a_job_that_fails_after_its_last_result_has_failed(job):
 
 
 @pytest.mark.parametrize(
-    ("step", "words"), [(Step.GROUP, "did not form"), (Step.ALL_REDUCE, "the all-reduce hangs")]
+    ("step", "words", "advice"),
+    [
+        (Step.GROUP, "did not form", "No rank has said where"),
+        (Step.ALL_REDUCE, "the all-reduce hangs", "--iface"),
+    ],
 )
-def test_a_hang_between_hosts_says_how_far_it_got(step, words):
+def test_a_hang_between_hosts_says_how_far_it_got(step, words, advice):
     survey = cluster(host("a"), host("b"))
     changes = {"failure": "no result", "timed_out": True, "nccl_warning": "NCCL WARN socket"}
     cut_short(survey.all_reduce_between, step, **changes)
@@ -206,7 +210,27 @@ def test_a_hang_between_hosts_says_how_far_it_got(step, words):
     assert first.check is second.check is Check.ALL_REDUCE_BETWEEN
     assert words in first.text
     assert "NCCL WARN socket" in first.text
-    assert "--iface" in first.advice
+    assert advice in first.advice
+
+
+@pytest.mark.parametrize(
+    ("step", "advice"),
+    [
+        ("meeting the other ranks at a:29500", "The ranks meet by TCP"),
+        ("connecting to the other ranks with gloo", "GLOO_SOCKET_IFNAME"),
+        ("connecting to the other ranks with NCCL", "NCCL_IB_DISABLE"),
+    ],
+)
+def test_the_advice_is_for_the_step_that_the_process_group_names(step, advice):
+    survey = cluster(host("a"), host("b"))
+    failure = f"after 90 s (RUNTIME_PROCESS_GROUP_START_TIMEOUT_S) it is still {step}"
+    cut_short(survey.all_reduce_between, Step.GROUP, failure=failure)
+
+    finding, _ = remarks(survey)
+    assert finding.text == failure
+    assert advice in finding.advice
+    assert "--step-timeout" in finding.advice
+    assert ("NCCL" in finding.advice) == ("NCCL" in step)
 
 
 def test_a_step_that_was_interrupted_has_not_failed():

@@ -10,9 +10,11 @@ torch or starts CUDA.
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Callable
+from glob import glob
 from typing import ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -29,6 +31,14 @@ class _Thread(threading.local):
 
 _process = _Process()
 _thread = _Thread()
+
+
+def count_installed() -> int:
+    """Count the GPUs that this process may open, whatever its mask is, without asking CUDA."""
+    # In a container or a Slurm job, /proc lists all GPUs of the host. `access` asks the device
+    # cgroup as `open` does, but does not wake the GPU.
+    nodes = [path for path in glob("/dev/nvidia[0-9]*") if os.access(path, os.R_OK | os.W_OK)]
+    return min(len(nodes), len(glob("/proc/driver/nvidia/gpus/*") or nodes))
 
 
 def is_cuda_started() -> bool:

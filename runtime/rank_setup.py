@@ -108,13 +108,14 @@ class HandlerGpu:
 
 
 def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
-    """Warn if a mask that was given for all hosts names GPUs that this host does not have."""
-    mask = spec.job.global_env.get(MASK)
-    if not mask or spec.info.local_rank != 0:
+    """Warn if this worker's mask names GPUs that its host, which has some, does not have."""
+    mask = spec.env.get(MASK)
+    if not mask:
         return
-    from runtime.launcher.around import count_installed_gpus
-
-    installed = count_installed_gpus()
+    # The ranks of an elastic role have one mask on a host, so one warning is enough.
+    if spec.job.roles[spec.info.role].kind == "elastic" and spec.info.local_rank != 0:
+        return
+    installed = gpu.count_installed()
     if installed and visible(mask, installed) != visible(mask):
         logger.warning(
             "%s=%s names GPUs that %s does not have: it has %d, numbered from 0. Workers that "

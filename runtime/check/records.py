@@ -78,6 +78,8 @@ class Software:
     """The bytes of all those together."""
     launcher_gpus: int
     """How many GPUs the launcher counts, from the driver's device files."""
+    installed_gpus: int
+    """How many it would count without a mask."""
     pci_gpus: int
     """How many NVIDIA GPUs are plugged in, whether or not a driver serves them."""
     mask: str | None

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from runtime import rank_setup
+from runtime import gpu, rank_setup
 from runtime.check import machine
 from runtime.check.records import Software
 from runtime.checkpoint.manager import CheckpointManager
@@ -50,9 +50,10 @@ def read_software() -> Software:
         cuda=torch.version.cuda or "",
         nccl=nccl,
         driver=machine.read_driver_version(),
-        gpus=[f"{gpu.name} ({gpu.total_memory / 2**30:.0f} GiB)" for gpu in properties],
-        gpu_memory=sum(gpu.total_memory for gpu in properties),
+        gpus=[f"{one.name} ({one.total_memory / 2**30:.0f} GiB)" for one in properties],
+        gpu_memory=sum(one.total_memory for one in properties),
         launcher_gpus=gpu_count(),
+        installed_gpus=gpu.count_installed(),
         pci_gpus=machine.count_pci_gpus(),
         mask=os.environ.get(MASK),
         cuda_error=cuda_error,

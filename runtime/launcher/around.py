@@ -10,8 +10,8 @@ import socket
 import struct
 import sys
 from datetime import datetime
-from glob import glob
 
+from runtime import gpu
 from runtime.errors import ConfigError
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import needed_files
@@ -52,16 +52,8 @@ def look_around(options: LaunchOptions) -> Facts:
 
 def gpu_count() -> int:
     """Count the GPUs that CUDA would show to this process, without asking CUDA."""
-    installed = count_installed_gpus()
+    installed = gpu.count_installed()
     return len(visible(os.environ[MASK], installed)) if MASK in os.environ else installed
-
-
-def count_installed_gpus() -> int:
-    """Count the GPUs that this process may open, whatever its mask is."""
-    # In a container or a Slurm job, /proc lists all GPUs of the host. `access` asks the device
-    # cgroup as `open` does, but does not wake the GPU.
-    nodes = [path for path in glob("/dev/nvidia[0-9]*") if os.access(path, os.R_OK | os.W_OK)]
-    return min(len(nodes), len(glob("/proc/driver/nvidia/gpus/*") or nodes))
 
 
 def _read(path: str, of_hosts: bool) -> str:

@@ -113,8 +113,10 @@ def reserve(job: Roster, message: Message, call: Call) -> None:
     if job.stage != "running":
         raise Closed(f"the job is {job.stage}: nothing is reserved for {wish.name}")
     try:
-        nodes = _place(job, wish)
+        nodes = _place(job, wish, placing.compute_free_shares(job))
     except ConfigError as error:
+        if not _may_get_room(job, wish):
+            raise ResourceInsufficientError(str(error)) from None
         if not wish.wait:
             raise ResourceInsufficientError(f"{error}; wait=True waits for room") from None
         job.requests.append(Request(call, dict(message), str(error)))
@@ -189,13 +191,25 @@ def _choose_bundles(
     return chosen
 
 
-def _place(job: Roster, wish: Reserve) -> list[ReservedNode]:
-    """Find a host for each node. Changes nothing; raises `ConfigError` if there is no room."""
+def _may_get_room(job: Roster, wish: Reserve) -> bool:
+    """Tell whether a host can join, or the wish would fit if all others gave their GPUs back."""
+    # The agent of a job that stays on one machine has no IP address.
+    if any(host.ip for host in job.nodes):
+        return True
+    empty = {number: dict.fromkeys(host.devices, 1.0) for number, host in enumerate(job.nodes)}
+    try:
+        _place(job, wish, empty)
+    except ConfigError:
+        return False
+    return True
+
+
+def _place(job: Roster, wish: Reserve, free: dict[int, dict[str, float]]) -> list[ReservedNode]:
+    """Find a host for each node, using up the `free` shares. Raises `ConfigError` without room."""
     usable = _find_usable_hosts(job, wish)
     on_gpus = wish.use_gpus
     if on_gpus is None:
         on_gpus = any(job.nodes[host].devices for host in usable)
-    free = placing.compute_free_shares(job)
 
     # Nodes are spread: first away from each other, then away from other reservations. Hosts that
     # the user has named are taken in their order.
@@ -256,11 +270,13 @@ def _describe_lack(
     job: Roster, wish: Reserve, node: int, usable: list[int], placed: list[ReservedNode]
 ) -> str:
     count = wish.bundle_counts[node]
-    wanted = f"{wish.gpu_ids[node] if wish.gpu_ids else count} GPUs free"
+    wanted = f"{count} GPU{'s' * (count > 1)} free"
     if wish.gpus_per_bundle < 1:
-        wanted = f"{wish.gpus_per_bundle:.3g} of a GPU free {count} times"
-        if wish.apart:
-            wanted += ", on different GPUs as NCCL needs them,"
+        wanted = f"{count} × {wish.gpus_per_bundle:.3g} GPUs free"
+    if wish.gpu_ids:
+        wanted += f" at gpu_ids={wish.gpu_ids[node]}, counted from 0,"
+    elif wish.apart and wish.gpus_per_bundle < 1:
+        wanted += ", on different GPUs as NCCL needs them,"
     sizes = [f"{job.nodes[host].name} has {len(job.nodes[host].devices)}" for host in usable]
     own = sum(len(one.devices) for one in placed) * wish.gpus_per_bundle
     parts = [

@@ -19,6 +19,10 @@ def job_on(*nodes):
     return Rig(role("main", 2, "one"), nodes=list(nodes))
 
 
+def let_hosts_join(rig):
+    rig.machine._job.nodes[0].ip = "10.0.0.1"
+
+
 def send(rig, entry, by="main-0"):
     """Send an entry as a worker does, and return its answer, or None if it waits."""
     rig.tell(rig.peers[by], **entry.to_message())
@@ -55,7 +59,7 @@ def test_a_role_gets_no_gpu_that_is_reserved_and_a_reservation_none_of_a_role():
 
 def test_a_reservation_is_made_whole_or_not_at_all():
     rig = job_on(TWO, TWO)
-    words = "no host has 1 GPUs free for node 2 of a: h0 has 2, h1 has 2; its earlier nodes take 4"
+    words = "no host has 1 GPU free for node 2 of a: h0 has 2, h1 has 2; its earlier nodes take 4"
     with pytest.raises(ResourceInsufficientError, match=words):
         reserve(rig, "a", [2, 2, 1])
     assert reserve(rig, "b", [2, 2]) == [(0, "01"), (1, "01")]
@@ -74,7 +78,7 @@ def test_gpu_ids_count_the_gpus_that_a_host_shows():
     rig = job_on(FOUR)
     assert reserve(rig, "a", [2], gpu_ids=[[3, 0]]) == [(0, "74")]
     for gpu_id in (3, 4):
-        with pytest.raises(ResourceInsufficientError, match=rf"no host has \[{gpu_id}\] GPUs free"):
+        with pytest.raises(ResourceInsufficientError, match=rf"1 GPU free at gpu_ids=\[{gpu_id}\]"):
             reserve(rig, "b", [1], gpu_ids=[[gpu_id]])
 
 
@@ -93,7 +97,7 @@ def test_fractions_fill_a_gpu_before_the_next_and_share_it_with_roles():
     assert reserve(rig, "thirds", [4], gpus_per_bundle=1 / 3) == [(0, "0001")]
     rig.adds(role("judge", 1, accelerator=2 / 3))
     assert where(rig, "judge") == ["judge-0@h0:1"]
-    with pytest.raises(ResourceInsufficientError, match=r"0\.1 of a GPU free 1 times"):
+    with pytest.raises(ResourceInsufficientError, match=r"1 × 0\.1 GPUs free"):
         reserve(rig, "more", [1], gpus_per_bundle=0.1)
 
 
@@ -118,8 +122,15 @@ def test_a_request_waits_for_room_and_holds_nobody_up():
     assert rig.answers[-1] == (waiting, [{"node": 0, "bundle_count": 2, "devices": ["0", "1"]}])
 
 
+@pytest.mark.parametrize("wait", [True, False])
+def test_what_can_never_fit_a_job_on_one_machine_is_refused_at_once(wait):
+    with pytest.raises(ResourceInsufficientError, match=r"h0 has 2$"):
+        reserve(job_on(TWO), "a", [4], wait=wait)
+
+
 def test_a_request_gets_the_gpus_of_a_host_that_joins():
     rig = job_on({})
+    let_hosts_join(rig)
     reserve(rig, "a", [2], use_gpus=True, wait=True)
     rig.joins("late", **TWO)
     assert rig.ask("status")["reservations"][0]["nodes"][0]["node"] == 1
@@ -198,6 +209,7 @@ def test_wrong_entries_change_nothing():
 def test_no_gpu_is_ever_given_out_more_than_whole(seed):
     chance = random.Random(seed)
     rig = job_on(TWO, FOUR)
+    let_hosts_join(rig)  # so that every request may wait
     role_shares = {}
     granted = 0
     for step in range(40):

@@ -44,11 +44,16 @@ def create(who: str, *, on_gpu: bool) -> None:
     """
     if _has_begun.is_set():
         raise RendezvousError(f"{who} has failed to form the process group before: restart it")
-    limit_s = read_config().process_group.start_timeout_s
-    start = _Start(who, limit_s, on_gpu=on_gpu)
+    start = _Start(who, on_gpu=on_gpu)
     _has_begun.set()
-    start.run()
+    start.run(start.form)
     _has_begun.clear()
+
+
+def connect(who: str) -> None:
+    """Connect NCCL, within the limit, in a default group that user code has made."""
+    start = _Start(who, on_gpu=True)
+    start.run(start.connect_nccl)
 
 
 def is_member() -> bool:
@@ -107,9 +112,9 @@ def check_all_reduce(who: str, device: str, size: int) -> None:
 class _Start:
     """One rank's way into the group. It knows which step it is in, and what to check there."""
 
-    def __init__(self, who: str, limit_s: float, *, on_gpu: bool) -> None:
+    def __init__(self, who: str, *, on_gpu: bool) -> None:
         self._who = who
-        self._limit_s = limit_s
+        self._limit_s = read_config().process_group.start_timeout_s
         self._on_gpu = on_gpu
         self._backend = _GPU_BACKEND if on_gpu else "gloo"
         self._master = f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
@@ -119,9 +124,9 @@ class _Start:
             "closes that port. --iface chooses another network."
         )
 
-    def run(self) -> None:
-        """Take all steps on another thread, and wait for them within the limit."""
-        steps = run_on_thread("runtime-process-group", self._take_steps)
+    def run(self, take_steps: Callable[[], None]) -> None:
+        """Take steps on another thread, and wait for them within the limit."""
+        steps = run_on_thread("runtime-process-group", take_steps)
         try:
             self._wait_for(steps)
         except TimeoutError:
@@ -151,7 +156,8 @@ class _Start:
                 )
         return steps.result(self._limit_s - _WARN_AFTER_S)
 
-    def _take_steps(self) -> None:
+    def form(self) -> None:
+        """Meet the other ranks, and connect all backends."""
         import torch.distributed as dist
 
         # A limit given to `init_process_group` would be that of every later collective, too.
@@ -168,14 +174,17 @@ class _Start:
         dist.init_process_group(self._backend, store=store, rank=rank, world_size=size)
 
         if self._on_gpu:
-            self._step = "connecting to the other ranks with NCCL"
-            self._advice = (
-                "NCCL needs a different GPU for each rank, and open ports between the hosts. "
-                "Launch with -x NCCL_DEBUG=INFO to see what it tries, choose the network with "
-                "--iface, and run `peer-runtime check` on these hosts."
-            )
-            # NCCL connects at the first collective.
-            check_all_reduce(self._who, "cuda", size=1)
+            self.connect_nccl()
+
+    def connect_nccl(self) -> None:
+        """Make the group's first collective on the GPU, in which NCCL connects."""
+        self._step = "connecting to the other ranks with NCCL"
+        self._advice = (
+            "NCCL needs a different GPU for each rank, and open ports between the hosts. "
+            "Launch with -x NCCL_DEBUG=INFO to see what it tries, choose the network with "
+            "--iface, and run `peer-runtime check` on these hosts."
+        )
+        check_all_reduce(self._who, "cuda", size=1)
 
     def _build_error(self, what_happened: str) -> RendezvousError:
         ranks = os.environ.get("WORLD_SIZE")

@@ -84,6 +84,7 @@ class Crew:
         ]
         """By rank: its node of the job, and its GPU, if it has one."""
         self._has_gpus = bool(placed[0].gpu_ids)
+        self._shares_gpus = self._has_gpus and len(set(self.places)) < len(self.places)
         self.agents = [session.agent_of(cluster._nodes[node]) for node, _ in self.places]
         self.caller, self.methods = Caller(name, self.agents), set[str]()
         self._lock, self._closed, self._died = threading.RLock(), False, threading.Event()
@@ -96,6 +97,11 @@ class Crew:
 
     def add(self, memory_limit: int) -> None:
         """Start the processes."""
+        if self._shares_gpus and self._settings["rank_based_gpu_selection"]:
+            raise MisuseError(
+                f"rank_based_gpu_selection needs a different GPU for each worker of {self.name}: "
+                "give the cluster communication_backend='nccl', which keeps its bundles apart"
+            )
         env = self._settings["env_vars"]
         resource = Resource(
             accelerator=self._cluster.gpus_per_bundle if self._has_gpus else 0,
@@ -132,7 +138,7 @@ class Crew:
         builder = self._builder
         kind = builder.entry.code or builder.entry.target
         settings = self._settings | {"workers": self._workers()}
-        settings["shares_gpus"] = self._has_gpus and len(set(self.places)) < len(self.places)
+        settings["shares_gpus"] = self._shares_gpus
         # The arguments follow in a call of their own: unpickling them may import a module that
         # starts CUDA, which then no longer looks at the variables of the first step.
         self._run_step(ranks, "group.load", kind, settings)
@@ -163,7 +169,7 @@ class Crew:
                 fate.add_done_callback(self._on_death)
 
     def _workers(self) -> list[dict[str, Any]]:
-        """By rank: its variables, and the arguments of `configure_worker`. It sees its own GPU first, then those that it is tied to."""
+        """By rank: its variables, and the arguments of `configure_worker`."""
         workers = []
         sizes = Counter(node for node, bundles in self._tied for _ in bundles)
         before = Counter[int]()
@@ -171,7 +177,8 @@ class Crew:
         for node, bundles in self._tied:
             gpus = self._placed[node].gpu_ids
             for bundle in bundles:
-                visible = [gpus[one] for one in (bundle, *bundles)] if gpus else []
+                seen = self._list_visible_bundles(node, [bundle, *bundles])
+                visible = [gpus[one] for one in seen] if gpus else []
                 env = {
                     "MASTER_ADDR": self._master[0],
                     "MASTER_PORT": self._master[1],
@@ -190,6 +197,12 @@ class Crew:
                 gpu = gpus[bundle] if gpus else None
                 workers.append({"env": own, "configure": configure, "gpu": gpu})
         return workers
+
+    def _list_visible_bundles(self, node: int, own_and_tied: list[int]) -> list[int]:
+        """Return the bundles whose GPUs a worker sees, in the order of its devices."""
+        if not self._settings["rank_based_gpu_selection"]:
+            return own_and_tied
+        return [bundle for other, bundles in self._tied if other == node for bundle in bundles]
 
     def members(self) -> list[dict[str, Any]]:
         self._refuse_closed()

@@ -51,6 +51,8 @@ class WorkerGroup:
     names axes of the ranks. A worker above `memory_limit`, such as "8GB" of host memory, is killed.
     `enable_gradient_compression` is True (bf16), "fp16" or "powersgd", for `runtime.cluster.ddp`. With `async_communication`
     the `run_…` calls give futures, as their `…_async` twins do. A worker that raises or dies is a `WorkerFailureError`.
+    With `rank_based_gpu_selection` a worker sees all GPUs of the group on its node, and its own is `cuda:LOCAL_RANK`, as
+    under torchrun. accelerate and the `Trainer` of transformers need that.
 
     `name`, `world_size`, `dp_size` (the number of tied groups). Sent to a worker, it arrives as a `RoleGroup`."""
 
@@ -71,6 +73,7 @@ class WorkerGroup:
         load_balancing_strategy: str = "round_robin",
         enable_gradient_compression: bool | str = False,
         async_communication: bool = False,
+        rank_based_gpu_selection: bool = False,
     ) -> None:
         if not isinstance(cluster := virtual_cluster, VirtualCluster):
             raise MisuseError(f"a WorkerGroup takes a VirtualCluster first, not {cluster!r:.60}")
@@ -87,6 +90,7 @@ class WorkerGroup:
             "backend": cluster.communication_backend,
             "monitor_memory": cluster.monitor_memory,
             "env_vars": {name: str(value) for name, value in (env_vars or {}).items()},
+            "rank_based_gpu_selection": bool(rank_based_gpu_selection),
             "compression": {True: "bf16"}.get(kind, kind),
         }
         cluster.get_placement_groups()  # outside of the lock, since it may wait for room

@@ -63,9 +63,18 @@ class Host:
     @rpc("group.create")
     def create(self, args: Any, kwargs: Any) -> list[str]:
         """Run the constructor, expose the object's methods, and return their names."""
+        own_gpu = gpu.get_selected()
         with _warning_of_late_variables():
             self._worker = worker = self._class(*args, **kwargs | self._configured_kwargs)
         gpu.adopt_main_threads_choice()
+        if own_gpu not in (None, gpu.get_selected()):
+            log.warning(
+                "the constructor has moved this worker from its own GPU, cuda:%d, to cuda:%d. If a "
+                "library takes LOCAL_RANK for the device, give the WorkerGroup "
+                "rank_based_gpu_selection=True",
+                own_gpu,
+                gpu.get_selected(),
+            )
         names = [name for name in dir(worker) if _is_public_method(worker, name)]
         for name in names:
             export_rpc_method(name, self._watched(name, getattr(worker, name)))
@@ -73,8 +82,16 @@ class Host:
 
     @rpc("group.join")
     def join(self) -> None:
-        """Form the group's process group, unless the constructor has."""
-        _join_process_group()
+        """Form the group's process group, or connect the one that the constructor has made."""
+        import torch.distributed as dist
+
+        if not dist.is_initialized():
+            init_process_group()
+            return
+        # A group of another size has other members, or is an engine's own.
+        has_all_workers = dist.get_world_size() == len(_settings["workers"])
+        if has_all_workers and _uses_nccl() and "nccl" in dist.get_backend_config():
+            process_group.connect(_describe_self())
 
     @rpc("group.inspect")
     async def inspect(self) -> dict[str, Any]:
@@ -217,20 +234,32 @@ def _warning_of_late_variables() -> Iterator[None]:
         )
 
 
-def _join_process_group() -> None:
-    import torch
+def init_process_group() -> None:
+    """In a worker: form the process group of its worker group, unless there is one. Call it in a constructor that needs it."""
+    import torch.distributed as dist
 
-    if torch.distributed.is_initialized():
+    if dist.is_initialized():
         return
-    on_gpu = _settings.get("backend") != "gloo" and _may_use_gpus() and torch.cuda.is_available()
+    on_gpu = _uses_nccl()
     if on_gpu and _settings.get("shares_gpus"):
         raise MisuseError(
             "workers of this group share a GPU, and NCCL needs a different GPU for each rank. Give "
             "the cluster communication_backend='nccl', which keeps its bundles apart, or 'gloo'"
         )
-    spec = context.identity()  # `ddp` also works in a script that torchrun has started
-    who = describe_rank(spec.info) if spec else f"rank {os.environ.get('RANK')}"
-    process_group.create(who, on_gpu=on_gpu)
+    process_group.create(_describe_self(), on_gpu=on_gpu)
+
+
+def _uses_nccl() -> bool:
+    import torch
+
+    return _settings.get("backend") != "gloo" and _may_use_gpus() and torch.cuda.is_available()
+
+
+def _describe_self() -> str:
+    spec = context.identity()
+    if spec is None:  # `ddp` also works in a script that torchrun has started
+        return f"rank {os.environ.get('RANK')}"
+    return describe_rank(spec.info)
 
 
 def _may_use_gpus() -> bool:
@@ -244,7 +273,7 @@ def ddp(model: Any, **options: Any) -> Any:
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
     from torch.nn.parallel import DistributedDataParallel
 
-    _join_process_group()
+    init_process_group()
     wrapped, group = DistributedDataParallel(model, **options), options.get("process_group")
     if (kind := _settings.get("compression")) == "powersgd":
         state = powerSGD_hook.PowerSGDState(group, 4)

@@ -80,6 +80,38 @@ def test_each_worker_is_on_the_gpu_of_its_bundle(run, write):
     assert output.count("the constructor has changed PYTORCH_CUDA_ALLOC_CONF") == 1
 
 
+def test_accelerate_trains_in_a_group_whose_devices_go_by_rank(run):
+    output = run(
+        4,
+        """
+    class Accelerated(Worker):
+        def __init__(self):
+            import accelerate
+
+            runtime.cluster.init_process_group()
+            self.accelerator = accelerate.Accelerator()
+            self.model = self.accelerator.prepare(torch.nn.Linear(1, 1))
+
+        def step(self):
+            batch = torch.full((1,), float(os.environ["RANK"]), device=self.accelerator.device)
+            self.accelerator.backward(self.model(batch).sum())
+            flag = torch.ones(1)
+            torch.distributed.all_reduce(flag)
+            return standin.physical(), self.model.module.weight.grad.item(), flag.item()
+
+    class ByLocalRank:
+        def __init__(self):
+            torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+
+    with VirtualCluster([2], gpu_ids=[3, 1]) as cluster:
+        with WorkerGroup(cluster, Accelerated, rank_based_gpu_selection=True) as group:
+            assert group.run_all_workers_single_data("step") == [(3, 0.5, 2), (1, 0.5, 2)]
+        WorkerGroup(cluster, ByLocalRank, bundle_indices_list=[(0, [0, 1])])
+    """,
+    )
+    assert output.count("from its own GPU, cuda:0, to cuda:1") == 1
+
+
 def test_a_group_that_cannot_connect_says_what_to_check(run):
     run(
         2,
@@ -88,6 +120,14 @@ def test_a_group_that_cannot_connect_says_what_to_check(run):
         hang = {"NCCL_STANDIN_HANG": 1, "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S": 10}
         error = raises(runtime.WorkerFailureError, WorkerGroup, cluster, Worker, env_vars=hang)
         error.match("(?s)forming the process group.*after 10 s.*NCCL_DEBUG=INFO")
+
+        class OwnGroup:
+            def __init__(self):
+                torch.distributed.init_process_group()
+
+        hang["RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"] = 1
+        error = raises(runtime.WorkerFailureError, WorkerGroup, cluster, OwnGroup, env_vars=hang)
+        error.match("still connecting to the other ranks with NCCL")
 
         one_gpu = {"CUDA_VISIBLE_DEVICES": 0}
         error = raises(runtime.WorkerFailureError, WorkerGroup, cluster, Worker, env_vars=one_gpu)
@@ -113,6 +153,7 @@ def test_clusters_and_roles_share_gpus_by_fractions_and_wait_for_room(run):
     assert halves.get_placement_groups()[0].gpu_ids == ("0", "0", "1")
     raises(runtime.ResourceInsufficientError, runtime.add_roles, judge(1)).match("halves holds 1.5")
     assert runtime.add_roles(judge(0.5)).call("gpu").result() == [1]
+    raises(runtime.MisuseError, WorkerGroup, halves, Worker, rank_based_gpu_selection=True)
     sharing = WorkerGroup(halves, Worker)
     assert gpus(sharing) == [0, 0, 1]
     wrap = lambda _: runtime.cluster.ddp(torch.nn.Linear(1, 1).cuda())

@@ -27,10 +27,10 @@ from torch.futures import Future
 
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal, stored_size
+from runtime.checkpoint.devices import Shown
 from runtime.checkpoint.handing import Handing, dcp_writers, under_way
 from runtime.checkpoint.layout import part_name, parts_folder
 from runtime.checkpoint.paths import role_folder, store_at
-from runtime.checkpoint.placing import Shown
 from runtime.checkpoint.restoring import DICTS, Restoring, opened
 from runtime.checkpoint.shelf import Shelf
 from runtime.checkpoint.snapshot import INDEX, Path, Shard, Snapshot, shard_of

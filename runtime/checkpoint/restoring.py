@@ -22,8 +22,8 @@ import numpy as np
 
 from runtime.checkpoint import objects
 from runtime.checkpoint.blobs import SPAN, Blobs, Wanted
+from runtime.checkpoint.devices import DeviceMemory, LoadPlan, Shown, can_be_filled
 from runtime.checkpoint.objects import Like, is_sharded
-from runtime.checkpoint.placing import DeviceMemory, Loading, Shown, can_be_filled
 from runtime.checkpoint.snapshot import (
     INDEX,
     Path,
@@ -193,7 +193,7 @@ class Restoring:
                 way = objects.of_other(owner)
         except LookupError as error:
             raise self._mismatch(f"{where(path)} {error}") from error
-        loading = Loading(self._device_memory)
+        loading = LoadPlan(self._device_memory)
         state = self.plan(node, way.template, path, Shown(way.shown, loading))
         pending = [partial(loading.run, lambda: way.load(state()))]
 

@@ -74,7 +74,7 @@ class Leftovers:
                 self._warn(_describe_stuck(worker, members))
                 return
             # A resource tracker begins its work only when all its users have ended.
-            if any(_is_user(info) for info in members):
+            if any(_is_no_tracker(info) for info in members):
                 trackers_deadline = loop.time() + spawn.TRACKER_S
             await asyncio.sleep(_LOOK_S)
             _reap(members)
@@ -86,7 +86,7 @@ def _reap(members: Sequence[spawn.ProcessInfo]) -> None:
             os.waitpid(info.pid, os.WNOHANG)
 
 
-def _is_user(info: spawn.ProcessInfo) -> bool:
+def _is_no_tracker(info: spawn.ProcessInfo) -> bool:
     return not spawn.is_tracker(info.pid)
 
 

@@ -169,6 +169,9 @@ def test_unit_tests_mirror_the_package() -> None:
 
 _TESTED_WITH_ANOTHER = {
     "runtime/job_toml.py": "test_job.py",
+    "runtime/check/records.py": "check/test_judging.py",
+    "runtime/check/judging_hosts.py": "check/test_judging.py",
+    "runtime/check/judging_jobs.py": "check/test_judging.py",
     "runtime/machine.py": "test_driver.py",
     "runtime/launcher/flags.py": "launcher/test_options.py",
     "runtime/plan/place.py": "plan/test_plan.py",

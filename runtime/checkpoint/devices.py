@@ -24,7 +24,7 @@ class Shown:
     """
 
     value: Any = None
-    loading: Loading | None = None
+    loading: LoadPlan | None = None
 
     def at(self, key: Any) -> Shown:
         """Go down to an entry or an item."""
@@ -57,7 +57,7 @@ class DeviceMemory:
     """The device memory that one restore may write to, with the saved tensor that belongs there."""
 
     def __init__(self) -> None:
-        self.allowance = LARGE
+        self.spare_bytes = LARGE
         """The bytes that a restore may need beside the state: those of its largest tensor."""
         self._claims = defaultdict[Any, list[tuple[int, int, Any]]](list)
         self._contested: set[tuple[Any, int]] | None = None
@@ -69,7 +69,7 @@ class DeviceMemory:
         """Note that the saved tensor `leaf` belongs where `local` is."""
         if local.device.type == "cpu" or not local.numel():
             return
-        self.allowance = max(self.allowance, local.nbytes)
+        self.spare_bytes = max(self.spare_bytes, local.nbytes)
         steps = zip(local.shape, local.stride(), strict=True)
         last_element = sum((size - 1) * stride for size, stride in steps)
         start = local.data_ptr()
@@ -111,7 +111,7 @@ class DeviceMemory:
         return contested
 
 
-class Arrival:
+class StagedTensor:
     """A saved tensor that waits in `host` and that could take the memory of the tensor `own`."""
 
     def __init__(self, host: Any, own: Any) -> None:
@@ -141,52 +141,52 @@ class Arrival:
         return bool(now.view(-1).view(torch.uint8).equal(self.host.view(-1).view(torch.uint8)))
 
 
-class Loading:
+class LoadPlan:
     """The call of one object's `load_state_dict`."""
 
     def __init__(self, memory: DeviceMemory) -> None:
         self._memory = memory
-        self._arrivals: list[Arrival] = []
+        self._staged: list[StagedTensor] = []
 
-    def expect(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> Arrival:
+    def expect(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> StagedTensor:
         """Note that `host` will have the saved values of `own`, or of this rank's shard of it."""
-        arrival = Arrival(host, own)
-        self._memory.claim(arrival.local, leaf)
-        self._arrivals.append(arrival)
-        return arrival
+        staged = StagedTensor(host, own)
+        self._memory.claim(staged.local, leaf)
+        self._staged.append(staged)
+        return staged
 
     def run(self, load: Callable[[], object]) -> None:
-        """Call `load`, which asks the arrivals for their tensors and gives them to the object."""
-        is_small = sum(one.host.nbytes for one in self._arrivals) <= self._memory.allowance
+        """Call `load`, which asks the staged tensors for their tensors and gives them to the object."""
+        is_small = sum(one.host.nbytes for one in self._staged) <= self._memory.spare_bytes
         if is_small or not self._try_in_place(load):
             load()
 
     def _try_in_place(self, load: Callable[[], object]) -> bool:
         """Load through the object's own tensors. If that fails, they get their old values back."""
-        chosen = [arrival for arrival in self._arrivals if self._may_overwrite(arrival)]
-        old_values = [arrival.local.cpu() for arrival in chosen]
+        chosen = [staged for staged in self._staged if self._may_overwrite(staged)]
+        old_values = [staged.local.cpu() for staged in chosen]
         has_worked = False
         try:
-            for arrival in chosen:
-                arrival.local.copy_(arrival.host)
-                arrival.is_in_place = True
+            for staged in chosen:
+                staged.local.copy_(staged.host)
+                staged.is_in_place = True
             load()
             # An object that clears its tensors before it copies has cleared what it was given.
             has_worked = all(_is_freed(one.local) or one.is_intact() for one in chosen)
         finally:
             if not has_worked:
-                for arrival, old in zip(chosen, old_values, strict=True):
-                    arrival.is_in_place = False
-                    if not _is_freed(arrival.local):
-                        arrival.local.copy_(old)
+                for staged, old in zip(chosen, old_values, strict=True):
+                    staged.is_in_place = False
+                    if not _is_freed(staged.local):
+                        staged.local.copy_(old)
         return has_worked
 
-    def _may_overwrite(self, arrival: Arrival) -> bool:
-        local = arrival.local
+    def _may_overwrite(self, staged: StagedTensor) -> bool:
+        local = staged.local
         if not local.numel() or not _is_dense(local) or self._memory.is_contested(local):
             return False
         # The rest of a shard's memory is padding.
-        return is_sharded(arrival.own) or not self._memory.is_borrowed(local)
+        return is_sharded(staged.own) or not self._memory.is_borrowed(local)
 
 
 def can_be_filled(tensor: Any) -> bool:

@@ -366,7 +366,6 @@ def test_only_a_dict_is_exported_by_key(tmp_path, capsys):
     assert "no --key" in capsys.readouterr().err
 
 
-@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_fp32_moments_of_bf16_weights_reach_the_optimizer_s_hooks_unrounded(tmp_path):
     def make_optimizer():
         return torch.optim.AdamW([torch.zeros(1, dtype=torch.bfloat16, requires_grad=True)])
@@ -384,6 +383,7 @@ def test_fp32_moments_of_bf16_weights_reach_the_optimizer_s_hooks_unrounded(tmp_
     assert seen[0]["exp_avg"].tolist() == moment.tolist()
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_torch_s_saves_may_overlap_and_keep_an_optimizer_s_moments(tmp_path):
     import torch.distributed.checkpoint as dcp
 

@@ -59,6 +59,8 @@ def _run_inside(command: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
+    if len(sys.argv) < 2:
+        sys.exit("usage: python -m bench.offline COMMAND [ARGUMENT ...]")
     if sys.argv[1:2] == [INSIDE]:
         sys.exit(_run_inside(sys.argv[2:]))
     sys.exit(subprocess.call(wrap(sys.argv[1:])))

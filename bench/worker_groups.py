@@ -95,6 +95,8 @@ def measure(start: Callable[[], Any]) -> dict[str, float]:
 
 
 def main() -> None:
+    if len(sys.argv) < 2:
+        sys.exit("usage: python -m bench.worker_groups PYTHON_WITH_RAY")
     if sys.argv[1] in ("ours", "theirs"):
         return print(json.dumps(measure(globals()[sys.argv[1]])))
 

@@ -71,10 +71,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             test.add_marker(pytest.mark.timeout(TIMEOUTS[find_folder(test)]))
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     # Compile the stand-in GPU here, where it counts against no test's time limit.
     gpus = sys.modules.get("tests.support.gpus")
-    if gpus is not None:
+    if gpus is not None and shutil.which("g++") and not session.config.option.collectonly:
         gpus.build_library()
     gc.freeze()  # or each full collection would look at torch and at all the tests again
 

@@ -47,14 +47,22 @@ def test_skips_lasting_failures_and_flaky_simulations_fail(write, run_pytest):
         def test_skips():
             pytest.skip("needs root")
 
+        def test_gives_up():
+            pytest.xfail("not today")
+
         def test_fails_always():
             assert False
         """,
     )
     output = run_pytest("--continue-on-collection-errors", code=1)
     assert "needs root, but this run allows no skip" in output
-    assert "3 failed, 1 error, 2 rerun" in output
+    assert "4 failed, 1 error, 3 rerun" in output
     assert "FLAKY" not in output
+
+
+def test_a_test_that_ends_its_process_fails_the_run(write, run_pytest):
+    write("tests/sim/test_exit.py", "import os\ndef test_exit():\n    os._exit(0)")
+    assert "crashed while running" in run_pytest("--numprocesses 1 --dist loadfile", code=1)
 
 
 def test_a_unit_test_may_not_start_a_process(write, run_pytest, tmp_path):

@@ -7,8 +7,11 @@ import importlib.metadata
 import importlib.util
 import os
 import shlex
+import shutil
 import subprocess
 from pathlib import Path
+
+from tests.support.needs import need
 
 SOURCES = Path(__file__).resolve().parent / "standin"
 ROOT = SOURCES.parents[2]
@@ -19,6 +22,7 @@ COMPILER = ["g++", "-std=c++20", "-O0", "-w", "-shared", "-fPIC", "-DUSE_DISTRIB
 
 def standin_env(count: int) -> dict[str, str]:
     """Return the variables that give a child process, and the jobs it starts, `count` GPUs."""
+    need(shutil.which("g++"), "g++, which builds the stand-in GPU")
     folders = [str(SOURCES), str(build_library())]
     inherited = os.environ.get("PYTHONPATH")
     if inherited:
@@ -76,10 +80,7 @@ def _compile(torch: Path, library: Path) -> None:
         "-lc10",
         "-ltorch_cpu",
     ]
-    try:
-        compiled = subprocess.run(command, capture_output=True, text=True)
-    except FileNotFoundError:
-        raise RuntimeError("the stand-in GPU needs a C++ compiler: install g++") from None
+    compiled = subprocess.run(command, capture_output=True, text=True)
     if compiled.returncode != 0:
         raise RuntimeError(f"the stand-in GPU does not compile:\n{compiled.stderr}")
     unfinished.rename(library)

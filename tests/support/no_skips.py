@@ -14,8 +14,12 @@ def pytest_make_collect_report():
 
 
 def _fail_if_skipped(report):
-    # pytest reports an expected failure as skipped too, but such a test has run.
-    if report.skipped and not hasattr(report, "wasxfail"):
+    if hasattr(report, "wasxfail") and report.skipped:
+        # `pytest.xfail()` in a test ends it as a skip does.
+        report.outcome = "failed"
+        report.longrepr = f"expected to fail ({report.wasxfail}), but this run allows no skip"
+        del report.wasxfail
+    elif report.skipped:
         _file, _line, reason = report.longrepr
         report.outcome = "failed"
         report.longrepr = f"{reason}, but this run allows no skip"

@@ -16,25 +16,29 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def install(folder: Path, arguments: Sequence[str], inputs: Sequence[Path]) -> None:
     """Run `pip install` in the environment `folder`, unless that was done with the same inputs."""
-    digest = hashlib.sha256(repr(list(arguments)).encode())
-    for file in inputs:
-        digest.update(file.read_bytes())
-    receipt = folder / f"installed-{digest.hexdigest()[:16]}"
+    prefix = f"installed-{_hash(b''.join(file.read_bytes() for file in inputs))}"
+    receipt = folder / f"{prefix}-{_hash(repr(list(arguments)).encode())}"
 
     folder.mkdir(parents=True, exist_ok=True)
     with open(folder / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if receipt.exists():
             return
+        print(f"installing {arguments[-1]} in {folder}", flush=True)
         if not (folder / "bin" / "pip").exists():
             subprocess.run([sys.executable, "-m", "venv", folder], check=True)
         # Most modules of torch are never imported. Python compiles the others on first use.
         pip = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--no-compile"]
         subprocess.run([*pip, *arguments], check=True)
-        # This installation may have replaced versions that an earlier one had put there.
-        for outdated in folder.glob("installed-*"):
-            outdated.unlink()
+        # This installation may have replaced versions that one of other inputs had put there.
+        for other in folder.glob("installed-*"):
+            if not other.name.startswith(prefix):
+                other.unlink()
         receipt.touch()
+
+
+def _hash(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:16]
 
 
 def install_project(folder: Path, extra: str) -> None:

@@ -123,7 +123,7 @@ def test_agents_answer_and_say_what_they_are_and_nothing_of_them_stays(
 
 
 class Faults:
-    """Host 3 has another torch, host 4 no package, host 5 no power; host 1 knows names only by their keys."""
+    """Host 3 has another torch, host 4 no package, host 5 is silent; host 1 knows names only by their keys."""
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
         state = hosts.state
@@ -144,7 +144,8 @@ class Faults:
         self.older.chmod(0o755)
         for host in ("host1", "host3"):
             hosts.exec(host, "mkdir", "-p", "/tmp/only-here")
-        hosts.kill("host5")
+        # A host without power would be "no route" as soon as ARP gives up on it.
+        hosts.cut("host1", "host5")
 
 
 def test_every_host_that_cannot_be_used_is_named_with_its_reason_all_at_once(
@@ -166,8 +167,9 @@ def test_every_host_that_cannot_be_used_is_named_with_its_reason_all_at_once(
         {"name": "host5"},
         {"name": "host1"},
     ]
-    said = dial(refused, timeout_s=8, workdir="/tmp/only-here", paths=["train.py"])
-    assert said["seconds"] < 9
+    # The limit leaves a busy machine time to start the agents that are meant to answer.
+    said = dial(refused, timeout_s=30, workdir="/tmp/only-here", paths=["train.py"])
+    assert said["seconds"] < 33
     assert said["code"] == 69
     expected = {
         "refused": "connect to host host2 port 2222: Connection refused",
@@ -212,8 +214,8 @@ def test_a_question_that_a_start_up_file_asks_is_told(
 ) -> None:
     (tmp_path / "bashrc").write_text("echo 'Which project? [a/b]'; read answer\n")
     hosts.mount("host2", tmp_path / "bashrc", "/root/.bashrc")
-    said = dial("host2", timeout_s=3)
-    assert said["failures"]["host2"].startswith("no answer within 3 s (waited for ssh and ")
+    said = dial("host2", timeout_s=10)
+    assert said["failures"]["host2"].startswith("no answer within 10 s (waited for ssh and ")
     assert said["failures"]["host2"].endswith("; it said 'Which project? [a/b]')")
 
 

@@ -11,6 +11,8 @@ from tests.support.gpus import SOURCES, standin_env
 CHECK = [sys.executable, "-m", "runtime", "check"]
 PATIENT = ["--connect-timeout=200", "--step-timeout=200"]
 """For a loaded machine, where no step is meant to hang."""
+WIDE = {"COLUMNS": "200"}
+"""pytest-xdist sets 80 columns, at which the table would break the phrases that tests look for."""
 
 
 def limit_group(seconds):
@@ -37,6 +39,7 @@ def faulty_env(gpus, hosts):
     return env | {
         "PYTHONPATH": os.pathsep.join(filter(None, [str(folder), inherited])),
         "PYTHON_HOST_FAULTS": json.dumps(faults),
+        **WIDE,
     }
 
 
@@ -44,7 +47,7 @@ def check_here(home, *words, env=None):
     """Run the check on this machine, with `home` as the home and the working directory."""
     return subprocess.run(
         [*CHECK, *words],
-        env=os.environ | {"HOME": str(home)} | (env or {}),
+        env=os.environ | {"HOME": str(home)} | WIDE | (env or {}),
         cwd=home,
         capture_output=True,
         text=True,

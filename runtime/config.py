@@ -16,6 +16,8 @@ from runtime.errors import ConfigError, nearest
 from runtime.textfile import parse_toml, read_text
 
 DEFAULT_FILE = "runtime.toml"
+GROUP_LIMIT_VARIABLE = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
+"""The variable that sets `ProcessGroup.start_timeout_s`."""
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from datetime import timedelta
 from typing import TypeVar
 
 from runtime import gpu
-from runtime.config import read_config
+from runtime.config import GROUP_LIMIT_VARIABLE, read_config
 from runtime.errors import RendezvousError, RuntimeFault
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,6 @@ T = TypeVar("T")
 _GPU_BACKEND = "cpu:gloo,cuda:nccl"
 _WARN_AFTER_S = 60.0
 _DESTROY_S = 5.0
-_LIMIT_SETTING = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
 
 _has_begun = threading.Event()
 """Set while `create` runs, and after it has failed."""
@@ -131,7 +130,7 @@ class _Start:
             self._wait_for(steps)
         except TimeoutError:
             raise self._build_error(
-                f"after {self._limit_s:g} s ({_LIMIT_SETTING}) it is still {self._step}"
+                f"after {self._limit_s:g} s ({GROUP_LIMIT_VARIABLE}) it is still {self._step}"
             ) from None
         except RuntimeFault:
             raise

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from runtime.check import workers
-from runtime.check.records import GROUP_LIMIT_SETTING, JobRecord, Result, Step
+from runtime.check.records import JobRecord, Result, Step
+from runtime.config import GROUP_LIMIT_VARIABLE
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.launcher.link import HostsFailed
@@ -30,7 +31,7 @@ _GROUP_STEP_TIMEOUTS = 3
 
 @dataclass(frozen=True)
 class Task:
-    """What the workers of a job do: a function of `workers`, and the steps that it reports."""
+    """Names the function of `workers` that a job runs, and the steps that it reports."""
 
     function: str
     steps: tuple[Step, ...]
@@ -62,7 +63,7 @@ def options_for(
     env = {
         # Without this, NCCL's errors only say to set it.
         "NCCL_DEBUG": os.environ.get("NCCL_DEBUG", "WARN"),
-        GROUP_LIMIT_SETTING: str(_compute_group_limit(step_timeout_s)),
+        GROUP_LIMIT_VARIABLE: str(_compute_group_limit(step_timeout_s)),
     }
     job = JobSpec(_ROLE, {_ROLE: role}, config=pickle.dumps({}), global_env=env)
     return replace(

@@ -9,7 +9,6 @@ from dataclasses import replace
 from functools import partial
 
 from runtime.check.records import (
-    GROUP_LIMIT_SETTING,
     Check,
     Finding,
     HostRecord,
@@ -19,6 +18,7 @@ from runtime.check.records import (
     Step,
     Survey,
 )
+from runtime.config import GROUP_LIMIT_VARIABLE
 
 _SLOW_SHARE = 0.5
 """A host whose all-reduce has less than this share of the median bandwidth is pointed out."""
@@ -216,7 +216,7 @@ def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "")
 
     text = job.failure or "the workers ended without a result"
     advice = advice or _ADVICE[check]
-    if job.timed_out or GROUP_LIMIT_SETTING in job.failure:
+    if job.timed_out or GROUP_LIMIT_VARIABLE in job.failure:
         advice += _MAYBE_SLOW
     if job.timed_out and Step.GROUP in job.steps:
         text += f": {_where_it_hung(job)}"

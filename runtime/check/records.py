@@ -7,7 +7,6 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any
 
-GROUP_LIMIT_SETTING = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
 _RESULT_MARKER = "runtime-check-result "
 
 
@@ -26,7 +25,7 @@ class Step(StrEnum):
 
 @dataclass(frozen=True)
 class Result:
-    """What one worker reports of one step: values, or an error."""
+    """Holds one worker's report of one step: values, or an error."""
 
     step: str
     host: str
@@ -125,7 +124,7 @@ class JobRecord:
 
 @dataclass(frozen=True)
 class Versions:
-    """What a host says of itself before any job runs. `torch` is "" if it has none."""
+    """Holds the versions that a host reports before any job runs. `torch` is "" if it has none."""
 
     python: str
     torch: str

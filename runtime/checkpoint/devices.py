@@ -18,7 +18,7 @@ from runtime.checkpoint.snapshot import LARGE, is_a, is_tensor, shard_of
 
 @dataclass(frozen=True)
 class Shown:
-    """What the running program has at one place of the state.
+    """Holds the value that the running program has at one place of the state.
 
     `loading` is that of the object which shows it. Without one, only the device counts.
     """

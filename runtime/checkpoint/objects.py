@@ -18,7 +18,7 @@ class Way(NamedTuple):
     """How one object is restored."""
 
     template: Any
-    """What is read in place."""
+    """The part of the state that is read in place."""
     shown: Any
     """The object's present state, by the saved keys. It says on which devices the rest belongs."""
     load: Callable[[Any], object]

@@ -58,7 +58,7 @@ class Reserve(_Entry):
 
     op: ClassVar[str] = "reserve"
     name: str
-    """What messages call the reservation."""
+    """Names the reservation in messages."""
     bundle_counts: list[int]
     gpus_per_bundle: float = 1.0
     use_gpus: bool | None = None

@@ -58,7 +58,7 @@ class _Process:
     asked: Sequence[spawn.ProcessInfo] = ()
     killed_for: str = ""
     dismissed: bool = False
-    """Whether it was asked to stop, or killed."""
+    """True once the process has been asked to stop, or killed."""
     seen: float = 0.0
     """Wall clock when its end was seen."""
 

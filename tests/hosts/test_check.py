@@ -21,8 +21,7 @@ def check(hosts, folder, *words, env=None):
 
 def assert_nothing_is_left(hosts, home):
     hosts.assert_empty(within=30)
-    for host in hosts.names:
-        assert list(hosts.path(host, "/tmp").glob("runtime-*/*")) == []
+    assert hosts.list_job_folders() == set()
     assert not (home / ".runtime").exists()
 
 

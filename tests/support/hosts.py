@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from runtime.processes.jobdir import remove_job_dir
 from tests.support import processes
 from tests.support.job import ROOT
 from tests.support.needs import need, need_root
@@ -187,6 +188,12 @@ class Hosts:
         """Return the path by which a test reaches a file of a host, in its /tmp for example."""
         return self._hosts[host].locate(path)
 
+    def list_job_folders(self) -> set[Path]:
+        """Return the folders in which jobs keep their sockets, on all hosts."""
+        return {
+            folder for host in self.names for folder in self.path(host, "/tmp").glob("runtime-*/*")
+        }
+
     def assert_empty(self, within: float = 5.0) -> None:
         """Fail unless all hosts are without processes of ours `within` seconds from now."""
         deadline = time.monotonic() + within
@@ -233,8 +240,14 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 def hosts(testbed: Hosts) -> Iterator[Hosts]:
     """Provide the hosts as they were when the test run began."""
     before = testbed.list_all_pids()
+    folders_before = {folder.name for folder in testbed.list_job_folders()}
     yield testbed
     # Processes of a failed test would make the next tests fail too, and its own second run.
     unfinished = testbed.kill_unfinished(besides=before)
     testbed.restore()
+    # A host that loses its power keeps its job's folder, and a later test would be blamed for it.
+    # Names are compared, since the path to a host's files changes when the host boots again.
+    for folder in testbed.list_job_folders():
+        if folder.name not in folders_before:
+            remove_job_dir(str(folder))
     assert not unfinished, "the test left these running"

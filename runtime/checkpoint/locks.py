@@ -1,0 +1,67 @@
+"""Lock a checkpoint folder for a commit, without depending on the process that holds the lock.
+
+The lock only orders processes that should not save there at the same time anyway. Saves are right
+without it, as they must be on S3. So a holder that is frozen delays a save, but never fails it.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+log = logging.getLogger(__name__)
+
+PATIENCE_S = 5.0
+"""How long another process's commit is waited for. It takes milliseconds unless that is stopped."""
+
+_POLL_S = 0.005
+_HELD = {errno.EWOULDBLOCK, errno.EACCES}
+
+_stuck_folders: set[str] = set()
+"""The folders whose lock this process has waited for in vain, and has not had since."""
+
+
+@contextmanager
+def lock_folder(path: str) -> Iterator[None]:
+    """Hold the lock of a folder, or go on without it if another process does not let go."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        _wait_for_lock(fd, path)
+        yield
+    finally:
+        # Closing is not enough: a child that was forked meanwhile shares the descriptor's lock.
+        with suppress(OSError):
+            fcntl.flock(fd, fcntl.LOCK_UN)
+        os.close(fd)
+
+
+def try_lock(fd: int) -> bool | None:
+    """Take a lock. Return False if another has it, and None if the file system has no locks."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return False if error.errno in _HELD else None
+    return True
+
+
+def _wait_for_lock(fd: int, path: str) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while try_lock(fd) is False:
+        if path in _stuck_folders:
+            return
+        if time.monotonic() >= deadline:
+            log.warning(
+                "%s: going on without the folder's lock, which has been taken for %g s; "
+                "its holder may be stopped, or on a host that is lost",
+                path,
+                PATIENCE_S,
+            )
+            _stuck_folders.add(path)
+            return
+        time.sleep(_POLL_S)
+    _stuck_folders.discard(path)

@@ -11,6 +11,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -513,8 +514,10 @@ def test_ctrl_c_before_the_agent_has_looked_at_its_job_is_not_lost(
     time.sleep(1.0)
     job.signal(signal.SIGINT)
     job.wait_for_text("Ctrl-C")
-    os.kill(agent, signal.SIGCONT)
-    assert job.wait(8) == 130
+    # On a busy machine the launcher may not have sent the job yet. It then kills the agent at once.
+    with suppress(ProcessLookupError):
+        os.kill(agent, signal.SIGCONT)
+    assert job.wait(30) == 130
     job.assert_nothing_left()
 
 

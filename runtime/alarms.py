@@ -1,0 +1,49 @@
+"""A warning for code that limits its time with `signal.alarm` on a thread where Python forbids it.
+
+Graders such as math-verify set a handler for SIGALRM, which raises `ValueError` off the main
+thread. Their callers usually count every error as a wrong answer, so all scores are 0 and nothing
+says why. The error itself stays as it is: other code catches it and rightly goes on without a limit.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]
+import itertools
+import logging
+import signal
+import threading
+from typing import Any
+
+logger = logging.getLogger(__name__)
+
+_set_handler = _signal.signal
+_failures = itertools.count(1)
+
+
+def warn_off_main_thread() -> None:
+    """From now on, warn when a thread of this process fails to set a handler for SIGALRM."""
+    # `signal.signal` looks this name up at each call, so `from signal import signal` is seen, too.
+    _signal.signal = _set_handler_or_warn
+
+
+def _set_handler_or_warn(number: int, handler: Any, /) -> Any:
+    try:
+        return _set_handler(number, handler)
+    except ValueError:
+        if number == signal.SIGALRM:
+            _warn(next(_failures))
+        raise
+
+
+def _warn(failures: int) -> None:
+    """Log the first failure, the 10th, the 100th and so on."""
+    if str(failures).rstrip("0") != "1":
+        return
+    logger.warning(
+        "signal.alarm cannot be used on the thread %r (failure %d), so a grader that catches the "
+        "ValueError scores right answers as wrong. Call it on a main thread: in a plain method of "
+        "a worker, or in an operator or a plain service with concurrency=1 of an Environment. Or "
+        "switch its time limit off: math-verify takes parsing_timeout=None and timeout_seconds=None",
+        threading.current_thread().name,
+        failures,
+    )

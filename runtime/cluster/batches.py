@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from copy import copy, deepcopy
+from copy import copy
 from difflib import get_close_matches
-from functools import cache, reduce
+from functools import cache
 from itertools import accumulate, chain, pairwise
 from typing import Any, Self
 
@@ -14,7 +14,19 @@ import numpy as np
 import torch
 
 from runtime.cluster import packing
-from runtime.errors import MisuseError
+from runtime.cluster.columns import (
+    Joiner,
+    copy_objects,
+    count_rows,
+    is_pandas,
+    is_tensordict,
+    move,
+    require_same_columns,
+    split_into_columns,
+    take_rows,
+    truncate,
+)
+from runtime.errors import MisuseError, nearest
 from runtime.given import whole
 
 log = logging.getLogger(__name__)
@@ -32,7 +44,9 @@ _ALGORITHMS = (
 
 
 class BatchedDataDict(dict[str, Any]):
-    """A dict of tensors, arrays and lists, whose first dimension is the row. Methods give a new one unless they say otherwise.
+    """A dict of columns, whose first dimension is the row: tensors, arrays, lists, pandas columns
+    and TensorDicts. It can be made of a TensorDict, a DataFrame or a tokenizer's result. Methods give
+    a new one unless they say otherwise.
 
     A shard for dynamic batching or packing has `micro_batch_indices` and `micro_batch_lengths`, each a list for each global batch."""
 
@@ -42,38 +56,42 @@ class BatchedDataDict(dict[str, Any]):
     """None in a packed shard."""
 
     def __init__(self, data: Mapping[str, Any] | None = None, **columns: Any) -> None:
-        super().__init__(data or {}, **columns)
+        given = {} if data is None else split_into_columns(data)
+        super().__init__(given, **columns)
 
     @property
     def size(self) -> int:
         """The number of rows. Raises `MisuseError` if the columns differ in that."""
-        sizes = {
-            key: len(value)
-            if isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0
-            else -1
-            for key, value in self.items()
-        }
-        if len(set(sizes.values())) > 1 or -1 in sizes.values():
+        sizes = {key: count_rows(column) for key, column in self.items()}
+        distinct = set(sizes.values())
+        if len(distinct) > 1 or None in distinct:
             found = ", ".join(
-                f"{key} has {size if size >= 0 else 'no'}" for key, size in sizes.items()
+                f"{key} has {'no' if size is None else size}" for key, size in sizes.items()
             )
             raise MisuseError(
                 f"all columns must be tensors, arrays or lists with one number of rows: {found} rows"
             )
-        return max(sizes.values(), default=0)
+        return next(iter(distinct), None) or 0
 
     @classmethod
     def from_batches(
         cls, batches: Iterable[Mapping[str, Any]], pad_value_dict: Mapping[str, Any] | None = None
     ) -> Self:
-        """The rows of all, in their order. Tensors and arrays are padded at the end, with 0 or the key's pad value."""
-        some = [batch for batch in batches if len(batch)]
-        keys, pads = some[0].keys() if some else (), pad_value_dict or {}
-        for batch in some:
-            if odd := set(batch) ^ set(keys):
-                raise MisuseError(f"only some of the batches have {sorted(odd)}")
-        columns = {key: [batch[key] for batch in some] for key in keys}
-        return cls({key: _joined(key, parts, pads.get(key, 0)) for key, parts in columns.items()})
+        """Join the rows of all batches, in their order. Tensors and arrays of numbers are padded
+        at the end, with 0 or the key's pad value. A batch without rows may lack columns."""
+        tables = [split_into_columns(batch) for batch in batches]
+        keys = _find_shared_keys(tables)
+        pad_values = pad_value_dict or {}
+        joiner = Joiner(pad_values)
+        joined = cls()
+        for key in keys:
+            joined[key] = joiner.join((key,), [table[key] for table in tables if key in table])
+
+        # Pad values often come from a larger config, so an unknown one is no error.
+        if joiner.padded_with_zero:
+            for key in pad_values.keys() - joiner.known_keys:
+                _warn_of_unused_pad_value(key, tuple(joiner.padded_with_zero))
+        return joined
 
     def get_dict(self) -> dict[str, Any]:
         """As a plain dict."""
@@ -86,7 +104,7 @@ class BatchedDataDict(dict[str, Any]):
     def slice(self, start: int, end: int) -> Self:
         """These rows; tensors are views."""
         rows = range(self.size)[start:end]
-        return type(self)({key: value[rows.start : rows.stop] for key, value in self.items()})
+        return self._take(slice(rows.start, rows.stop))
 
     def select_indices(self, indices: Any) -> Self:
         """The rows of a list or tensor of numbers, or of a mask."""
@@ -97,12 +115,10 @@ class BatchedDataDict(dict[str, Any]):
             rows = np.arange(self.size)[indices].tolist()
         except IndexError as error:
             raise MisuseError(f"select_indices: {error}") from None
-        return type(self)(
-            {
-                key: value[rows] if hasattr(value, "ndim") else [value[row] for row in rows]
-                for key, value in self.items()
-            }
-        )
+        return self._take(rows)
+
+    def _take(self, rows: Any) -> Self:
+        return type(self)({key: take_rows(column, rows) for key, column in self.items()})
 
     def chunk(self, rank: int, chunks: int) -> Self:
         """One of so many equal parts."""
@@ -115,11 +131,8 @@ class BatchedDataDict(dict[str, Any]):
     def repeat_interleave(self, repeats: int) -> Self:
         """Each row so many times. Items of lists and object arrays are copied, so that each can be changed by itself."""
         made = self.select_indices(np.arange(self.size).repeat(whole("repeats", repeats, 0)))
-        for key, value in made.items():
-            if isinstance(value, list):
-                made[key] = [deepcopy(item) for item in value]
-            elif isinstance(value, np.ndarray) and value.dtype == object:
-                made[key] = np.frompyfunc(deepcopy, 1, 1)(value)
+        for key, column in made.items():
+            made[key] = copy_objects(column)
         return made
 
     def reorder_data(self, indices: Any) -> Self:
@@ -140,10 +153,13 @@ class BatchedDataDict(dict[str, Any]):
         allow_uneven_shards: bool = False,
         dynamic_batching_args: Mapping[str, Any] | None = None,
         sequence_packing_args: Mapping[str, Any] | None = None,
+        *,
+        return_order: bool = False,
     ) -> Any:
         """Each shard gets its part of each global batch of `batch_size` (None: all rows).
 
-        With dynamic batching or packing it gives `(shards, order)`, and all shards have equally many micro-batches. Both take
+        With `return_order` it gives `(shards, order)`, for `reorder_data` after the shards are joined.
+        With dynamic batching or packing it always does, and all shards have equally many micro-batches. Both take
         `max_tokens_per_microbatch`, `input_lengths_key` and `input_key`; the first `sequence_length_round`, the second
         `sequence_length_pad_multiple` and `algorithm`."""
         shards, total = whole("shards", shards, 1), self.size
@@ -160,9 +176,13 @@ class BatchedDataDict(dict[str, Any]):
         if sequence_packing_args is not None:
             return self._by_tokens(batches, shards, sequence_packing_args, packs=True)
         parts = [np.array_split(rows, shards) for rows in batches]
-        return [
-            self.select_indices(chain(*(some[shard] for some in parts))) for shard in range(shards)
+        rows_by_shard = [
+            [int(row) for part in parts for row in part[shard]] for shard in range(shards)
         ]
+        found = [self.select_indices(rows) for rows in rows_by_shard]
+        if return_order:
+            return found, list(chain(*rows_by_shard))
+        return found
 
     def _by_tokens(
         self, batches: list[range], shards: int, settings: Mapping[str, Any], *, packs: bool
@@ -225,16 +245,12 @@ class BatchedDataDict(dict[str, Any]):
             raise MisuseError(
                 "padded, the micro-batches of sequence packing exceed their limit: use make_microbatch_iterator_for_packable_sequences"
             )
-        widths = {
-            key: value.shape[sequence_dim]
-            for key, value in self.items()
-            if getattr(value, "ndim", 0) > sequence_dim
-        }
-        keys = [key for key, width in widths.items() if width == widths.get(self._input_key)]
         whole_rows = self.make_microbatch_iterator_for_packable_sequences()
+        shape = getattr(self.get(self._input_key), "shape", ())
         for micro, length in zip(whole_rows, self._lengths(), strict=True):
-            wide = BatchedDataDict({key: micro[key] for key in keys})
-            micro.update(wide.truncate_tensors(sequence_dim, length))
+            if len(shape) > sequence_dim:
+                for key, column in micro.items():
+                    micro[key] = truncate(column, sequence_dim, length, shape[sequence_dim])
             yield micro
 
     def make_microbatch_iterator_for_packable_sequences(self) -> Iterator[Self]:
@@ -265,16 +281,14 @@ class BatchedDataDict(dict[str, Any]):
     def truncate_tensors(self, dim: int, truncated_len: int) -> Self:
         """In place: cut all that have this dimension."""
         dim, length = whole("dim", dim, 0), whole("truncated_len", truncated_len, 0)
-        for key, value in self.items():
-            if getattr(value, "ndim", 0) > dim:
-                self[key] = value[*[np.s_[:]] * dim, :length]
+        for key, column in self.items():
+            self[key] = truncate(column, dim, length)
         return self
 
     def to(self, device: Any) -> Self:
-        """In place: move the tensors."""
-        for key, value in self.items():
-            if isinstance(value, torch.Tensor):
-                self[key] = value.to(device)
+        """In place: move the tensors, also those in lists, dicts and TensorDicts."""
+        for key, column in self.items():
+            self[key] = move(column, device)
         return self
 
     def to_device(self, device: Any) -> Self:
@@ -284,17 +298,42 @@ class BatchedDataDict(dict[str, Any]):
     def all_gather(self, group: Any = None) -> Self:
         """In all ranks of a process group: the rows of all, as `from_batches` joins them."""
         found: list[Any] = [None] * torch.distributed.get_world_size(group)
-        # Pickle would take the whole storage of a view.
-        own = {
-            key: value.detach().to("cpu", copy=True) if isinstance(value, torch.Tensor) else value
-            for key, value in self.items()
-        }
+        own = {key: _copy_to_cpu(column) for key, column in self.items()}
         torch.distributed.all_gather_object(found, own, group)
         made = self.from_batches(found)
-        for key, value in self.items():
-            if isinstance(value, torch.Tensor):
-                made[key] = made[key].to(value.device)
+        for key, column in self.items():
+            has_device = isinstance(column, torch.Tensor) or is_tensordict(column)
+            if has_device and column.device is not None and key in made:
+                made[key] = move(made[key], column.device)
         return made
+
+
+def _copy_to_cpu(column: Any) -> Any:
+    """Copy only the column's own rows: pickle would take the whole storage of a view."""
+    if isinstance(column, torch.Tensor):
+        return column.detach().to("cpu", copy=True)
+    if is_tensordict(column):
+        return column.apply(_copy_to_cpu, device="cpu")
+    return column
+
+
+def _find_shared_keys(tables: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the columns of the batches that have rows, which must all have the same."""
+    with_rows = [
+        table for table in tables if any(count_rows(column) != 0 for column in table.values())
+    ]
+    require_same_columns(with_rows)
+    return list(dict.fromkeys(chain(*(with_rows or tables))))
+
+
+@cache
+def _warn_of_unused_pad_value(key: Any, padded: tuple[str, ...]) -> None:
+    log.warning(
+        "pad_value_dict has %r, which is no column%s; padded with 0: %s",
+        key,
+        nearest(str(key), padded, quoted=True),
+        ", ".join(padded),
+    )
 
 
 def _refuse_misspelt(given: Iterable[str]) -> None:
@@ -319,7 +358,10 @@ def _limits(
         raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_ALGORITHMS)}")
     key = _PAD if packs else _ROUND
     unit, budget = whole(key, settings.get(key, 1), 1), whole(_BUDGET, settings[_BUDGET], 1)
-    exact = torch.as_tensor(batch[settings[_LENGTHS]]).flatten().tolist()
+    column = batch[settings[_LENGTHS]]
+    if is_pandas(column):  # torch would read it by label
+        column = column.to_numpy().tolist()
+    exact = torch.as_tensor(column).flatten().tolist()
     lengths = [int(length + -length % unit) for length in exact]
     if len(lengths) != batch.size:
         raise MisuseError(f"{settings[_LENGTHS]!r} must have one length for each row")
@@ -346,28 +388,3 @@ def _warn_of_padding(key: str) -> None:
         "%r has more than padding behind its rows' lengths, and dynamic batching cuts that off: pad on the right",
         key,
     )
-
-
-def _joined(key: str, parts: list[Any], pad: Any) -> Any:
-    """A single number or text is one row."""
-    if not any(isinstance(part, torch.Tensor | np.ndarray) for part in parts):
-        return [
-            row for part in parts for row in (part if isinstance(part, list | tuple) else [part])
-        ]
-    parts = [part[None] if getattr(part, "ndim", 1) == 0 else part for part in parts]
-    parts = [part for part in parts if not hasattr(part, "__len__") or len(part)] or parts[:1]
-    if len({(isinstance(part, np.ndarray), getattr(part, "ndim", 0)) for part in parts}) > 1:
-        raise MisuseError(
-            f"{key!r} differs between the batches in its type or its number of dimensions"
-        )
-    if not hasattr(parts[0], "shape"):  # all tensors were empty
-        return _joined(key, parts, pad)
-    shape = [sum(map(len, parts)), *map(max, zip(*(part.shape[1:] for part in parts), strict=True))]
-    if isinstance(parts[0], np.ndarray):
-        made: Any = np.full(shape, pad, np.result_type(*parts))
-    else:
-        dtype = reduce(torch.promote_types, (part.dtype for part in parts))
-        made = parts[0].new_full(shape, pad, dtype=dtype)
-    for part, start in zip(parts, accumulate(map(len, parts), initial=0), strict=False):
-        made[start : start + len(part), *map(slice, part.shape[1:])] = part
-    return made

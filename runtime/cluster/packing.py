@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 from collections.abc import Sequence
+from itertools import pairwise
 
 from runtime.errors import MisuseError
 
@@ -12,14 +13,29 @@ Micro = list[list[int]]
 
 
 def padded(rows: Sequence[int], lengths: Sequence[int], shards: int, budget: int) -> list[Micro]:
-    """A micro-batch costs its rows times its longest one, so rows of like length go together."""
-    found: list[Micro] = [[] for _ in range(shards)]
-    for number, row in enumerate(sorted(rows, key=lengths.__getitem__)):
-        own = found[number % shards]
-        if not own or (len(own[-1]) + 1) * lengths[row] > budget:
-            own.append([])
-        own[-1].append(row)
-    return [_split(own, max(map(len, found))) for own in found]
+    """Deal the rows to the shards by length. A micro-batch costs its rows times its longest one.
+
+    Shards wait for each other after each micro-batch, so all are cut at the same rows.
+    """
+    by_length = sorted(rows, key=lengths.__getitem__)
+    dealt = [by_length[shard::shards] for shard in range(shards)]
+    found = _cut_together(dealt, lengths, budget)
+    if max(map(len, found)) > min(map(len, dealt)):
+        # A shard with a row less cannot fill so many micro-batches. Cut alone, there may be fewer.
+        found = [_cut_together([own], lengths, budget)[0] for own in dealt]
+    count = max(map(len, found))
+    return [_split(own, count) for own in found]
+
+
+def _cut_together(dealt: list[list[int]], lengths: Sequence[int], budget: int) -> list[Micro]:
+    """Begin a micro-batch in all shards where one of them needs it. Their rows ascend in length."""
+    starts: list[int] = []
+    for place in range(len(dealt[0])):
+        longest = max(lengths[own[place]] for own in dealt if place < len(own))
+        if not starts or (place - starts[-1] + 1) * longest > budget:
+            starts.append(place)
+    bounds = list(pairwise([*starts, len(dealt[0])]))
+    return [[own[start:end] for start, end in bounds if start < len(own)] for own in dealt]
 
 
 def packed(

@@ -46,12 +46,17 @@ def length(name: str, values: Any) -> int:
     return len(values)
 
 
+def _item_at(values: Any, position: int) -> Any:
+    # pandas would take the number for a label.
+    return getattr(values, "iloc", values)[position]
+
+
 def items(data_list: Any, lists: Mapping[str, Any], common: Mapping[str, Any] | None) -> list[Part]:
     """The calls of `run_all_workers_multiple_data`, still without their ranks."""
     common = _common(common, lists)
     if data_list is not None:
         return [
-            Part((), [data_list[n]], {**common, **lists})
+            Part((), [_item_at(data_list, n)], {**common, **lists})
             for n in range(length("data_list", data_list))
         ]
     lengths = {name: length(name, values) for name, values in lists.items()}
@@ -60,7 +65,7 @@ def items(data_list: Any, lists: Mapping[str, Any], common: Mapping[str, Any] | 
             f"give data_list, or keywords that are lists of one length, not {lengths}"
         )
     return [
-        Part((), (), {**common, **{name: values[n] for name, values in lists.items()}})
+        Part((), (), {**common, **{name: _item_at(values, n) for name, values in lists.items()}})
         for n in range(max(lengths.values()))
     ]
 
@@ -93,7 +98,7 @@ def sharded(
                 raise MisuseError(
                     f"{name} has {len(value)} items for axis {axis!r} of size {sharding.get_axis_size(axis)}"
                 )
-            value = value[index]
+            value = _item_at(value, index)
         return None if place is None else value
 
     parts = [

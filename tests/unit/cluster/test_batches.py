@@ -162,3 +162,46 @@ def test_rows_are_not_lost_by_nested_indices_or_old_micro_batches():
     shard.update(shard.repeat_interleave(2))
     with pytest.raises(MisuseError, match="made for 4 rows"):
         shard.make_microbatch_iterator_for_packable_sequences()
+
+
+def test_the_order_of_plain_shards_can_be_undone():
+    shards, order = rows(8).shard_by_batch_size(2, batch_size=4, return_order=True)
+    assert numbers(BatchedDataDict.from_batches(shards).reorder_data(order)) == list(range(8))
+
+
+def test_a_batch_without_rows_may_lack_columns():
+    idle = {"n": [], "other": torch.zeros(0)}
+    joined = BatchedDataDict.from_batches([idle, rows(2), {}, idle])
+    assert (list(joined), numbers(joined)) == (["n", "array", "log"], [0, 1])
+    assert list(BatchedDataDict.from_batches([idle, {"n": []}])) == ["n", "other"]
+
+
+def test_a_misspelt_pad_value_is_warned_of_where_it_matters(caplog):
+    parts = [{"labels": torch.ones(1, width)} for width in (1, 2)]
+    BatchedDataDict.from_batches(parts, {"labels": -100, "unused": 1})
+    assert not caplog.records
+    BatchedDataDict.from_batches(parts, {"lables": -100})
+    assert "'lables', which is no column (did you mean 'labels'?)" in caplog.text
+
+
+@pytest.mark.parametrize("dtype", [object, str])
+def test_rows_of_objects_and_text_are_padded_only_with_a_given_value(dtype):
+    parts = [{"turns": np.array(turns, dtype)} for turns in ([["a"], ["b"]], [["c", "d"]])]
+    assert BatchedDataDict.from_batches(parts)["turns"].tolist() == [["a"], ["b"], ["c", "d"]]
+    padded = BatchedDataDict.from_batches(parts, {"turns": "<pad>"})["turns"]
+    assert padded.tolist() == [["a", "<pad>"], ["b", "<pad>"], ["c", "d"]]
+    assert BatchedDataDict.from_batches(parts[:1] * 2)["turns"].shape == (4, 1)
+
+
+def test_ragged_objects_are_joined_with_even_ones():
+    parts = [{"turns": np.array(turns, object)} for turns in ([[1], [2, 3]], [[4], [5]])]
+    assert BatchedDataDict.from_batches(parts)["turns"].tolist() == [[1], [2, 3], [4], [5]]
+
+
+def test_tensors_in_lists_are_moved_and_the_source_is_left_alone():
+    source = BatchedDataDict(log=[[{"ids": torch.ones(2), "pair": (1, torch.ones(1))}]], text=["a"])
+    moved = source.to_device("meta")
+    ((turn,),) = moved["log"]
+    assert (turn["ids"].is_meta, turn["pair"][1].is_meta) == (True, True)
+    assert not source["log"][0][0]["ids"].is_meta
+    assert moved["text"] is source["text"]

@@ -89,3 +89,14 @@ def test_rows_that_cannot_keep_the_shards_in_step_are_refused():
         padded(range(3), lengths, 2, BUDGET)
     with pytest.raises(MisuseError, match="too few rows"):
         packed(range(3), lengths, 2, BUDGET, in_order=False)
+
+
+@given(batches())
+def test_padded_shards_are_cut_at_the_same_rows(batch):
+    rows, lengths, shards = batch
+    sizes = [list(map(len, shard)) for shard in padded(rows, lengths, shards, BUDGET)]
+    assert sizes == [sizes[0]] * shards
+
+
+def test_a_shard_with_a_row_less_keeps_in_step():
+    assert padded(range(5), [1, 1, 1, 9, 9], 2, BUDGET) == [[[0, 2], [4]], [[1], [3]]]

@@ -14,6 +14,7 @@ from runtime.launcher import ssh
 from runtime.launcher.link import AgentLink
 from runtime.plan.plan import Host
 from runtime.processes import spawn
+from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import Kind
 from runtime.status import jobs
 from runtime.status.door import Door
@@ -74,7 +75,7 @@ async def _log_in(name: str, way: Way, stack: AsyncExitStack) -> _Answer:
 @asynccontextmanager
 async def _in_time() -> AsyncIterator[None]:
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with timeout_awake(ANSWER_S):
             yield
     except TimeoutError:
         raise RuntimeFault(f"no answer within {ANSWER_S:g} s") from None

@@ -17,6 +17,7 @@ from typing import Any
 from runtime import syscalls
 from runtime.errors import RuntimeFault
 from runtime.processes import spawn
+from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import Channel, Kind
 from runtime.processes.disks import find_log_folder, on_disk
 from runtime.processes.jobdir import door_socket
@@ -64,7 +65,7 @@ class Door:
         if question["op"] == "left":
             return {"left": [(info.pid, info.name) for info in await self._left(question)]}
         try:
-            async with asyncio.timeout(_AGENT_S):
+            async with timeout_awake(_AGENT_S):
                 return await self._from_agent(question)
         except TimeoutError:
             return {"problem": f"the agent of {question['name']} does not answer"}

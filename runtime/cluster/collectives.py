@@ -1,0 +1,61 @@
+"""Counts the collectives that this process has begun, in each of its process groups.
+
+torch numbers them to debug ranks that are out of step, but has no public way to read the number.
+Where a version or a backend of torch lacks the private one, nothing is counted.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from runtime import process_group
+
+Counts = dict[str, int]
+"""By a name for the group and its backend, which is the same in all of its ranks."""
+
+_readers: WeakKeyDictionary[Any, dict[str, Callable[[], int]]] = WeakKeyDictionary()
+
+
+def count_collectives(workers: int) -> Counts | None:
+    """Return the counts, or None if this worker shares no process group with others.
+
+    `workers` is the size of its worker group.
+    """
+    if not process_group.is_member():
+        return None
+    c10d = sys.modules["torch.distributed.distributed_c10d"]
+    try:
+        size = c10d.get_world_size()
+    except (ValueError, RuntimeError):  # It is still joining, or another thread has just left.
+        return {}
+    if size == 1:
+        return None
+    if size < workers:
+        # Several engines have a default group each, and their names do not tell them apart.
+        return {}
+
+    counts = {}
+    with suppress(AttributeError):
+        for group in list(c10d._world.pg_map):
+            readers = _readers.get(group)
+            if readers is None:
+                readers = _readers[group] = _find_readers(group)
+            for name, read in readers.items():
+                counts[name] = read()
+    return counts
+
+
+def _find_readers(group: Any) -> dict[str, Callable[[], int]]:
+    """Return a function that reads the count, for each backend of `group` that has one."""
+    readers = {}
+    for device in group._device_types:
+        with suppress(AttributeError, RuntimeError):
+            backend = group._get_backend(device)
+            read = backend._get_sequence_number_for_group
+            read()
+            readers[f"{group.group_name}:{backend.name()}"] = read
+    return readers

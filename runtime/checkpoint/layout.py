@@ -36,6 +36,7 @@ _NAME = re.compile(
     r"(?P<suffix>|\.gz|\.zst|\.lz4)"
 )
 _DIGEST_LINE = re.compile(r"(?P<digest>[0-9a-f]{64})  (?P<name>.+)")
+_GENERATION_LINE = re.compile(rb"^# generation ([0-9]+)$", re.MULTILINE)
 _SERIES = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
@@ -68,9 +69,21 @@ def parse(name: str) -> Piece | None:
     )
 
 
-def digest_text(name: str, digests: tuple[str, ...]) -> bytes:
-    """The content of a digest file. Two digests while a file is replaced: either of them is right."""
-    return "".join(f"{digest}  {name}\n" for digest in digests).encode()
+def digest_text(name: str, digests: tuple[str, ...], generation: int = 0) -> bytes:
+    """Return the content of a digest file. While a file is replaced, either of two digests is right.
+
+    The generation (`retention.py`) is a comment for `sha256sum`, and is left out while it is 0.
+    """
+    lines = [f"{digest}  {name}\n" for digest in digests]
+    if generation:
+        lines.append(f"# generation {generation}\n")
+    return "".join(lines).encode()
+
+
+def read_generation(text: bytes) -> int | None:
+    """Return the generation that a digest file records, if any."""
+    found = _GENERATION_LINE.search(text)
+    return int(found[1]) if found else None
 
 
 def read_digests(name: str, text: bytes) -> tuple[str, ...]:

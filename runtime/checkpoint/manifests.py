@@ -1,29 +1,36 @@
 """The saved states in one store: which steps there are, how one is committed, what is deleted.
 
-The parts of a save lie in a folder with a name of its own. The manifest is written after them and removed before them,
-and without it the step does not exist. So no lock is needed, as long as one job at a time saves here, which knows its saves. All calls block,
-and raise `OSError` for what the store says.
+The parts of a save lie in a folder with a name of its own. The manifest is written after them and
+removed before them, and without it the step does not exist. So the store's lock is not needed, as
+long as one job at a time saves here. All calls block, and raise `OSError` for what the store says.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import cache, partial
 from hashlib import sha256
 from typing import Any
 
+from runtime.checkpoint import retention
 from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.layout import MANIFEST, PARTS, manifest_name, part_name
-from runtime.checkpoint.store import Store, put
+from runtime.checkpoint.store import Folder, Store
 from runtime.errors import CheckpointCorrupt, CheckpointError
 
 log = logging.getLogger(__name__)
 
 FORMAT = 2
 _WRAPPING = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
+_GENERATION = re.compile(rb'\n\{"format": \d+, "generation": (\d+),')
+_HEAD_BYTES = 256
+"""The generation lies within so many bytes. A whole manifest of many ranks has megabytes."""
+_REQUESTS_AT_ONCE = 16
 
 
 def steps(store: Store) -> list[int]:
@@ -60,47 +67,96 @@ def part_sizes(manifest: Mapping[str, Any]) -> Counter[str]:
 
 
 def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -> int:
-    """Make a step exist whose parts are durable, in place of an earlier one of its number. Gives how many have expired.
+    """Make a step exist whose parts are durable, and return how many steps have expired.
 
-    After a `CheckpointError` there is no manifest; after an `OSError` that is not known."""
-    step, parts, sizes = manifest["step"], store.below(manifest["folder"]), part_sizes(manifest)
+    It replaces an earlier step of its number. After a `CheckpointError` there is no new manifest;
+    after an `OSError` that is not known.
+    """
+    step = manifest["step"]
+    generations = _read_generations(store)
+    generation = retention.choose_generation(step, generations)
+    _publish(store, {"generation": generation, **manifest})
+    generations[step] = generation
+
+    highest = max(generations)
+    if highest > step:
+        log.warning(
+            f"step {step} is saved, but restore() takes the highest: "
+            f"`peer-runtime ckpt rm {store.path} {highest}` removes that"
+        )
+
+    expired: list[int] = []
+    if keep_last_n is not None:
+        with only_tidying(store):
+            is_good = cache(lambda known: known == step or _is_good(store, known))
+            expired = retention.choose_expired(step, generations, keep_last_n, is_good)
+            for known in expired:
+                store.remove(manifest_name(known))
+    clear_away(store, lambda other: other in (step, *expired))
+    return len(expired)
+
+
+def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
+    """Write a manifest, unless its parts are gone."""
+    name = manifest_name(manifest["step"])
     text = _wrapped(json.dumps({"format": FORMAT, **manifest}).encode())
+    # A writer may freeze here, and wake when its successor has cleared its parts away and saved
+    # the step anew. What was staged among the parts is gone then too, and replaces nothing.
+    staging = store.below(manifest["folder"]) if isinstance(store, Folder) else store
+    with store.locked():
+        _check_parts(store, manifest)
+        with staging.staged(name, [text]) as staged:
+            store.publish(staged, name)
+    try:
+        # Without the lock, another job may have cleared the parts away just now.
+        _check_parts(store, manifest)
+    except CheckpointError:
+        if not _is_unnamed(store, manifest["step"], manifest["folder"]):
+            store.remove(name)
+        raise
+
+
+def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
+    """Raise `CheckpointError` unless this host sees all that the ranks have written."""
+    parts = store.below(manifest["folder"])
+    sizes = part_sizes(manifest)
 
     def check(name: str) -> None:
         with suppress(FileNotFoundError):
             if parts.stat(name).size >= sizes[name]:
                 return
         raise CheckpointError(
-            f"{parts.path}/{name} was written, but cannot be seen from here. All hosts need the same file system or "
-            "S3, and no other job may save on this path"
+            f"{parts.path}/{name} was written, but cannot be seen from here. All hosts need the "
+            "same file system or S3, and no other job may save on this path"
         )
 
-    with store.locked():
-        list(side_by_side(check, sizes, 16))
-        put(store, manifest_name(step), [text])
-    try:  # where there are no locks, another job may have cleared the parts away just now
-        list(side_by_side(check, sizes, 16))
+    list(side_by_side(check, sizes, _REQUESTS_AT_ONCE))
+
+
+def _read_generations(store: Store) -> dict[int, int | None]:
+    committed = steps(store)
+    found = side_by_side(partial(_read_generation, store), committed, _REQUESTS_AT_ONCE)
+    return dict(zip(committed, found, strict=True))
+
+
+def _read_generation(store: Store, step: int) -> int | None:
+    try:
+        head = store.read(manifest_name(step), 0, _HEAD_BYTES)
+    except OSError:
+        return None  # An old manifest that cannot be read must not fail a new save.
+    found = _GENERATION.search(head)
+    return int(found[1]) if found else None
+
+
+def _is_good(store: Store, step: int) -> bool:
+    """Tell whether a step may count for `keep_last_n`. Its tensors' bytes are not read."""
+    try:
+        read(store, step)
+    except (FileNotFoundError, PermissionError, CheckpointCorrupt):
+        return False
     except CheckpointError:
-        store.remove(manifest_name(step))
-        raise
-    expired: list[int] = []
-    with only_tidying(store):
-        committed = steps(store)
-        highest = max(committed, default=step)
-        if highest > step:
-            log.warning(
-                f"step {step} is saved, but restore() takes the highest: `peer-runtime ckpt rm {store.path} {highest}` removes that"
-            )
-        if keep_last_n is not None:
-            by_time = sorted(
-                committed,
-                key=lambda known: (known == step, store.stat(manifest_name(known)).modified_s),
-            )
-            expired = [known for known in by_time[:-keep_last_n] if known != highest]
-        for known in expired:
-            store.remove(manifest_name(known))
-    clear_away(store, lambda other: other in (step, *expired))
-    return len(expired)
+        pass  # A later version of this package has saved it, and can read it.
+    return True
 
 
 def delete(store: Store, step: int) -> None:

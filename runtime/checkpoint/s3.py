@@ -165,7 +165,9 @@ class Bucket:
         raise OSError(errno.EIO, why)
 
     @contextmanager
-    def staged(self, name: str, parts: Iterable[bytes | memoryview]) -> Iterator[Staged]:
+    def staged(
+        self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
+    ) -> Iterator[Staged]:
         key, mark, bodies = self._prefix + name, {"upload": secrets.token_hex(8)}, _bodies(parts)
         head = list(islice(bodies, 2))
         if len(head) < 2:

@@ -18,14 +18,25 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
+from runtime.checkpoint import retention
 from runtime.checkpoint.compress import expand, pieces
-from runtime.checkpoint.layout import DIGEST_SUFFIX, Piece, digest_text, parse, read_digests
+from runtime.checkpoint.lane import side_by_side
+from runtime.checkpoint.layout import (
+    DIGEST_SUFFIX,
+    Piece,
+    digest_text,
+    parse,
+    read_digests,
+    read_generation,
+)
 from runtime.checkpoint.manifests import only_tidying
 from runtime.checkpoint.paths import role_folder
 from runtime.checkpoint.store import Staged, Store, is_old, put
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError
 
 log = logging.getLogger(__name__)
+
+_READS_AT_ONCE = 16
 
 
 class Committed(NamedTuple):
@@ -81,13 +92,10 @@ class Series:
                     self._remove_own(step)
                     return Committed(0, self._tidy(step))
             digest = hashlib.sha256()
-            with (
-                self._folder.staged(
-                    piece.name, _hashed(pieces(data, self._compression), digest.update)
-                ) as staged,
-                self._folder.locked(),
-            ):
-                stored = self._publish(piece, staged, digest.hexdigest())
+            parts = _hashed(pieces(data, self._compression), digest.update)
+            generation = self._choose_generation(step)
+            with self._folder.staged(piece.name, parts, len(data)) as staged, self._folder.locked():
+                stored = self._publish(piece, staged, digest.hexdigest(), generation)
                 return Committed(stored, self._tidy(step))
 
     def fetch(self, step: int) -> bytes:
@@ -157,6 +165,30 @@ class Series:
         except FileNotFoundError:
             return ()
 
+    def _read_generations(self) -> dict[Piece, int | None]:
+        """Return the generations of the files that this rank sees, but for those put there by hand."""
+
+        def read_digest_file(piece: Piece) -> bytes:
+            try:
+                return self._folder.read(piece.digest_name)
+            except OSError:
+                return b""  # An old file that cannot be read must not fail a new save.
+
+        seen = [piece for piece in self._pieces() if self._is_seen(piece)]
+        texts = side_by_side(read_digest_file, seen, _READS_AT_ONCE)
+        return {
+            piece: read_generation(text)
+            for piece, text in zip(seen, texts, strict=True)
+            if read_digests(piece.name, text)
+        }
+
+    def _choose_generation(self, step: int) -> int:
+        """Follow rank 0 into a new generation. That it is some steps ahead begins none."""
+        seen = self._read_generations()
+        own = {piece.step: seen[piece] for piece in seen if piece.rank == self._rank}
+        latest = max((generation or 0 for generation in seen.values()), default=0)
+        return max(latest, retention.choose_generation(step, own))
+
     def _checked(self, piece: Piece) -> bytes:
         """The file's bytes, once they agree with its digest."""
         stored = self._folder.read(piece.name)
@@ -183,13 +215,17 @@ class Series:
 
     # Changing it; the caller holds the folder's lock
 
-    def _publish(self, piece: Piece, staged: Staged, digest: str) -> int:
-        """The bytes that were stored: none where rank 0 has committed the same in the meantime."""
+    def _publish(self, piece: Piece, staged: Staged, digest: str, generation: int) -> int:
+        """Return how many bytes were stored: none where rank 0 has committed the same meanwhile."""
         if self._equals_rank_zero(piece, digest):
             self._remove_own(piece.step)
             return 0
+
+        def allow(*digests: str) -> None:
+            put(self._folder, piece.digest_name, [digest_text(piece.name, digests, generation)])
+
         before = self._content_before(piece)
-        put(self._folder, piece.digest_name, [digest_text(piece.name, (digest, *before))])
+        allow(digest, *before)
         try:
             self._folder.publish(staged, piece.name)
         except OSError:
@@ -199,17 +235,24 @@ class Series:
                     self._remove(piece)
             raise
         with only_tidying(self._folder):
-            if before:
-                put(self._folder, piece.digest_name, [digest_text(piece.name, (digest,))])
+            # If this process was frozen, its successor may have saved the step meanwhile.
+            was_overtaken = digest not in self._digests(piece)
+            if was_overtaken and self._hash(piece) != digest:
+                return staged.size
+            if before or was_overtaken:
+                allow(digest)
             self._collapse_into(piece, digest)
         return staged.size
+
+    def _hash(self, piece: Piece) -> str:
+        return hashlib.sha256(self._folder.read(piece.name)).hexdigest()
 
     def _content_before(self, piece: Piece) -> tuple[str, ...]:
         """Digests of what the name holds now, so that a crash before the rename leaves it valid."""
         if piece not in self._pieces():
             return ()
         known = self._digests(piece)
-        return known or (hashlib.sha256(self._folder.read(piece.name)).hexdigest(),)
+        return known or (self._hash(piece),)
 
     def _collapse_into(self, piece: Piece, digest: str) -> None:
         """Remove what `piece` stands for now: the same rank and step in another compression, and, for
@@ -270,23 +313,18 @@ class Series:
                 self._folder.remove(checkpoint + DIGEST_SUFFIX)
 
     def _expire(self, step: int) -> list[int]:
-        """The newest step there is and the one just committed stay in any case."""
+        """Remove this rank's files of the steps that need not stay, and return those steps."""
         if self._keep_last_n is None:
             return []
-        seen = [piece for piece in self._pieces() if self._is_seen(piece)]
-        committed: dict[int, float] = {}
-        for piece in seen:
-            if self._digests(piece):
-                at = max(committed.get(piece.step, 0), self._committed_at(piece))
-                committed[piece.step] = at
-        in_order = sorted(committed, key=lambda known: (committed[known], known))
-        stay = {step, *in_order[-self._keep_last_n :]}
-        stay.add(max(committed, default=step))
-        expired = [piece for piece in seen if piece.rank == self._rank and piece.step not in stay]
-        for piece in expired:
-            if piece.step in committed:
-                self._remove(piece)
-        return sorted({piece.step for piece in expired if piece.step in committed})
+        seen = self._read_generations()
+        # Where rank 0 and this rank both have a step, the later generation counts.
+        oldest_first = sorted(seen, key=lambda piece: seen[piece] or 0)
+        generations = {piece.step: seen[piece] for piece in oldest_first}
+        expired = retention.choose_expired(step, generations, self._keep_last_n)
+        own = [piece for piece in seen if piece.rank == self._rank and piece.step in expired]
+        for piece in own:
+            self._remove(piece)
+        return sorted({piece.step for piece in own})
 
     # Errors
 

@@ -51,12 +51,28 @@ class Shelf:
         return sorted({*self.series.steps(), *self.states()})
 
     def load(self, step: int | None) -> bytes:
-        """None: the newest that is whole."""
+        """Return the bytes of a step, or with None those of the newest that is whole."""
+        if step == 0:
+            self._warn_of_later_steps()
         with suppress(FileNotFoundError):
             if step is not None:
                 return self.series.fetch(step)
             return _newest(self.series.steps(), self.series.fetch)
         raise self._missing(step, self.states(), "a state, by save(): read it with restore()")
+
+    def _warn_of_later_steps(self) -> None:
+        """Warn a program that takes step 0 for "the latest", and would train from the start again.
+
+        An error alone would not do, since programs take `FileNotFoundError` for their first run.
+        """
+        newest = max(self.series.steps(), default=0)
+        if newest > 0:
+            log.warning(
+                "load(step=0) asks for step 0, but %s has steps up to %d: "
+                "to go on from the newest, call load_latest()",
+                self.path,
+                newest,
+            )
 
     def restore(self, target: Any, step: int | None, rank: int, world: int) -> Any:
         from runtime.checkpoint.restoring import Restoring  # and numpy

@@ -8,13 +8,11 @@ writer's. Locks may not reach other hosts, so the name says which host writes, a
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import logging
 import os
 import re
 import secrets
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
@@ -23,19 +21,14 @@ from typing import Any, NamedTuple, Protocol
 
 from runtime.checkpoint.compress import PIECE_BYTES
 from runtime.checkpoint.files import Files
-from runtime.errors import CheckpointError
+from runtime.checkpoint.locks import lock_folder, try_lock
 
 log = logging.getLogger(__name__)
-
-LOCK_LIMIT_S = 60.0
-"""How long another writer's commit is waited for: it takes milliseconds unless that process is stopped."""
 
 ABANDONED_S = 3600.0
 """What another host or rank has not touched for so long is a leftover."""
 
-_LOCK_POLL_S = 0.005
 TEMPORARY = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
-_HELD = {errno.EWOULDBLOCK, errno.EACCES}
 _CREATE_ATTEMPTS = 8
 
 
@@ -86,9 +79,12 @@ class Store(Protocol):
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes: ...
 
     def staged(
-        self, name: str, parts: Iterable[bytes | memoryview]
+        self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
     ) -> AbstractContextManager[Staged]:
-        """Write bytes that nobody sees yet. They are gone at the end unless they were published."""
+        """Write bytes that nobody sees yet. They are gone at the end unless they were published.
+
+        `size_hint` is about the size of all `parts`, which S3 must know if they come one by one.
+        """
 
     def publish(self, staged: Staged, name: str, *, replace: bool = True) -> None:
         """Give them their name, durably. Without `replace`, a name that is taken is a `FileExistsError`."""
@@ -185,7 +181,9 @@ class Folder:
             self._files.sync_directory(os.path.dirname(path))
 
     @contextmanager
-    def staged(self, name: str, parts: Iterable[bytes | memoryview]) -> Iterator[Staged]:
+    def staged(
+        self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
+    ) -> Iterator[Staged]:
         """Write `parts` durably under a temporary name; gone at the end unless it was published."""
         fd, path = self._create_temporary(name)
         try:
@@ -222,18 +220,8 @@ class Folder:
     def sync(self) -> None:
         self._files.sync_directory(self.path)
 
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Alone among all who change names in this folder. `CheckpointError` after a minute of waiting."""
-        fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            self._wait_for_lock(fd)
-            yield
-        finally:
-            # Closing is not enough: a child that was forked meanwhile has the descriptor, too, and with it the lock.
-            with suppress(OSError):
-                fcntl.flock(fd, fcntl.LOCK_UN)
-            os.close(fd)
+    def locked(self) -> AbstractContextManager[None]:
+        return lock_folder(self.path)
 
     def sweep(self, is_own: object = None) -> list[str]:
         """Remove what dead writers left under temporary names; the names removed."""
@@ -251,7 +239,7 @@ class Folder:
             path = self._at(f".{name}.{host_mark()}{secrets.token_hex(3)}.tmp")
             fd = self._files.create(path)
             # Until the lock is ours a sweeper may take the file for abandoned: then it has no name now.
-            if _try_lock(fd) is not False and os.fstat(fd).st_nlink > 0:
+            if try_lock(fd) is not False and os.fstat(fd).st_nlink > 0:
                 return fd, path
             os.close(fd)
         raise OSError(errno.EAGAIN, "temporary files are swept away as they are made", self.path)
@@ -267,23 +255,13 @@ class Folder:
         self._files.fsync(fd)
         return offset
 
-    def _wait_for_lock(self, fd: int) -> None:
-        give_up = time.monotonic() + LOCK_LIMIT_S
-        while _try_lock(fd) is False:
-            if time.monotonic() > give_up:
-                raise CheckpointError(
-                    f"{self.path}: another process has held this folder's lock for {LOCK_LIMIT_S:g} s; "
-                    "it may be stopped, or hang in the file system"
-                )
-            time.sleep(_LOCK_POLL_S)
-
     def _remove_if_abandoned(self, path: str) -> bool:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except OSError:
             return False  # finished in the meantime, or not ours to open
         try:
-            free, ours = _try_lock(fd), path.split(".")[-2].startswith(host_mark())
+            free, ours = try_lock(fd), path.split(".")[-2].startswith(host_mark())
             if free is False or not ((free and ours) or is_old(Stat(0, os.fstat(fd).st_mtime))):
                 return False
             self._files.unlink(path)
@@ -295,15 +273,6 @@ class Folder:
             return False
         finally:
             os.close(fd)
-
-
-def _try_lock(fd: int) -> bool | None:
-    """True: the lock is ours; False: another has it; None: there are no locks on this file system."""
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        return False if error.errno in _HELD else None
-    return True
 
 
 def host_mark() -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import array
 import asyncio
+import contextlib
 import errno
 import logging
 import os
@@ -481,3 +482,17 @@ def test_a_folder_that_has_other_checkpoints_does_not_pass_for_a_first_run(
     with pytest.raises(FileNotFoundError):
         CheckpointManager(tmp_path).restore()
     assert "does not read files such as step-3.pt" in caplog.text
+
+
+@pytest.mark.parametrize("first_step", [0, 100])
+def test_a_load_of_step_0_beside_later_steps_names_load_latest(tmp_path, caplog, first_step):
+    manager = CheckpointManager(tmp_path)
+    with pytest.raises(FileNotFoundError):
+        manager.load_sync(0)
+    assert not caplog.text
+
+    for step in (first_step, 200):
+        manager.save_sync(b"weights", step)
+    with contextlib.suppress(FileNotFoundError):
+        manager.load_sync(0)
+    assert "up to 200: to go on from the newest, call load_latest()" in caplog.text

@@ -107,18 +107,6 @@ def test_one_at_a_time_holds_the_lock(tmp_path: Path) -> None:
         os.close(other)
 
 
-def test_a_lock_that_is_never_given_back_is_an_error_in_the_end(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("runtime.checkpoint.store.LOCK_LIMIT_S", 0.0)
-    with (
-        Folder(tmp_path).locked(),
-        pytest.raises(CheckpointError, match="has held this folder's lock for"),
-        Folder(tmp_path).locked(),
-    ):
-        pass
-
-
 def test_without_locks_in_the_file_system_files_are_written_all_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

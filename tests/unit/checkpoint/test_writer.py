@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager, MisuseError
-from runtime.checkpoint import blobs, manifests, restoring, store
+from runtime.checkpoint import blobs, locks, manifests, restoring
 from runtime.checkpoint.restoring import Restoring
 from runtime.checkpoint.snapshot import Shard, Snapshot
 from runtime.checkpoint.store import Folder
@@ -80,7 +80,7 @@ def tiny(monkeypatch):
         (commits, "_SMALLEST_EXTENT", 50),
     ]:
         monkeypatch.setattr(module, name, value)
-    monkeypatch.setattr(store, "_try_lock", lambda fd: None)
+    monkeypatch.setattr(locks, "try_lock", lambda fd: None)
 
 
 def bits(value):

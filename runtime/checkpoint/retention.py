@@ -1,0 +1,63 @@
+"""Decide which steps `keep_last_n` keeps: those that were saved last, and the highest.
+
+File times cannot tell the order of the saves, since copies change them and hosts' clocks differ.
+Step numbers can, until a job goes back to an earlier step. So each step records its *generation*,
+which grows by one whenever that happens. Steps were saved in the order of (generation, step).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
+
+Generations = Mapping[int, int | None]
+"""The generation of each step. It is None for a step that records none, which counts as 0."""
+
+
+def choose_generation(step: int, generations: Generations) -> int:
+    """Return the lowest generation that puts a new save of `step` after all that exist."""
+    if not generations:
+        return 0
+    last_generation, last_step = max(_position(known, generations) for known in generations)
+    if step < last_step:
+        return last_generation + 1
+    return last_generation
+
+
+def choose_expired(
+    saved_step: int,
+    generations: Generations,
+    keep_last_n: int,
+    is_good: Callable[[int], bool] = lambda step: True,
+) -> list[int]:
+    """Return the steps to remove, now that `saved_step` is committed.
+
+    Only steps that are good count. A bad one goes when it is older than all that count.
+    """
+    if len(generations) <= keep_last_n:
+        return []
+
+    def take_good(steps: Iterable[int], count: int) -> list[int]:
+        return list(islice(filter(is_good, steps), count))
+
+    newest_first = sorted(generations, key=lambda step: _position(step, generations), reverse=True)
+    counted = take_good(newest_first, keep_last_n)
+    if len(counted) < keep_last_n:
+        return []
+    older = newest_first[newest_first.index(counted[-1]) + 1 :]
+
+    # A restore takes the highest step, or else the highest that is good.
+    highest_first = sorted(generations, reverse=True)
+    spared = {saved_step, highest_first[0], *take_good(highest_first, 1)}
+
+    # Steps without a generation may be those of a job that had gone back already. Then the last
+    # ones are those that lead up to this save, so they stay as well.
+    if any(generations[step] is None for step in older):
+        leading_up = take_good((step for step in highest_first if step <= saved_step), keep_last_n)
+        spared.update(step for step in leading_up if generations[step] is None)
+
+    return sorted(set(older) - spared)
+
+
+def _position(step: int, generations: Generations) -> tuple[int, int]:
+    return generations[step] or 0, step

@@ -1,51 +1,76 @@
 """Blobs: runs of bytes that are known by their content, and of which any range can be checked.
 
-A stored blob is its bytes and then a table with the SHA-256 of each block. Its id is the SHA-256 of that table. It lies
-in the files of one or several ranks, as the manifest's extents say.
+A stored blob is its bytes and then a table with the digest of each block. Its id is the SHA-256 of
+that table. It lies in the files of one or several ranks, as the manifest's extents say.
 """
 
 from __future__ import annotations
 
-import os
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import sha256
 from typing import Any, NamedTuple
+
+from xxhash import xxh3_128_digest
 
 from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.layout import part_name
 from runtime.checkpoint.store import Store
 from runtime.errors import CheckpointCorrupt
+from runtime.transport.memory import allocate
+
+FORMAT = 3
+"""The format in which states are saved (`docs/checkpoint-format.md`)."""
 
 BLOCK = 1 << 20
 SPAN = 16 * BLOCK
 """About so much is read with one request."""
-_DIGEST = 32
 _READERS = 8
 
 
+class Checksum(NamedTuple):
+    """The digest that a format has for each block."""
+
+    digest: Callable[[memoryview], bytes]
+    digest_size: int
+
+    def make_table(self, data: memoryview) -> bytes:
+        """Return the digests of the blocks of `data`."""
+        return b"".join(self.digest(data[at : at + BLOCK]) for at in range(0, len(data), BLOCK))
+
+    def stored_size(self, size: int) -> int:
+        """Return the size of `size` bytes with their table."""
+        return size + _divide_up(size, BLOCK) * self.digest_size
+
+    def data_size(self, stored: int) -> int:
+        """Return the size of a stored blob without its table."""
+        return stored - _divide_up(stored, BLOCK + self.digest_size) * self.digest_size
+
+
+CHECKSUMS = {
+    2: Checksum(lambda block: sha256(block).digest(), 32),
+    # XXH3 is as fast as memory, where SHA-256 is slower than a disk. Equal digests make ranks write
+    # a blob only once, so 64 bits would be too few.
+    3: Checksum(xxh3_128_digest, 16),
+}
+"""By format, for all formats of states that can be read."""
+
+
 def stored_size(size: int) -> int:
-    return size + -(-size // BLOCK) * _DIGEST
-
-
-def data_size(stored: int) -> int:
-    return stored - -(-stored // (BLOCK + _DIGEST)) * _DIGEST
+    """Return the room that `seal` needs for `size` bytes."""
+    return CHECKSUMS[FORMAT].stored_size(size)
 
 
 def seal(stored: memoryview) -> str:
-    """Write the table behind the bytes; gives the id."""
-    size = data_size(len(stored))
-    spans = (stored[at : min(size, at + SPAN)] for at in range(0, size, SPAN))
-    threads = min(4, max(1, len(os.sched_getaffinity(0)) // 16))  # a host has about 8 writers
-    stored[size:] = b"".join(side_by_side(_table_of, spans, threads))
+    """Write the table behind the bytes, and return the blob's id."""
+    checksum = CHECKSUMS[FORMAT]
+    size = checksum.data_size(len(stored))
+    stored[size:] = checksum.make_table(stored[:size])
     return sha256(stored[size:]).hexdigest()
 
 
-def _table_of(data: memoryview) -> bytes:
-    return b"".join(sha256(data[at : at + BLOCK]).digest() for at in range(0, len(data), BLOCK))
-
-
 class Wanted(NamedTuple):
-    """A range of a blob, and the callback that gets its bytes."""
+    """A range of a blob, and the callback that gets its bytes. They are valid during the call."""
 
     blob: str
     start: int
@@ -54,30 +79,47 @@ class Wanted(NamedTuple):
 
 
 class Blobs:
-    """Reads the blobs of one step. Raises `CheckpointCorrupt`, and `OSError` for what the store says."""
+    """Reads the blobs of one step. Raises `CheckpointCorrupt`, and the store's `OSError`."""
 
     def __init__(self, store: Store, manifest: Mapping[str, Any]) -> None:
-        self._parts, self._step = store.below(manifest["folder"]), manifest["step"]
+        self._parts = store.below(manifest["folder"])
+        self._step = manifest["step"]
+        self._checksum = CHECKSUMS[manifest["format"]]
         self._extents: Mapping[str, list[list[int]]] = manifest["blobs"]
-        self._tables: dict[str, bytearray] = {}
+        self._tables: dict[str, memoryview] = {}
 
     def size(self, blob: str) -> int:
-        return data_size(sum(length for _, _, length in self._extents[blob]))
+        """Return the size of a blob's data."""
+        stored = sum(length for _, _, length in self._extents[blob])
+        return self._checksum.data_size(stored)
 
     def whole(self, blob: str) -> bytes:
-        return bytes(self._checked(blob, 0, self.size(blob)))
+        """Read and check all data of a blob."""
+        data = allocate(self.size(blob))
+        self._read_blocks(blob, 0, data)
+        return bytes(data)
 
     def fetch(self, wanted: Iterable[Wanted]) -> None:
-        """Threads read and check; the callbacks run on the caller's."""
+        """Read and check on threads, and call the callbacks on this one, in the order of the bytes.
 
-        def read(span: list[Wanted]) -> tuple[list[Wanted], memoryview]:
-            return span, self._checked(span[0].blob, span[0].start, max(one.end for one in span))
+        No callback sees a byte that has not been checked.
+        """
+        # New pages cost more than reading and checking together, so the buffers go round.
+        spare_buffers: deque[memoryview] = deque()
 
-        for span, data in side_by_side(read, _spans(wanted), _READERS):
-            for one in span:
-                one.take(data[one.start - span[0].start : one.end - span[0].start])
+        def read(span: _Span) -> tuple[_Span, memoryview]:
+            size = min(span.end, self.size(span.blob)) - span.start
+            buffer = _take_buffer(spare_buffers, size)
+            self._read_blocks(span.blob, span.start, buffer[:size])
+            return span, buffer
+
+        for span, buffer in side_by_side(read, _join_to_spans(wanted), _READERS):
+            for one in span.wanted:
+                one.take(buffer[one.start - span.start : one.end - span.start])
+            spare_buffers.append(buffer)
 
     def verify(self) -> None:
+        """Read and check all blobs."""
         sizes = ((blob, self.size(blob)) for blob in self._extents)
         self.fetch(
             Wanted(blob, at, min(size, at + SPAN), lambda data: None)
@@ -85,41 +127,50 @@ class Blobs:
             for at in range(0, size, SPAN)
         )
 
-    def _checked(self, blob: str, start: int, end: int) -> memoryview:
-        size, first, last = self.size(blob), start // BLOCK, -(-end // BLOCK)
-        if (table := self._tables.get(blob)) is None:
-            table = self._stored(blob, size, stored_size(size))
-            if sha256(table).hexdigest() != blob:
-                raise self._damaged(blob, size, stored_size(size))
-            self._tables[blob] = table
-        data = memoryview(self._stored(blob, first * BLOCK, min(size, last * BLOCK)))
-        for block in range(first, last):
-            if (
-                _table_of(data[(block - first) * BLOCK :][:BLOCK])
-                != table[block * _DIGEST : (block + 1) * _DIGEST]
-            ):
-                raise self._damaged(blob, block * BLOCK, min(size, (block + 1) * BLOCK))
-        return data[start - first * BLOCK : end - first * BLOCK]
+    def _read_blocks(self, blob: str, start: int, into: memoryview) -> None:
+        """Fill `into` with whole blocks, from byte `start` on, and check them."""
+        table = self._load_table(blob)
+        self._read_stored(blob, start, into)
+        digest_size = self._checksum.digest_size
+        for at in range(0, len(into), BLOCK):
+            block = into[at : at + BLOCK]
+            entry = (start + at) // BLOCK * digest_size
+            if self._checksum.digest(block) != table[entry : entry + digest_size]:
+                raise self._damaged(blob, start + at, start + at + len(block))
 
-    def _stored(self, blob: str, start: int, end: int) -> bytearray:
-        pieces = []
-        for name, at, length in self._places(blob, start, end):
+    def _load_table(self, blob: str) -> memoryview:
+        if blob not in self._tables:
+            start = self.size(blob)
+            end = self._checksum.stored_size(start)
+            table = allocate(end - start)
+            self._read_stored(blob, start, table)
+            if sha256(table).hexdigest() != blob:
+                raise self._damaged(blob, start, end)
+            self._tables[blob] = table
+        return self._tables[blob]
+
+    def _read_stored(self, blob: str, start: int, into: memoryview) -> None:
+        filled = 0
+        for name, at, length in self._locate(blob, start, start + len(into)):
             try:
-                pieces.append(self._parts.read(name, at, length))
+                found = self._parts.read_into(name, at, into[filled : filled + length])
             except FileNotFoundError:
                 raise self._error(name, "is missing") from None
-            if len(pieces[-1]) < length:
+            if found < length:
                 raise self._error(name, "is too short")
-        return bytearray().join(pieces)  # torch.frombuffer warns of bytes that cannot be changed
+            filled += length
 
-    def _places(self, blob: str, start: int, end: int) -> Iterator[tuple[str, int, int]]:
+    def _locate(self, blob: str, start: int, end: int) -> Iterator[tuple[str, int, int]]:
+        """Yield file, offset and length for each piece of a range of a stored blob."""
         for rank, at, length in self._extents[blob]:
             if start < length and end > 0:
-                yield part_name(rank), at + max(0, start), min(end, length) - max(0, start)
-            start, end = start - length, end - length
+                skipped = max(0, start)
+                yield part_name(rank), at + skipped, min(end, length) - skipped
+            start -= length
+            end -= length
 
     def _damaged(self, blob: str, start: int, end: int) -> CheckpointCorrupt:
-        names = " or ".join(name for name, _, _ in self._places(blob, start, end))
+        names = " or ".join(name for name, _, _ in self._locate(blob, start, end))
         return self._error(names, "is damaged: its bytes are not those that were saved")
 
     def _error(self, name: str, what: str) -> CheckpointCorrupt:
@@ -128,17 +179,50 @@ class Blobs:
         )
 
 
-def _spans(wanted: Iterable[Wanted]) -> Iterator[list[Wanted]]:
-    """Ranges that lie close together are read as one."""
-    span: list[Wanted] = []
+class _Span(NamedTuple):
+    """Whole blocks that are read with one request, and the ranges that lie in them."""
+
+    blob: str
+    start: int
+    end: int
+    wanted: list[Wanted]
+
+    @classmethod
+    def around(cls, wanted: list[Wanted]) -> _Span:
+        """Make the span of sorted ranges of one blob."""
+        first_block = wanted[0].start // BLOCK
+        end_block = _divide_up(max(one.end for one in wanted), BLOCK)
+        return cls(wanted[0].blob, first_block * BLOCK, end_block * BLOCK, wanted)
+
+
+def _join_to_spans(wanted: Iterable[Wanted]) -> Iterator[_Span]:
+    """Join ranges that lie close together."""
+    joined: list[Wanted] = []
     for one in sorted(wanted, key=lambda one: one[:3]):
-        if span and (
-            one.blob != span[0].blob
-            or one.start > span[-1].end + BLOCK
-            or one.end > span[0].start + SPAN
+        if joined and (
+            one.blob != joined[0].blob
+            or one.start > joined[-1].end + BLOCK
+            or one.end > joined[0].start + SPAN
         ):
-            yield span
-            span = []
-        span.append(one)
-    if span:
-        yield span
+            yield _Span.around(joined)
+            joined = []
+        joined.append(one)
+    if joined:
+        yield _Span.around(joined)
+
+
+def _take_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:
+    """Take a spare buffer of at least `size` bytes, or make one. Any thread may call this."""
+    try:
+        buffer = spare_buffers.pop()
+    except IndexError:
+        pass
+    else:
+        if len(buffer) >= size:
+            return buffer
+    # A span is up to a block longer at each end. Pages that nobody touches cost nothing.
+    return allocate(max(size, SPAN + 2 * BLOCK))
+
+
+def _divide_up(size: int, unit: int) -> int:
+    return (size + unit - 1) // unit

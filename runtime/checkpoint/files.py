@@ -7,7 +7,12 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import suppress
+from ctypes import c_int64
 
+from runtime import syscalls
+
+_SYNC_FILE_RANGE_WRITE = 2
 _NO_DIRECTORY_SYNC = {errno.EINVAL, errno.ENOTSUP}
 """What file systems answer that have no such thing as syncing a directory."""
 
@@ -22,6 +27,14 @@ class Files:
     def pwrite(self, fd: int, data: bytes | memoryview, offset: int) -> int:
         """Gives how many bytes were written, which may be fewer than all."""
         return os.pwrite(fd, data, offset)
+
+    def start_writeback(self, fd: int, offset: int, size: int) -> None:
+        """Ask the kernel to begin writing a range to the disk. Only `fsync` makes it durable."""
+        # A file system may refuse the advice. An error of the disk stays for fsync to report.
+        with suppress(OSError):
+            syscalls.libc(
+                "sync_file_range", fd, c_int64(offset), c_int64(size), _SYNC_FILE_RANGE_WRITE
+            )
 
     def fsync(self, fd: int) -> None:
         os.fsync(fd)

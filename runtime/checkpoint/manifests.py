@@ -18,6 +18,7 @@ from hashlib import sha256
 from typing import Any
 
 from runtime.checkpoint import retention
+from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
 from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.layout import MANIFEST, PARTS, manifest_name, part_name
 from runtime.checkpoint.store import Folder, Store
@@ -25,7 +26,6 @@ from runtime.errors import CheckpointCorrupt, CheckpointError
 
 log = logging.getLogger(__name__)
 
-FORMAT = 2
 _WRAPPING = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
 _GENERATION = re.compile(rb'\n\{"format": \d+, "generation": (\d+),')
 _HEAD_BYTES = 256
@@ -45,7 +45,7 @@ def read(store: Store, step: int) -> dict[str, Any]:
     if stored != _wrapped(body):
         raise CheckpointCorrupt(f"step {step}: {store.path}/{name} is damaged", step, name)
     manifest: dict[str, Any] = json.loads(body)
-    if manifest["format"] != FORMAT:
+    if manifest["format"] not in CHECKSUMS:
         raise CheckpointError(
             f"{store.path}/{name} has format {manifest['format']}: upgrade peer-runtime", step, name
         )

@@ -151,6 +151,11 @@ class Bucket:
         rest = side_by_side(more, range(start + len(first), end, PART_BYTES), _AT_ONCE)
         return b"".join([first[:size], *rest])
 
+    def read_into(self, name: str, start: int, into: memoryview) -> int:
+        data = self.read(name, start, len(into))
+        into[: len(data)] = data
+        return len(data)
+
     def _get(self, name: str, start: int, end: int, **condition: str) -> tuple[bytes, Any]:
         from botocore.exceptions import BotoCoreError
 

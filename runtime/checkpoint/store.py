@@ -78,6 +78,9 @@ class Store(Protocol):
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes: ...
 
+    def read_into(self, name: str, start: int, into: memoryview) -> int:
+        """Fill `into` from byte `start` on. Return the count, which is less only at the end."""
+
     def staged(
         self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
     ) -> AbstractContextManager[Staged]:
@@ -155,6 +158,11 @@ class Folder:
         with open(self._at(name), "rb") as file:
             left = max(0, os.fstat(file.fileno()).st_size - file.seek(start))
             return file.read(left if size is None else min(size, left))
+
+    def read_into(self, name: str, start: int, into: memoryview) -> int:
+        with open(self._at(name), "rb") as file:
+            file.seek(start)
+            return file.readinto(into)
 
     def stat(self, name: str) -> Stat:
         with suppress(NotADirectoryError):
@@ -246,12 +254,17 @@ class Folder:
 
     def _write(self, fd: int, parts: Iterable[bytes | memoryview]) -> int:
         offset = 0
+        flushed = 0
         for part in parts:
             left = memoryview(part)
             while left:
                 written = self._files.pwrite(fd, left[:PIECE_BYTES], offset)
                 offset += written
                 left = left[written:]
+                # The disk works while the rest is copied, and leaves little for fsync to wait for.
+                if offset - flushed >= PIECE_BYTES:
+                    self._files.start_writeback(fd, flushed, offset - flushed)
+                    flushed = offset
         self._files.fsync(fd)
         return offset
 

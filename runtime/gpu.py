@@ -17,6 +17,8 @@ from collections.abc import Callable
 from glob import glob
 from typing import ParamSpec, TypeVar
 
+from runtime.imports import get_imported
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -43,9 +45,8 @@ def count_installed() -> int:
 
 def is_cuda_started() -> bool:
     """Tell whether torch has initialised CUDA in this process."""
-    # Another thread may be half way through the import of torch.
-    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", None)
-    return is_initialized is not None and bool(is_initialized())
+    torch = get_imported("torch")
+    return torch is not None and bool(torch.cuda.is_initialized())
 
 
 def get_current() -> int | None:

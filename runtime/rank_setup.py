@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING, Literal
 
 from runtime import gpu, process_group
 from runtime.errors import RendezvousError, RuntimeFault
+from runtime.imports import get_imported
 from runtime.plan.devices import MASK, visible
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ def find_device_type(job: JobSpec) -> Literal["CPU", "GPU"]:
     """Return what this process computes on: what the job says, else GPUs where there are some."""
     if job.device_type is not None:
         return job.device_type
-    torch = sys.modules.get("torch")
+    torch = get_imported("torch")
     if torch is not None:
         has_gpus = bool(torch.cuda.is_available())
     else:
@@ -100,7 +100,7 @@ class HandlerGpu:
         """Prepare the calling thread for a handler."""
         if threading.current_thread() is threading.main_thread():
             return  # It is on the device that the constructor has left it on.
-        if self._is_undecided and "torch" in sys.modules:
+        if self._is_undecided and get_imported("torch") is not None:
             if gpu.get_selected() is None:
                 select_gpu(self._spec)
             self._is_undecided = False

@@ -1,6 +1,9 @@
 """What a rank computes on where torch finds no GPU. `tests/gpu/test_ranks.py` has the cases with GPUs."""
 
+import importlib
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -23,6 +26,29 @@ def test_without_torch_the_devices_of_the_host_count(tmp_path, monkeypatch, coun
     monkeypatch.setattr(around, "gpu_count", lambda: count)
     assert rank_setup.find_device_type(checked_rank(tmp_path).job) == found
     assert "torch" not in sys.modules
+
+
+def test_a_torch_that_another_thread_is_importing_is_not_used(tmp_path, monkeypatch):
+    (tmp_path / "torch.py").write_text(
+        "import sys\nsys.half_way.wait()\nsys.half_way.wait()\nraise ImportError('broken')"
+    )
+    half_way = threading.Barrier(2, timeout=30)
+    monkeypatch.setattr(sys, "half_way", half_way, raising=False)
+    monkeypatch.delitem(sys.modules, "torch", raising=False)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(around, "gpu_count", lambda: 0)
+    spec = checked_rank(tmp_path)
+
+    with ThreadPoolExecutor(2) as threads:
+        importing = threads.submit(importlib.import_module, "torch")
+        half_way.wait()
+        try:
+            threads.submit(rank_setup.HandlerGpu(spec).enter).result(30)
+            assert rank_setup.find_device_type(spec.job) == "CPU"
+            assert not gpu.is_cuda_started()
+        finally:
+            half_way.wait()
+        assert isinstance(importing.exception(), ImportError)
 
 
 def test_a_job_for_gpus_that_finds_none_says_so(tmp_path, caplog):

@@ -1,0 +1,23 @@
+"""Looks at libraries that the program may have imported, without importing them.
+
+`sys.modules` has a module from the moment its import begins. While another thread is half way
+through that import, the module lacks most of its names, and the import may still fail.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+
+
+def get_imported(name: str) -> ModuleType | None:
+    """Return the module `name` if its import has succeeded, else None. This never waits."""
+    module = sys.modules.get(name)
+    # The `import` statement reads the same flag to decide whether it has to wait.
+    spec = getattr(module, "__spec__", None)
+    if getattr(spec, "_initializing", False):
+        return None
+    # An import that fails takes the module out of `sys.modules`, and then lowers the flag.
+    if sys.modules.get(name) is not module:
+        return None
+    return module

@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from runtime import gpu
+from runtime import gpu, waiting
 from runtime.aio import background
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.peer import context
@@ -84,7 +84,7 @@ class Aside(Generic[T]):
         self._loop.set_default_executor(_DaemonThreads())
         # Not in the caller's context: a notebook would show all that is printed in the cell that began it.
         self._task = self._loop.create_task(work, name=name, context=Context())
-        self.future: concurrent.futures.Future[T] = concurrent.futures.Future()
+        self.future: waiting.SafeFuture[T] = waiting.SafeFuture()
         """Done when the loop is closed. Cancelling it does nothing: see `cancel`."""
         self.future.set_running_or_notify_cancel()
         threading.Thread(target=self._main, name=name, daemon=True).start()
@@ -94,9 +94,9 @@ class Aside(Generic[T]):
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function)
 
-    def submit(self, work: Coroutine[Any, Any, Any]) -> concurrent.futures.Future[Any]:
+    def submit(self, work: Coroutine[Any, Any, Any]) -> waiting.SafeFuture[Any]:
         """Run more work on its loop; that is cancelled when the loop ends."""
-        return asyncio.run_coroutine_threadsafe(work, self._loop)
+        return waiting.submit(work, self._loop)
 
     def cancel(self) -> None:
         """Cancel the work, and wait until it has cleaned up."""
@@ -156,14 +156,14 @@ class BlockingNode:
         on_failure: Callable[[], None] | None = None,
     ) -> None:
         self._make, self._on_failure = make, on_failure
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may use the node, too
         self._thread: threading.Thread | None = None
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._node: Node | None = None
         self._stopping: asyncio.Event | None = None
         self._stopped = False
-        self._ready = threading.Event()
+        self._ready: waiting.SafeFuture[None] = waiting.SafeFuture()
         self._error: BaseException | None = None
 
     @property
@@ -205,7 +205,7 @@ class BlockingNode:
         """Start the node, or wait for it to be up. Raises what kept it from starting; `Timeout` after
         `timeout` seconds."""
         self.begin()
-        if not self._ready.wait(timeout):
+        if not waiting.wait_for_all([self._ready], timeout):
             raise Timeout(f"the node of this process did not start within {timeout:g} s", timeout)
         if self._error is not None:
             raise self._error
@@ -224,7 +224,7 @@ class BlockingNode:
         with self._lock:  # the loop does not end in between
             alive = self._thread is not None and self._thread.is_alive()
             loop = self._loop if alive else None
-            future = asyncio.run_coroutine_threadsafe(work, loop) if loop is not None else None
+            future = waiting.submit(work, loop) if loop is not None else None
         if future is None or loop is None:
             work.close()
             raise Closed(_NOT_RUNNING)
@@ -292,7 +292,7 @@ class BlockingNode:
             with self._lock:
                 self._loop = None
             _wind_up(loop)
-            self._ready.set()
+            self._ready.settle()
             if self._on_failure is not None and not self._stopped:
                 self._on_failure()
             asyncio.set_event_loop(None)
@@ -306,7 +306,7 @@ class BlockingNode:
         try:
             await node.start()
             self._node = node
-            self._ready.set()
+            self._ready.settle()
             if self._stopped:
                 return
             async with background(node.wait(), "node"):
@@ -315,7 +315,7 @@ class BlockingNode:
             await node.close()
 
     def _failed(self, error: Exception) -> None:
-        if self._ready.is_set():
+        if self._ready.done():
             logger.error("the node of this process failed: %s", error, exc_info=error)
         self._error = error
 
@@ -326,7 +326,7 @@ _begun: set[BlockingNode] = set()
 def _after_fork() -> None:
     """The thread does not exist in a child. What it held stays referenced, so that no socket's destructor runs there."""
     for node in _begun:
-        node._lock = threading.Lock()
+        node._lock = threading.RLock()
         context.install(None)
         context.on_first_use(None, FORKED)
 

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
+from runtime import waiting
 from runtime.control.client import ControlClient, Member
 from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.machine import Message
@@ -47,14 +48,10 @@ def blocking(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str)
     loop = current().loop
     if asyncio._get_running_loop() is loop:
         raise MisuseError(f"this would block the runtime's own loop: use `await {twin}(...)` here")
-    future = asyncio.run_coroutine_threadsafe(work(_client()), loop)
     try:
-        return future.result()
+        return waiting.run(work(_client()), loop)
     except concurrent.futures.CancelledError:
         raise Closed(_CLOSED) from None
-    finally:
-        future.cancel()  # Only where the wait was interrupted (Ctrl-C): then nobody waits any more.
-        del future  # or its error, by its traceback, would hold on to itself
 
 
 async def awaited(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
@@ -63,7 +60,7 @@ async def awaited(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
     if asyncio.get_running_loop() is loop:
         return await work(_client())
     try:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(_client()), loop))
+        return await asyncio.wrap_future(waiting.submit(work(_client()), loop))
     except asyncio.CancelledError:
         if (task := asyncio.current_task()) is None or task.cancelling():
             raise
@@ -102,8 +99,10 @@ def lock(name: str, timeout: float | None = None) -> Iterator[int]:
         yield blocking(
             lambda client: client.ask("locks", {"op": "acquire", **claim}, timeout), "lock_async"
         )
-    finally:
         _release(claim)
+    except BaseException:  # No `finally`: a signal may fall into the release above, too.
+        _release(claim)
+        raise
 
 
 @asynccontextmanager
@@ -117,11 +116,9 @@ async def lock_async(name: str, timeout: float | None = None) -> AsyncIterator[i
 
 
 def _release(claim: Message) -> None:
-    """Nobody waits for it, so nothing can interrupt it. A wait that was given up may have got the lock, too."""
+    """Give up the lock or the wait for it. Nobody waits for the answer, and again it is nothing."""
     with suppress(RuntimeFault):
-        asyncio.run_coroutine_threadsafe(
-            _client().ask("locks", {"op": "release", **claim}), current().loop
-        )
+        waiting.submit(_client().ask("locks", {"op": "release", **claim}), current().loop)
 
 
 def members(timeout: float | None = None) -> list[Member]:
@@ -153,21 +150,23 @@ class KeyValue:
 
     def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
         """The value of a key, `default` where there is none."""
-        return blocking(lambda client: _get(client, key, default, timeout), "kv.get_async")
+        entry = _read(blocking(_look_up(key, timeout), "kv.get_async"))
+        return entry.value if entry.version else default
 
     async def get_async(
         self, key: str, default: Any = None, *, timeout: float | None = None
     ) -> Any:
         """As `get`."""
-        return await awaited(lambda client: _get(client, key, default, timeout))
+        entry = await self.get_entry_async(key, timeout=timeout)
+        return entry.value if entry.version else default
 
     def get_entry(self, key: str, *, timeout: float | None = None) -> Entry:
         """Value, version and lease of a key; value None and version 0 where there is none."""
-        return blocking(lambda client: _entry(client, key, timeout), "kv.get_entry_async")
+        return _read(blocking(_look_up(key, timeout), "kv.get_entry_async"))
 
     async def get_entry_async(self, key: str, *, timeout: float | None = None) -> Entry:
         """As `get_entry`."""
-        return await awaited(lambda client: _entry(client, key, timeout))
+        return _read(await awaited(_look_up(key, timeout)))
 
     def put(
         self,
@@ -219,7 +218,7 @@ class KeyValue:
         seen = 0
         while True:
             wait = _watch_from(key, seen, timeout)
-            entry = blocking(wait, "kv.watch_async")
+            entry = _read(blocking(wait, "kv.watch_async"))
             seen = entry.version
             yield entry
 
@@ -227,7 +226,7 @@ class KeyValue:
         """As `watch`."""
         seen = 0
         while True:
-            entry = await awaited(_watch_from(key, seen, timeout))
+            entry = _read(await awaited(_watch_from(key, seen, timeout)))
             seen = entry.version
             yield entry
 
@@ -236,13 +235,8 @@ kv = KeyValue()
 """The job's keys and values."""
 
 
-async def _entry(client: ControlClient, key: str, timeout: float | None) -> Entry:
-    return _read(await client.ask("kv", {"op": "get", "key": key}, timeout))
-
-
-async def _get(client: ControlClient, key: str, default: Any, timeout: float | None) -> Any:
-    entry = await _entry(client, key, timeout)
-    return entry.value if entry.version else default
+def _look_up(key: str, timeout: float | None) -> Callable[..., Any]:
+    return lambda client: client.ask("kv", {"op": "get", "key": key}, timeout)
 
 
 async def _put(client: ControlClient, message: Message, timeout: float | None) -> int:
@@ -256,14 +250,9 @@ async def _delete(
     return bool((await client.ask("kv", message, timeout))["deleted"])
 
 
-def _watch_from(
-    key: str, seen: int, timeout: float | None
-) -> Callable[[ControlClient], Coroutine[Any, Any, Entry]]:
-    async def wait(client: ControlClient) -> Entry:
-        message = {"op": "watch", "key": key, "since": seen}
-        return _read(await client.ask("kv", message, timeout))
-
-    return wait
+def _watch_from(key: str, seen: int, timeout: float | None) -> Callable[..., Any]:
+    message = {"op": "watch", "key": key, "since": seen}
+    return lambda client: client.ask("kv", message, timeout)
 
 
 def _put_message(
@@ -281,6 +270,7 @@ def _put_message(
 
 
 def _read(facts: dict[str, Any]) -> Entry:
+    """Decode an entry. Not on the runtime's loop, since that may import a large library."""
     if facts["version"] == 0:
         return Entry(None, 0)
     body, *buffers = facts["value"]

@@ -68,7 +68,7 @@ class Request:
 
 
 class Client:
-    """One process's way to the queue `name`, which is served as `method`. `ask` is for any thread, the rest for the loop."""
+    """One process's way to the queue `name`, which is served as `method`. `ask` and `start` are for any thread, the rest for the loop."""
 
     def __init__(self, endpoint: Endpoint, name: str, method: str, lookup: Lookup) -> None:
         self.endpoint = endpoint
@@ -86,8 +86,12 @@ class Client:
     ) -> Request:
         """Begin a request."""
         request = Request(self, arguments, items, timeout)
-        self.endpoint.mailbox.run(self._begin, request)
+        self.start(request)
         return request
+
+    def start(self, request: Request) -> None:
+        """Begin a request that the caller holds already, and so can cancel whatever happens."""
+        self.endpoint.mailbox.run(self._begin, request)
 
     def why(self, operation: str) -> str:
         """In words, what a request waits for."""

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from runtime import waiting
 from runtime.data.client import Client, Request
 from runtime.data.naming import QueueName
 from runtime.data.owner import QueueOwner, Served
@@ -235,6 +236,7 @@ class DataQueue(Generic[T]):
         """As `get`."""
         request = self._get(batch_size, timeout, min_size, lease, min_version)
         try:
+            self._client.start(request)
             return self._given(request, await request.future)
         except asyncio.CancelledError:
             self._give_back(request)
@@ -262,6 +264,7 @@ class DataQueue(Generic[T]):
         lease: bool,
         min_version: int | None,
     ) -> Request:
+        """Return the request of a get. It is still to be started."""
         batch_size, min_size = whole("batch_size", batch_size, 1), whole("min_size", min_size, 1)
         timeout = seconds("timeout", timeout)
         if min_size > batch_size:
@@ -269,11 +272,20 @@ class DataQueue(Generic[T]):
         if min_version is not None:
             min_version = whole("min_version", min_version, -(2**63))  # below 0: any
         arguments = ["get", min_size, batch_size, min_version, lease]
-        return self._ask(arguments, (), timeout)
+        if self._refused is not None:
+            raise self._refused
+        return Request(self._client, arguments, (), timeout)
 
     def _got(self, request: Request) -> list[Any]:
+        """Start a get and return its items. If a signal interrupts that, they go back."""
         try:
-            return self._given(request, self._wait(request.future, unused=request))
+            self._client.start(request)
+            return self._given(request, request.future.result())
+        except BaseException as error:
+            is_answer_refused = isinstance(error, RuntimeFault)
+            if not request.future.cancel() and not is_answer_refused:
+                self._give_back(request)
+            raise
         finally:
             del request  # as above
 
@@ -369,18 +381,15 @@ class DataQueue(Generic[T]):
         self._not_on_loop(twin)
         return self._wait(self._ask(arguments).future, timeout)[0]
 
-    def _wait(
-        self, future: Future[Any], timeout: float | None = None, unused: Request | None = None
-    ) -> Any:
-        """`unused`: the request whose answer goes back if this thread is interrupted."""
+    def _wait(self, future: Future[Any], timeout: float | None = None) -> Any:
+        """Return the result. A wait that ends otherwise withdraws the request."""
         try:
             return future.result(timeout)
         except BaseException:
-            if not future.cancel() and unused is not None:
-                self._give_back(unused)
+            future.cancel()
             raise
         finally:
-            del future, unused  # as above
+            del future  # as above
 
     def _give_back(self, request: Request) -> None:
         """Nobody will have what a get was answered with, if it was."""
@@ -401,7 +410,7 @@ class DataQueue(Generic[T]):
         if endpoint.mailbox.on_loop_thread():
             endpoint.spawn(self._register_later(), f"name of queue {self._name}")
             return
-        asyncio.run_coroutine_threadsafe(self._place.own(), self._context.loop).result()
+        waiting.run(self._place.own(), self._context.loop)
 
     async def _register_later(self) -> None:
         try:

@@ -11,11 +11,10 @@ waiting for a `Future`, with all that one knows of threads, loops and cycles.
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout, WireError
 from runtime.peer import gather
@@ -31,8 +30,29 @@ ENOUGH = 8
 """No more items are asked for while so many of a source wait to be taken."""
 
 
+class Mark(NamedTuple):
+    """How much a source has delivered, up to and including one item."""
+
+    items: int
+    bytes: int
+
+
+_NOTHING = Mark(0, 0)
+
+
+class _Entry(NamedTuple):
+    """An item that waits to be taken. It is still encoded if it has a `source`."""
+
+    item: Any
+    source: Source | None
+    mark: Mark
+
+
 class Feed(Generic[T]):
     """What `sources` deliver, until the last has ended. `failure` makes one error of theirs, by place."""
+
+    # There is no lock: a signal handler may wait for the loop in the midst of `take`, and a stream
+    # may be collected, so closed, in the midst of anything.
 
     def __init__(
         self,
@@ -49,74 +69,101 @@ class Feed(Generic[T]):
         """Those that are waited for."""
         self.sources: list[Source] = []
         """Whose calls are given up when nobody wants more."""
-        self._left = sources
+        self._open_places = set(range(sources))
         self._failure = failure
         self._errors: dict[int, Exception] = {}
-        self._items: deque[tuple[T, Source | None]] = deque()
-        self._lock = threading.RLock()  # a stream may be collected, so closed, in the midst of it
-        self._arrival: Future[None] | None = None
+        self._items: deque[_Entry] = deque()
+        self._arrivals: set[Future[None]] = set()
+        """What consumers wait for."""
         self._closed = False
         self.describe = partial(gather.waits_for, endpoint.caller, method, target, self.calls)
 
     # -- from the sources ---------------------------------------------------------------------
 
-    def put(self, item: T, source: Source | None = None) -> None:
+    def put(self, item: Any, source: Source | None = None, mark: Mark = _NOTHING) -> None:
         """An item has arrived. Also from threads."""
-        with self._lock:
-            if self._closed:
-                return
-            self._items.append((item, source))
-            arrival, self._arrival = self._arrival, None
-        if arrival is not None:
-            arrival.settle()
+        if not self._closed:
+            self._items.append(_Entry(item, source, mark))
+            self._wake_consumers()
 
     def end(self, place: int, error: Exception | None = None) -> None:
         """The source of that place has nothing more."""
-        with self._lock:
-            self._left -= 1
-            if error is not None:
-                self._errors[place] = error
-            arrival = None
-            if not self._left:
-                arrival, self._arrival = self._arrival, None
-        if arrival is not None:
+        if error is not None:
+            self._errors[place] = error
+        self._open_places.discard(place)
+        if not self._open_places:
+            self._wake_consumers()
+
+    def _wake_consumers(self) -> None:
+        for arrival in self._arrivals.copy():
             arrival.settle()
+            self._arrivals.discard(arrival)
 
     # -- on the thread of the consumer --------------------------------------------------------
 
     def take(self) -> tuple[T] | Future[None]:
         """The next item; else what to wait for before asking again. Raises `StopIteration` after the
         last, or what the sources failed with."""
-        with self._lock:
-            if self._closed:
-                raise StopIteration
-            if not self._items:
-                if not self._left:
-                    errors, self._errors = self._errors, {}
-                    try:
-                        raise self._failure(errors) if errors else StopIteration
-                    finally:
-                        del errors  # or they, by their traceback, would hold on to themselves
-                if self._arrival is None or self._arrival.done():
-                    self._arrival = Future(
-                        self.endpoint.mailbox, self.calls, self.describe, lambda _: None
-                    )
-                return self._arrival
-            item, source = self._items.popleft()
-        if source is not None and source.taken():
+        while not self._closed:
+            has_ended = not self._open_places  # Read first: a source ends after its last item.
+            try:
+                entry = self._pop()
+            except IndexError:
+                if has_ended:
+                    self._raise_end()
+                return self._expect_arrival()
+            if entry.source is None:
+                return (entry.item,)
+            try:
+                found = entry.source.read(entry.item)
+            except (KeyboardInterrupt, SystemExit):
+                self._items.appendleft(entry)
+                raise
+            if found is not None:
+                return found
+        raise StopIteration
+
+    def _pop(self) -> _Entry:
+        """Remove the first entry and return it. Raises `IndexError` if there is none."""
+        first = self._items[0]
+        # Its source is told first, or a signal in between would leave it waiting for room.
+        self._note_taken(first)
+        taken = self._items.popleft()
+        if taken is not first:  # Another consumer was quicker.
+            self._note_taken(taken)
+        return taken
+
+    def _raise_end(self) -> NoReturn:
+        errors = self._errors
+        self._errors = {}
+        try:
+            raise self._failure(errors) if errors else StopIteration
+        finally:
+            del errors  # or they, by their traceback, would hold on to themselves
+
+    def _note_taken(self, entry: _Entry) -> None:
+        _, source, mark = entry
+        if source is not None and source.taken(mark):
             with contextlib.suppress(Closed):  # what has arrived can still be taken
                 self.endpoint.mailbox.run(source.ask)
-        return (item,)
+
+    def _expect_arrival(self) -> Future[None]:
+        given_up = [old for old in self._arrivals.copy() if old.done()]
+        self._arrivals.difference_update(given_up)
+        arrival: Future[None] = Future(
+            self.endpoint.mailbox, self.calls, self.describe, lambda _: None
+        )
+        self._arrivals.add(arrival)
+        if self._items or self._closed or not self._open_places:  # It has happened meanwhile.
+            arrival.settle()
+        return arrival
 
     def close(self) -> None:
         """Take no more: give up the calls that have not ended."""
-        with self._lock:
-            self._closed = True
-            self._items.clear()
-            arrival, self._arrival = self._arrival, None
-        if arrival is not None:
-            arrival.settle()
-        if self._left and self.sources:
+        self._closed = True
+        self._items.clear()
+        self._wake_consumers()
+        if self._open_places and self.sources:
             # Posted even on the loop's thread: a stream is collected in the midst of anything, and
             # behind calls that another thread may have posted.
             with contextlib.suppress(Closed):  # and so are the calls
@@ -129,7 +176,7 @@ class Feed(Generic[T]):
 
 class Source:
     """One streaming call of a feed, and those for its further items. `wrap` makes the item that is fed of one that
-    arrived; with `errors_too` the call's failure is fed as one. On the loop, but for `taken`."""
+    arrived; with `errors_too` the call's failure is fed as one. On the loop, but for `taken` and `read`."""
 
     def __init__(
         self,
@@ -144,12 +191,12 @@ class Source:
         self._errors_too = errors_too
         self._caller = feed.endpoint.caller
         self._clock = feed.endpoint.mailbox.loop.time
-        self._waiting: deque[int] = deque()
-        """Sizes of the items that were fed and not taken."""
-        self._bytes = 0
+        self._fed = _NOTHING
+        self._taken = _NOTHING
         self._first: Outgoing | None = None
         self._asked: Outgoing | None = None
         self._over = False
+        self._is_unreadable = False
         feed.sources.append(self)
 
     def open(self, target: str, request: gather.Request) -> None:
@@ -175,7 +222,9 @@ class Source:
     def ask(self) -> None:
         """Ask for more items, unless that is done or there are enough."""
         first = self._first
-        if self._over or first is None or self._asked is not None or self._enough():
+        if self._over or self._is_unreadable or first is None:
+            return
+        if self._asked is not None or self._enough():
             return
         left = None if self._until is None else self._until - self._clock()
         try:
@@ -198,13 +247,11 @@ class Source:
         try:
             [over], items = codec.part(value)
             for item in items:
-                decoded, size = self._wrap(codec.decode(*item)), size_of(*item)
-                self._waiting.append(size)
-                self._bytes += size
-                self._feed.put(decoded, self)
-        except WireError as error:
+                self._fed = Mark(self._fed.items + 1, self._fed.bytes + size_of(*item))
+                self._feed.put(item, self, self._fed)
+        except WireError as unreadable:
             self.stop()
-            self._end(MisuseError(f"an item of {self._first!r} cannot be read here: {error}"))
+            self._end(self._refuse_item(unreadable))
             return
         if over:
             self._end(None)
@@ -218,17 +265,42 @@ class Source:
         if self._first is not None and not self._over:
             self._caller.dismiss(self._first)
 
-    def taken(self) -> bool:
-        """The consumer has one item more. Whether to `ask`."""
-        size = self._waiting.popleft()
-        self._bytes -= size  # in one step: the loop adds to it meanwhile
+    def taken(self, mark: Mark) -> bool:
+        """Note that the consumer has come to `mark`. Return whether to `ask`."""
+        if mark.items > self._taken.items:
+            self._taken = mark
         return self._asked is None and not self._over and not self._enough()
 
+    def read(self, item: codec.Encoded) -> tuple[Any] | None:
+        """Decode an item for the consumer, on its thread, since that may import a large library.
+
+        One that cannot be read ends the source. It gives None, and so do the items behind it.
+        """
+        if self._is_unreadable:
+            return None
+        try:
+            return (self._wrap(codec.decode(*item)),)
+        except WireError as error:
+            self._is_unreadable = True
+            with contextlib.suppress(Closed):
+                self._feed.endpoint.mailbox.post(self.stop)
+            self._tell_end(self._refuse_item(error))
+            return None
+
+    def _refuse_item(self, error: WireError) -> MisuseError:
+        return MisuseError(f"an item of {self._first!r} cannot be read here: {error}")
+
     def _enough(self) -> bool:
-        return len(self._waiting) >= ENOUGH or self._bytes >= AHEAD_BYTES
+        fed = self._fed
+        taken = self._taken
+        return fed.items - taken.items >= ENOUGH or fed.bytes - taken.bytes >= AHEAD_BYTES
 
     def _end(self, error: Exception | None) -> None:
         self._over = True
+        if not self._is_unreadable:
+            self._tell_end(error)
+
+    def _tell_end(self, error: Exception | None) -> None:
         if error is not None and self._errors_too:
             self._feed.put(self._wrap(error))
             error = None

@@ -14,15 +14,15 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from concurrent.futures._base import CANCELLED, FINISHED, PENDING, RUNNING
 from functools import partial
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, TypeVar
 
 from runtime import gpu
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.outgoing import Outgoing
 from runtime.peer.running import current_handler
+from runtime.waiting import SafeFuture, cancel_all
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,6 @@ U = TypeVar("U")
 
 SAY_AFTER_S = 10.0
 """A wait says once what it waits for after this long."""
-_SETTLING_S = 1.0
 
 
 class Pending(Coroutine[Any, Any, T]):
@@ -72,18 +71,18 @@ class _Unseen:
     def __init__(self, describe: Callable[[], str], error: BaseException | None) -> None:
         self._describe, self.error = describe, error
 
-    def __del__(self) -> None:
-        if self.error is not None:
-            logger.warning("nobody asked for the error of %s: %r", self._describe(), self.error)
+    def report(self) -> None:
+        """Log the error, unless somebody has asked for it or it has been logged."""
+        error = self.error
+        self.error = None
+        if error is not None:
+            logger.warning("nobody asked for the error of %s: %r", self._describe(), error)
+
+    __del__ = report
 
 
-class Future(concurrent.futures.Future[T], Pending[T]):
+class Future(SafeFuture[T], Pending[T]):
     """What a call gives: a `concurrent.futures.Future` that can be awaited, too."""
-
-    # Whoever asks or waits takes no lock that `settle` needs. A signal handler may run at any step of the main
-    # thread, and raise or wait for the loop: with the lock held, the loop would stand still for good.
-
-    _done_callbacks: list[Callable[[Future[T]], object]]
 
     def __init__(
         self,
@@ -96,22 +95,9 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         super().__init__()
         self._mailbox, self._calls = mailbox, calls
         self._describe, self._abandon = describe, abandon
-        self._fate: dict[None, object] = {}
-        """The first entry decides, in one atomic step: `CANCELLED`, or the token of a `settle`."""
-        self._told_of_cancel = False
-        """So are those in `concurrent.futures.wait`."""
         self._unseen: _Unseen | None = None
 
     # -- asking -------------------------------------------------------------------------------
-
-    def done(self) -> bool:
-        """Has it a result or an error, or was it cancelled?"""
-        # No lock: the state is set last.
-        return self._state not in (PENDING, RUNNING)
-
-    def cancelled(self) -> bool:
-        """Was it given up?"""
-        return self.done() and self._state != FINISHED
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise what the call failed with.
@@ -121,12 +107,8 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         every call of this process: `await` the future there. Raises
         `concurrent.futures.CancelledError` when it was cancelled.
         """
-        if not self.done():
-            self._wait(timeout)
-        if self._state == FINISHED and self._exception is None:
-            return self._result  # type: ignore[return-value]
         try:
-            raise cast("BaseException", self.exception())
+            return super().result(timeout)
         except Closed:
             end_left_over()
             raise
@@ -141,34 +123,12 @@ class Future(concurrent.futures.Future[T], Pending[T]):
             self._unseen.error = None
         if self.cancelled():
             raise concurrent.futures.CancelledError(f"cancelled: {self._describe()}")
-        return self._exception
+        return super().exception()
 
     def cancel(self) -> bool:
         """Give the call up: a queued one never starts, an `async` handler is cancelled over there.
         False when it is done already."""
-        if self.done():
-            return False
-        if self._fate.setdefault(None, CANCELLED) is not CANCELLED:
-            self._done_within(_SETTLING_S)  # so that False means done
-            return False
-        super().cancel()
-        with self._condition:  # two threads may cancel it
-            if not self._told_of_cancel:
-                self._told_of_cancel = self.set_running_or_notify_cancel() is False
-        with contextlib.suppress(Closed):  # and its calls have ended with the loop
-            # Behind what another thread may have posted: a call that is still to be made.
-            self._mailbox.post(self._abandon, self._calls)
-        return True
-
-    def add_done_callback(self, callback: Callable[[Future[T]], object]) -> None:
-        """Call `callback(self)` once it is done: at once if it is, else on the thread that settles
-        it (mostly the peer loop's: be quick). What it raises is logged."""
-        entry = partial(_call_back, callback)
-        if not self.done():
-            self._done_callbacks.append(entry)
-            if not self.done() or not self._take_back(entry):
-                return
-        entry(self)
+        return cancel_all([self])
 
     def __await__(self) -> Generator[Any, None, T]:
         if not self.done():
@@ -195,31 +155,42 @@ class Future(concurrent.futures.Future[T], Pending[T]):
 
     def settle(self, value: Any = None, error: BaseException | None = None) -> bool:
         """Set the result or the error. False when it was settled (cancelled, mostly) before."""
-        if self._fate.setdefault(None, token := object()) is not token:
+        if error is None or isinstance(error, Closed) or self.done():
+            return super().settle(value, error)
+        # It comes first, since a reader may ask as soon as the future is done.
+        unseen = self._unseen = _Unseen(self._describe, error)
+        is_settled = super().settle(value, error)
+        if not is_settled:
+            unseen.error = None
+        return is_settled
+
+    def _report_unseen_error(self) -> None:
+        """Log now what would be logged when the future goes away."""
+        if self._unseen is not None:
+            self._unseen.report()
+
+    def _hand_to_loop(self, work: Callable[[], None]) -> bool:
+        if self._mailbox.on_loop_thread():
             return False
-        if error is None:
-            self.set_result(value)
-        else:
-            if not isinstance(error, Closed):
-                self._unseen = _Unseen(self._describe, error)
-            self.set_exception(error)
-        return True
-
-    def _invoke_callbacks(self) -> None:
-        """Called by the base class once it is done. Each is called by the thread that takes it from the list."""
-        while self._done_callbacks:
-            try:
-                entry = self._done_callbacks.pop(0)
-            except IndexError:  # it was taken back just now
-                return
-            entry(self)
-
-    def _take_back(self, entry: Callable[[Future[T]], object]) -> bool:
         try:
-            self._done_callbacks.remove(entry)
-        except ValueError:
+            self._mailbox.post(work)
+        except Closed:
             return False
         return True
+
+    def _withdraw(self) -> None:
+        with contextlib.suppress(Closed):  # and its calls have ended with the loop
+            # Behind what another thread may have posted: a call that is still to be made.
+            self._mailbox.post(self._abandon, self._calls)
+
+    def _may_be_signal(self, error: BaseException) -> bool:
+        return super()._may_be_signal(error) and not self._mailbox.on_loop_thread()
+
+    def _call_back(self, callback: Callable[[Any], object]) -> None:
+        if self._mailbox.on_loop_thread():
+            super()._call_back(partial(_call_on_own_gpu, callback))
+        else:
+            super()._call_back(callback)
 
     def then(self, change: Callable[[T], U]) -> Future[U]:
         """A future of `change(result)`, or of what that raises; errors pass, and cancelling it cancels
@@ -233,7 +204,9 @@ class Future(concurrent.futures.Future[T], Pending[T]):
             if error is None:
                 try:
                     value = change(done.result())
-                except BaseException as raised:  # noqa: BLE001 - user code: what it raises is the result
+                except BaseException as raised:  # user code: what it raises is the result
+                    if done._may_be_signal(raised):
+                        raise
                     # Ours say it all in words; their traceback would lead to this frame, and so to themselves.
                     error = (
                         raised.with_traceback(None) if isinstance(raised, RuntimeFault) else raised
@@ -270,24 +243,6 @@ class Future(concurrent.futures.Future[T], Pending[T]):
         if not done:
             waited = time.monotonic() - begun
             raise Timeout(f"no result within {timeout:g} s: {self._describe()}", waited)
-
-    def _done_within(self, seconds: float | None) -> bool:
-        asleep = threading.Lock()
-        asleep.acquire()
-
-        def wake(_: object) -> None:
-            asleep.release()
-
-        self._done_callbacks.insert(0, wake)  # before callbacks, which may be slow
-        try:
-            if not self.done():
-                asleep.acquire(
-                    timeout=-1 if seconds is None else min(seconds, threading.TIMEOUT_MAX)
-                )
-        finally:
-            if self._done_callbacks:
-                self._take_back(wake)
-        return self.done()
 
     def _wake_up(self) -> asyncio.Future[None]:
         """What is done, on the running loop, when this is."""
@@ -327,10 +282,6 @@ def end_left_over() -> None:
         raise SystemExit from None
 
 
-def _call_back(callback: Callable[[Future[T]], object], done: Future[T]) -> None:
-    try:
-        if done._mailbox.on_loop_thread():
-            gpu.apply_to_thread()
-        callback(done)
-    except BaseException:  # user code: not even its `sys.exit()` ends anything else
-        logger.exception("a callback of %r raised", done)
+def _call_on_own_gpu(callback: Callable[[Future[T]], object], done: Future[T]) -> None:
+    gpu.apply_to_thread()
+    callback(done)

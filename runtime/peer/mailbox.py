@@ -23,6 +23,7 @@ FORKED = (
     "this process was forked from a worker (as DataLoader workers are) and has no connections of its "
     "own: call other workers from the worker itself"
 )
+_ENDED = "the job has ended for this process: its peer loop has been closed"
 
 
 class _ParentsLoop:
@@ -64,12 +65,16 @@ class Mailbox:
     def post(self, work: Callable[..., None], *args: Any) -> None:
         """Run `work(*args)` on the loop, after everything posted before it. Raises `Closed` when the
         mailbox is, or the loop."""
-        self._queue.append((work, args))
-        if self._closed or self.loop.is_closed():
-            raise Closed("the job has ended for this process: its peer loop has been closed")
-        if not self._woken:
-            self._woken = True
-            os.eventfd_write(self._fd, 1)
+        if self.loop.is_closed():
+            raise Closed(_ENDED)
+        try:
+            self._queue.append((work, args))
+        finally:  # also after a signal, or the work would lie there until the next comes
+            if not self._woken:
+                self._woken = True
+                os.eventfd_write(self._fd, 1)
+        if self._closed:
+            raise Closed(_ENDED)
 
     def run(self, work: Callable[..., None], *args: Any) -> None:
         """From any thread: at once where this is the loop's, else as `post`."""

@@ -21,6 +21,7 @@ from runtime.peer.feed import Feed, Stream
 from runtime.peer.future import Future, Pending
 from runtime.peer.gather import group_error
 from runtime.peer.outgoing import Outgoing, Waiter
+from runtime.waiting import cancel_all
 
 T = TypeVar("T")
 
@@ -122,8 +123,7 @@ class FutureSequence(Pending[list[T]], Sequence[T]):
 
     def cancel(self) -> None:
         """Give up the pieces that have not arrived."""
-        for part in self._parts:
-            part.future.cancel()
+        cancel_all([part.future for part in self._parts])
 
     def __repr__(self) -> str:
         there = sum(part.future.done() for part in self._parts)

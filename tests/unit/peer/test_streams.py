@@ -55,7 +55,7 @@ class Sink:
     @property
     def items(self) -> list[Any]:
         """Taken, or here to be taken."""
-        return [*self.taken, *(item for item, _ in self.feed._items)]
+        return [*self.taken, *(source.read(item)[0] for item, source, _ in self.feed._items)]
 
     async def take(self, count: int) -> None:
         for _ in range(count):

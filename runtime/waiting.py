@@ -1,0 +1,379 @@
+"""Futures and waits that a signal cannot break.
+
+Python runs a signal handler between any two steps of the main thread. The handler may raise, as for
+Ctrl-C, or wait for an event loop itself. The waits of `concurrent.futures` and `threading` hold a
+lock for some of their steps, and whoever ends the wait needs that lock: a loop would stand still
+for good. Here a waiter holds nothing, and each change is one operation on a list or a dictionary.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import concurrent.futures
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import CancelledError, InvalidStateError
+from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_START = "start"
+_OUTCOME = "outcome"
+_RUNNING = object()
+_CANCELLED = (None, None)
+_PATIENCE_S = 1.0
+"""How long a thread waits for another one that should be ready at once."""
+
+
+def is_main_thread() -> bool:
+    """Tell whether signal handlers run on the calling thread."""
+    return threading.get_ident() == threading.main_thread().ident
+
+
+class SafeFuture(concurrent.futures.Future[T]):
+    """A `concurrent.futures.Future` whose users take no lock that the settling thread needs."""
+
+    _done_callbacks: list[Callable[[Any], object]]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._fate: dict[str, Any] = {}
+        """The first entry for each key decides. The outcome is `_CANCELLED` or (value, error)."""
+        self._sleepers: list[Callable[[Any], object]] = []
+        """Functions that wake waiting threads. They may be called more than once."""
+
+    def done(self) -> bool:
+        """Has it a result or an error, or was it cancelled?"""
+        return _OUTCOME in self._fate
+
+    def cancelled(self) -> bool:
+        """Was it given up?"""
+        return self._fate.get(_OUTCOME) is _CANCELLED
+
+    def running(self) -> bool:
+        """Has an executor begun it? The future of a call never says so."""
+        return self._fate.get(_START) is _RUNNING and not self.done()
+
+    def result(self, timeout: float | None = None) -> T:
+        if _OUTCOME not in self._fate:
+            self._wait(timeout)
+        outcome = self._fate[_OUTCOME]
+        if outcome[1] is None and outcome is not _CANCELLED:
+            return outcome[0]  # type: ignore[no-any-return]
+        try:
+            raise self.exception()  # type: ignore[misc]
+        finally:
+            del self, outcome  # or the error, by its traceback, would hold on to itself
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        if _OUTCOME not in self._fate:
+            self._wait(timeout)
+        if self.cancelled():
+            raise CancelledError
+        return self._fate[_OUTCOME][1]  # type: ignore[no-any-return]
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Call `callback(self)` once it is done: at once if it is, else on the thread that settles
+        it (mostly the peer loop's: be quick). What it raises is logged."""
+        entry = partial(callback)  # an object of its own, since a callback may be added twice
+        if not self.done():
+            self._done_callbacks.append(entry)
+            if not self.done():
+                return
+            try:
+                self._done_callbacks.remove(entry)
+            except ValueError:  # The settling thread has taken it.
+                return
+        self._call_back(entry)
+
+    def settle(self, value: Any = None, error: BaseException | None = None) -> bool:
+        """Set the result or the error. False when it was settled (cancelled, mostly) before."""
+        outcome = (value, error)
+        try:
+            if self._fate.setdefault(_OUTCOME, outcome) is not outcome:
+                return False
+            self._announce()
+        except BaseException:  # a signal
+            if self.done():
+                self._announce()
+            raise
+        return True
+
+    def set_result(self, result: T) -> None:
+        """Settle it with `result`. A call's own answer is then dropped."""
+        if not self.settle(result):
+            raise InvalidStateError(f"{self!r} is done already")
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        """Settle it with an error, likewise."""
+        if not self.settle(error=exception):
+            raise InvalidStateError(f"{self!r} is done already")
+
+    def set_running_or_notify_cancel(self) -> bool:
+        """For executors: begin it, unless it is cancelled."""
+        if self._fate.setdefault(_START, _RUNNING) is _RUNNING:
+            return True
+        self._finish_cancel()
+        return False
+
+    def cancel(self) -> bool:
+        """Give it up, unless it runs or is done. Return whether it is cancelled."""
+        return cancel_all([self]) or self.cancelled()
+
+    def __repr__(self) -> str:
+        state = "cancelled" if self.cancelled() else "done" if self.done() else "pending"
+        return f"<{type(self).__name__} {state}>"
+
+    # -- for subclasses -----------------------------------------------------------------------
+
+    def _hand_to_loop(self, work: Callable[[], None]) -> bool:
+        """Have the future's loop run `work`. False if it has none, or this is the loop's thread."""
+        return False
+
+    def _withdraw(self) -> None:
+        """Stop the work behind a future that has been cancelled. It may be called twice."""
+
+    def _wait(self, timeout: float | None) -> None:
+        if not self._done_within(timeout):
+            raise TimeoutError
+
+    def _may_be_signal(self, error: BaseException) -> bool:
+        """Tell whether `error`, which user code has raised on this thread, must not be caught."""
+        return not isinstance(error, Exception) and is_main_thread()
+
+    def _call_back(self, callback: Callable[[Any], object]) -> None:
+        try:
+            callback(self)
+        except BaseException as error:  # not even a callback's `sys.exit()` ends another thread
+            if self._may_be_signal(error):
+                raise
+            logger.exception("a callback of %r raised", self)
+
+    # -- inside -------------------------------------------------------------------------------
+
+    def _done_within(self, seconds: float | None) -> bool:
+        woken: SimpleQueue[object] = SimpleQueue()
+        wake = woken.put
+        self._sleepers.append(wake)
+        try:
+            if _OUTCOME not in self._fate:
+                _sleep(woken, seconds)
+        finally:
+            self._sleepers.remove(wake)
+        return _OUTCOME in self._fate
+
+    def _decide_cancel(self) -> bool:
+        if self._fate.setdefault(_START, _CANCELLED) is _RUNNING:
+            return False
+        return self._fate.setdefault(_OUTCOME, _CANCELLED) is _CANCELLED
+
+    def _finish_cancel(self) -> None:
+        if self._decide_cancel():
+            self._withdraw()
+            self._announce()
+
+    def _announce(self) -> None:
+        """Tell all who wait that it is done. It may be called again, also by another thread."""
+        if self._condition.acquire(blocking=False):
+            self._tell_standard_waiters(has_lock=True)
+        else:
+            _thread.start_new_thread(self._tell_standard_waiters_later, ())
+        for wake in self._sleepers.copy():
+            wake(self)
+        while self._done_callbacks:
+            try:
+                callback = self._done_callbacks.pop(0)
+            except IndexError:  # Another thread has taken it just now.
+                return
+            self._call_back(callback)
+
+    # `concurrent.futures.wait` and `as_completed` read `_state` under `_condition`, and then wait
+    # for an event. Where one of their locks is taken, a thread of its own waits for it, not a loop.
+
+    def _tell_standard_waiters_later(self) -> None:
+        # After this time, a signal has left the lock held.
+        self._tell_standard_waiters(self._condition.acquire(timeout=_PATIENCE_S))
+
+    def _tell_standard_waiters(self, has_lock: bool) -> None:
+        try:
+            was_told = self._state in (FINISHED, CANCELLED_AND_NOTIFIED)
+            self._state = CANCELLED_AND_NOTIFIED if self.cancelled() else FINISHED
+            waiters: list[Any] = [] if was_told else self._waiters.copy()
+        finally:
+            if has_lock:
+                self._condition.release()
+        for waiter in waiters:
+            if self.cancelled():
+                tell = waiter.add_cancelled
+            elif self._fate[_OUTCOME][1] is None:
+                tell = waiter.add_result
+            else:
+                tell = waiter.add_exception
+            locks = (waiter.event._cond._lock, getattr(waiter, "lock", None))
+            if any(lock is not None and lock.locked() for lock in locks):
+                _thread.start_new_thread(tell, (self,))
+            else:
+                tell(self)
+
+
+def cancel_all(futures: Sequence[SafeFuture[Any]]) -> bool:
+    """Cancel futures of one loop. Return whether this has cancelled any.
+
+    On the main thread the loop is asked first to do all of it, callbacks included. So a signal
+    leaves the futures either untouched or cancelled, with all their waiters told.
+    """
+    pending = [future for future in futures if not future.done()]
+    if not pending:
+        return False
+    finished: SimpleQueue[object] = SimpleQueue()
+
+    def decide() -> None:
+        for future in pending:
+            future._decide_cancel()
+
+    def finish() -> None:
+        decide()
+        for future in pending:
+            future._finish_cancel()
+        finished.put(None)
+
+    if is_main_thread() and pending[0]._hand_to_loop(finish):
+        decide()
+        _sleep(finished, _PATIENCE_S)  # Callers expect the callbacks to have run.
+    else:
+        try:
+            finish()
+        except BaseException:  # a signal
+            finish()
+            raise
+    return any(map(SafeFuture.cancelled, pending))
+
+
+def wait_for_all(
+    futures: Sequence[SafeFuture[Any]],
+    timeout: float | None = None,
+    or_until: Callable[[SafeFuture[Any]], bool] | None = None,
+) -> bool:
+    """Wait until all are done, or one for which `or_until` is true. False if the time ran out."""
+    if not futures:
+        return True
+    pending = set(futures)
+    woken: SimpleQueue[object] = SimpleQueue()
+
+    def note_done(future: SafeFuture[Any]) -> None:
+        pending.discard(future)
+        if not pending or (or_until is not None and or_until(future)):
+            woken.put(None)
+
+    try:
+        for future in futures:
+            future._sleepers.append(note_done)
+            if future.done():
+                note_done(future)
+        return _sleep(woken, timeout)
+    finally:
+        for future in futures:
+            if note_done in future._sleepers:
+                future._sleepers.remove(note_done)
+
+
+def wait_for_any(futures: Sequence[SafeFuture[Any]], timeout: float | None = None) -> bool:
+    """Wait until one of them is done. False if the time ran out."""
+    return wait_for_all(futures, timeout, or_until=SafeFuture.done)
+
+
+def _sleep(woken: SimpleQueue[object], seconds: float | None) -> bool:
+    """Wait until something is put into `woken`. False if the time ran out."""
+    if seconds is not None:
+        seconds = max(0.0, min(seconds, threading.TIMEOUT_MAX))
+    try:
+        woken.get(timeout=seconds)
+    except Empty:
+        return False
+    return True
+
+
+class _TaskFuture(SafeFuture[T]):
+    """The result of a coroutine that runs on another thread's loop. Cancelling it cancels that."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
+        self._loop = loop
+        self._task: asyncio.Task[T] | None = None
+
+    def start(self, work: Coroutine[Any, Any, T]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(self._create_task, work)
+        except RuntimeError:  # The loop is closed.
+            work.close()
+            raise
+
+    def _create_task(self, work: Coroutine[Any, Any, T]) -> None:
+        if self.done():
+            work.close()
+            return
+        self._task = self._loop.create_task(work)
+        self._task.add_done_callback(self._copy_outcome)
+
+    def _copy_outcome(self, task: asyncio.Task[T]) -> None:
+        self._task = None
+        if task.cancelled():
+            self._finish_cancel()
+        elif task.exception() is None:
+            self.settle(task.result())
+        else:
+            self.settle(error=task.exception())
+
+    def _hand_to_loop(self, work: Callable[[], None]) -> bool:
+        if asyncio._get_running_loop() is self._loop or not self._loop.is_running():
+            return False
+        try:
+            self._loop.call_soon_threadsafe(work)
+        except RuntimeError:  # The loop has been closed just now.
+            return False
+        return True
+
+    def _withdraw(self) -> None:
+        with suppress(RuntimeError):  # The task has ended with its loop.
+            self._loop.call_soon_threadsafe(self._cancel_task)
+
+    def _cancel_task(self) -> None:
+        task = self._task
+        self._task = None  # A second cancel would cut the task's clean-up short.
+        if task is not None:
+            task.cancel()
+
+
+def submit(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> SafeFuture[T]:
+    """Start `work` on `loop` from any thread, as `asyncio.run_coroutine_threadsafe` does."""
+    future: _TaskFuture[T] = _TaskFuture(loop)
+    try:
+        future.start(work)
+    except BaseException:
+        future.cancel()
+        raise
+    return future
+
+
+def run(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+    """Run `work` on another thread's `loop`, and return its result. An interruption cancels it.
+
+    Raises `concurrent.futures.CancelledError` if the loop has cancelled it.
+    """
+    future: _TaskFuture[T] = _TaskFuture(loop)
+    try:
+        future.start(work)
+        return future.result()
+    except BaseException:
+        future.cancel()
+        raise
+    finally:
+        del future  # or its error, by its traceback, would hold on to itself

@@ -6,6 +6,7 @@ is called at the same places, so the tests try each of them in turn.
 
 import asyncio
 import concurrent.futures
+import gc
 import itertools
 import sys
 import threading
@@ -43,15 +44,18 @@ def interrupt_at(place, use, handler):
             reached.append(place)
             handler()
 
+    gc.disable()  # The collector would run the destructors of others.
     try:
         sys.setprofile(profile)
         use()
     except (KeyboardInterrupt, TimeoutError, concurrent.futures.CancelledError):
         pass
     except RuntimeError as error:  # The standard library's own, when it is interrupted.
-        assert isinstance(error.__context__, KeyboardInterrupt)
+        if not isinstance(error.__context__, KeyboardInterrupt):
+            raise
     finally:
         sys.setprofile(None)
+        gc.enable()
     return bool(reached)
 
 

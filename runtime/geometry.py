@@ -1,0 +1,188 @@
+"""Compute which elements of a tensor a shard holds, and whether shards cover a tensor.
+
+A shard is a list of boxes. Most shards are one box. An interleaved one has several, such as a
+rank's rows of both halves of a fused gate and up projection.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+
+class Box(NamedTuple):
+    """The elements of a tensor that lie within `shape` from `offset` on."""
+
+    offset: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @classmethod
+    def whole(cls, shape: Sequence[int]) -> Box:
+        """Return the box of all elements of a tensor."""
+        return cls((0,) * len(shape), tuple(shape))
+
+    @property
+    def size(self) -> int:
+        """Count the elements."""
+        return math.prod(self.shape)
+
+    def intersect(self, other: Box) -> Box | None:
+        """Return the elements that both boxes have, or None if there are none."""
+        offset = []
+        shape = []
+        for dim in range(len(self.shape)):
+            start = max(self.offset[dim], other.offset[dim])
+            end = min(self.offset[dim] + self.shape[dim], other.offset[dim] + other.shape[dim])
+            if start >= end:
+                return None
+            offset.append(start)
+            shape.append(end - start)
+        return Box(tuple(offset), tuple(shape))
+
+    def slices(self, within: Box | None = None) -> tuple[slice, ...]:
+        """Return the index of this box in the whole tensor, or in one that holds only `within`."""
+        origin = within.offset if within else (0,) * len(self.shape)
+        return tuple(
+            slice(start - base, start - base + length)
+            for start, length, base in zip(self.offset, self.shape, origin, strict=True)
+        )
+
+
+class Tile(NamedTuple):
+    """One box of a shard."""
+
+    box: Box
+    """Where the elements lie in the whole tensor."""
+    local: Box
+    """Where they lie in the rank's local tensor."""
+
+
+class Split(NamedTuple):
+    """Cuts dimension `dim` into `parts` as `torch.chunk` does, and keeps the one numbered `part`.
+
+    With `sections` above 1, the dimension is first cut into so many sections, and that part of
+    each is kept. torch calls this a strided shard, and the number its `split_factor`.
+    """
+
+    dim: int
+    parts: int
+    part: int
+    sections: int = 1
+
+
+class Flaw(NamedTuple):
+    """An element that is not covered exactly once."""
+
+    element: tuple[int, ...]
+    times: int
+
+
+def locate_shard(shape: Sequence[int], splits: Iterable[Split]) -> list[Tile]:
+    """Return what is left of a tensor after `splits`, of which each cuts what those before left.
+
+    An empty shard has no tiles.
+    """
+    runs_by_dim = [[range(length)] if length else [] for length in shape]
+    for split in splits:
+        runs_by_dim[split.dim] = _apply_split(runs_by_dim[split.dim], split)
+
+    # The local tensor has the runs of each dimension one after the other.
+    placed_by_dim = []
+    for runs in runs_by_dim:
+        local_starts = itertools.accumulate(map(len, runs), initial=0)
+        placed_by_dim.append(list(zip(runs, local_starts, strict=False)))
+
+    tiles = []
+    for placed in itertools.product(*placed_by_dim):
+        lengths = tuple(len(run) for run, _ in placed)
+        offset = tuple(run.start for run, _ in placed)
+        local_offset = tuple(local_start for _, local_start in placed)
+        tiles.append(Tile(Box(offset, lengths), Box(local_offset, lengths)))
+    return tiles
+
+
+def locate_dtensor(tensor: Any) -> list[Tile]:
+    """Return the tiles that this rank holds of a DTensor.
+
+    Raises `ValueError` for a placement that is neither a shard nor a replica.
+    """
+    mesh = tensor.device_mesh
+    coordinate = mesh.get_coordinate()
+    splits = {}
+    for mesh_dim, placement in enumerate(tensor.placements):
+        if placement.is_replicate():
+            continue
+        if not hasattr(placement, "dim"):
+            raise ValueError(f"the placement {placement!r} is neither a shard nor a replica")
+        if coordinate is not None:
+            dim = placement.dim % tensor.ndim
+            sections = int(getattr(placement, "split_factor", 1))
+            splits[mesh_dim] = Split(dim, mesh.size(mesh_dim), coordinate[mesh_dim], sections)
+    if coordinate is None:
+        return []
+
+    # Placements apply from left to right, unless the tensor names another order.
+    shard_order = getattr(tensor._spec, "shard_order", None) or ()
+    order = [mesh_dim for entry in shard_order for mesh_dim in entry.mesh_dims]
+    if sorted(order) != list(splits):
+        order = list(splits)
+    return locate_shard(tensor.shape, [splits[mesh_dim] for mesh_dim in order])
+
+
+def find_flaws(region: Box, boxes: Iterable[Box]) -> Iterator[Flaw]:
+    """Yield the first element of each part of `region` that `boxes` do not cover exactly once."""
+    if not region.size:
+        return
+    inside = [common for box in boxes if (common := box.intersect(region)) is not None]
+    yield from _sweep(region, inside, ())
+
+
+def _sweep(region: Box, boxes: list[Box], element: tuple[int, ...]) -> Iterator[Flaw]:
+    """Cut the next dimension wherever a box begins or ends, and look at each slab in turn."""
+    dim = len(element)
+    if dim == len(region.shape):
+        if len(boxes) != 1:
+            yield Flaw(element, len(boxes))
+        return
+
+    edges = set()
+    for box in (region, *boxes):
+        edges.add(box.offset[dim])
+        edges.add(box.offset[dim] + box.shape[dim])
+    cuts = sorted(edges)
+
+    slabs: list[list[Box]] = [[] for _ in cuts[1:]]
+    for box in boxes:
+        first = bisect_left(cuts, box.offset[dim])
+        end = bisect_left(cuts, box.offset[dim] + box.shape[dim])
+        for slab in slabs[first:end]:
+            slab.append(box)
+
+    for start, slab in zip(cuts, slabs, strict=False):
+        yield from _sweep(region, slab, (*element, start))
+
+
+def _apply_split(runs: list[range], split: Split) -> list[range]:
+    """Return the indices that `split` keeps of those in `runs`, with neighbours joined."""
+    positions = range(sum(map(len, runs)))
+    run_starts = list(itertools.accumulate(map(len, runs), initial=0))
+    kept: list[range] = []
+    for number in range(split.sections):
+        section = _chunk(positions, split.sections, number)
+        wanted = _chunk(section, split.parts, split.part)
+        for run, run_start in zip(runs, run_starts, strict=False):
+            found = run[max(0, wanted.start - run_start) : max(0, wanted.stop - run_start)]
+            if found and kept and kept[-1].stop == found.start:
+                kept[-1] = range(kept[-1].start, found.stop)
+            elif found:
+                kept.append(found)
+    return kept
+
+
+def _chunk(indices: range, parts: int, part: int) -> range:
+    """Return one part as `torch.chunk` cuts them: the last ones are shorter, or empty."""
+    length = -(-len(indices) // parts)
+    return indices[part * length : (part + 1) * length]

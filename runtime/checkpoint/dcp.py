@@ -19,6 +19,7 @@ from torch.distributed.checkpoint.planner import (
     LoadItemType,
     LoadPlan,
     LoadPlanner,
+    ReadItem,
     SavePlan,
     SavePlanner,
 )
@@ -29,12 +30,14 @@ from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal, stored_size
 from runtime.checkpoint.devices import Shown
 from runtime.checkpoint.handing import Handing, dcp_writers, under_way
+from runtime.checkpoint.index import DICTS, INDEX, Path, opened
 from runtime.checkpoint.layout import part_name, parts_folder
 from runtime.checkpoint.paths import role_folder, store_at
-from runtime.checkpoint.restoring import DICTS, Restoring, opened
+from runtime.checkpoint.restoring import Restoring
 from runtime.checkpoint.shelf import Shelf
-from runtime.checkpoint.snapshot import INDEX, Path, Shard, Snapshot, shard_of
+from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.store import Address, Store, put
+from runtime.checkpoint.tensors import Shard, is_sharded, shard_of
 from runtime.errors import CheckpointError, MisuseError
 
 
@@ -202,14 +205,14 @@ class Reader(_Placed, StorageReader):
             restoring = Restoring(store, self._manifest, *self._who)
             for item in plan.items:
                 _, path, node = self._nodes[item.storage_index.fqn]
+                shown = present.at(item.dest_index.fqn)
                 if item.type == LoadItemType.BYTE_IO:
-                    shown = present.at(item.dest_index.fqn)
-                    values.append((item, restoring.plan(node, None, path, shown)))
+                    values.append((item, restoring.plan_value(node, path, shown)))
                 else:
-                    tensors.append((item, into := planner.resolve_tensor(item).detach()))
-                    restoring.fill(
-                        Shard(into, list(item.storage_offsets), []), node["tensor"], path
-                    )
+                    into = planner.resolve_tensor(item).detach()
+                    tensors.append((item, into))
+                    shard = _locate(item, into, shown.value, path)
+                    restoring.fill(shard, node["tensor"], path)
             restoring.fetch()
         for item, tensor in tensors:
             planner.commit_tensor(item, tensor)
@@ -218,6 +221,17 @@ class Reader(_Placed, StorageReader):
             buffer.seek(0)
             planner.load_bytes(item, buffer)
         return _done(None)
+
+
+def _locate(item: ReadItem, into: Any, target: Any, path: Path) -> Shard:
+    """Say which part of the saved tensor belongs in `into`, which torch has cut from `target`."""
+    local = shard_of(into, path).local
+    if is_sharded(target):
+        # torch takes an interleaved shard for one box, and says nothing about the mesh.
+        shard = shard_of(target, path)
+        if shard.local.shape == local.shape:
+            return shard._replace(local=local)
+    return Shard(local, list(item.storage_offsets), [])
 
 
 def _flat(node: Any, theirs: Path, ours: Path) -> Iterator[tuple[Path, Path, Any]]:

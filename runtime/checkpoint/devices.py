@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runtime.checkpoint.objects import is_sharded
-from runtime.checkpoint.snapshot import LARGE, is_a, is_tensor, shard_of
+from runtime.checkpoint.snapshot import LARGE
+from runtime.checkpoint.tensors import is_a, is_sharded, is_tensor, shard_of
 
 
 @dataclass(frozen=True)

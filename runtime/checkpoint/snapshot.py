@@ -14,45 +14,20 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Mapping, Sequence
 from math import isfinite
 from pathlib import PurePath
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from runtime import gpu
 from runtime.checkpoint.blobs import stored_size
+from runtime.checkpoint.index import INDEX, Path, where
+from runtime.checkpoint.tensors import Shard, identify_memory, is_a, is_tensor, list_parts, shard_of
 from runtime.errors import MisuseError
 
-INDEX = "index"
 LARGE = 64 << 10
 _ALIGN = 64
 _GROUPS = 16
 """A state with more top-level keys is one group, or the manifest would grow with ranks × tensors."""
-
-Path = tuple[Any, ...]
-
-
-class Shard(NamedTuple):
-    """A plain tensor that is a box of a larger one."""
-
-    local: Any
-    offset: list[int]
-    shape: list[int]
-
-
-def where(path: Path) -> str:
-    return "state" + "".join(f"[{key!r}]" for key in path)
-
-
-def is_tensor(value: Any) -> bool:
-    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
-
-
-def is_a(value: Any, name: str) -> bool:
-    """`isinstance` for a class of torch, which need not be imported."""
-    return any(
-        base.__name__ == name and base.__module__.startswith("torch.")
-        for base in type(value).__mro__
-    )
 
 
 def uncompiled(name: str) -> str:
@@ -75,29 +50,9 @@ def stateful(value: Any) -> Any:
     return value
 
 
-def shard_of(tensor: Any, path: Path) -> Shard:
-    """What this rank holds of a tensor or DTensor. Raises `MisuseError` for one that is not just dense bytes."""
-    local, offset = tensor, [0] * len(tensor.shape)
-    if hasattr(tensor, "device_mesh") and hasattr(tensor, "_local_tensor"):
-        if any(placement.is_partial() for placement in tensor.placements):
-            raise MisuseError(
-                f"{where(path)} is a DTensor with a pending sum: redistribute() it first"
-            )
-        local, offset = tensor._local_tensor, list(tensor.__create_chunk_list__()[0].offsets)
-        local = local.wait() if type(local).__name__ == "AsyncCollectiveTensor" else local
-    if hasattr(local, "__tensor_flatten__") or hasattr(local, "local_shards"):
-        raise MisuseError(
-            f"{where(path)} is a {type(local).__name__}: only plain tensors and DTensors can be used"
-        )
-    if local.is_meta:
-        raise MisuseError(
-            f"{where(path)} is on the meta device: give it memory first, as with to_empty()"
-        )
-    if str(local.layout) != "torch.strided" or local.is_quantized or local.is_nested:
-        raise MisuseError(
-            f"{where(path)} is sparse, nested or quantized: save its dense form or its parts"
-        )
-    return Shard(local.detach(), offset, list(tensor.shape))
+def name_tensor(path: Path) -> str:
+    """Return the name by which an optimizer refers to the parameter at `path`."""
+    return uncompiled(where(path))
 
 
 class Snapshot:
@@ -110,11 +65,21 @@ class Snapshot:
         """What is to be copied: blob, place in it, tensor or array."""
         self._known: dict[tuple[Any, ...], dict[str, Any]] = {}
         """The places of those, by what tells the same memory again."""
-        self._prefix, self._by_key = prefix, isinstance(state, Mapping) and len(state) <= _GROUPS
+        self._prefix = prefix
+        self._by_key = isinstance(state, Mapping) and len(state) <= _GROUPS
+        self._replications: dict[tuple[Any, ...], int] = {}
+        """Numbers the ways in which the state's DTensors are replicated."""
+        self._first_part: Path | None = None
+        """The path of the first tensor of which this rank has only a part."""
+        self._tensors: list[tuple[Path, Any]] = []
+        """The tensors outside of optimizers, among which these find their parameters."""
+        self._optimizers: list[tuple[Any, dict[str, Any]]] = []
+        """Each optimizer with its node."""
         try:
             self.tree = self._encode(state, ())
         except RecursionError:
             raise MisuseError("the state contains itself, or is nested too deeply") from None
+        self._name_parameters()
         self._place(
             prefix + INDEX,
             np.frombuffer(json.dumps(self.tree, separators=(",", ":")).encode(), np.uint8),
@@ -126,6 +91,14 @@ class Snapshot:
         devices = (source.device for _, _, source in self._sources if is_tensor(source))
         self.gpus = [device for device in dict.fromkeys(devices) if device.type == "cuda"]
         """The CUDA devices that hold a part of the state."""
+
+    def refuse_parts(self) -> None:
+        """Raise `MisuseError` unless this rank has all of each tensor, as it must to save alone."""
+        if self._first_part is not None:
+            raise MisuseError(
+                f"{where(self._first_part)} is sharded, and this rank has only a part of it, so "
+                "the step could never be restored. Call save() on all ranks, without alone=True"
+            )
 
     def copy_into(
         self, memory: memoryview, new_file: int | None = None, *, pinned: bool = False
@@ -177,20 +150,13 @@ class Snapshot:
         ):
             return value
         if is_tensor(value) or isinstance(value, Shard):
-            shard = value if isinstance(value, Shard) else shard_of(value, path)
-            return self._leaf("tensor", str(shard.local.dtype).removeprefix("torch."), shard, path)
+            return self._tensor(value, path)
         if isinstance(value, bytes | bytearray):
             if len(value) < LARGE:
                 return {"base64": base64.b64encode(value).decode()}
             return self._array(np.frombuffer(value, np.uint8), path, "bytes")
         if (owner := stateful(value)) is not None:
-            if not is_a(owner, "Module"):
-                return self._encode(owner.state_dict(), path)
-            own = owner.state_dict()
-            node = self._encode(
-                OrderedDict((uncompiled(name), item) for name, item in own.items()), path
-            )
-            return node | _versions(own)
+            return self._object(owner, path)
         if isinstance(value, Mapping):
             pairs = [
                 [self._key(key, path), self._encode(item, (*path, key))]
@@ -206,6 +172,57 @@ class Snapshot:
             return {"tuple": items} if isinstance(value, tuple) else items
         return _as_text(value, path)
 
+    def _object(self, owner: Any, path: Path) -> Any:
+        own = owner.state_dict()
+        if is_a(owner, "Module"):
+            entries = OrderedDict((uncompiled(name), item) for name, item in own.items())
+            return self._encode(entries, path) | _versions(own)
+        if not (is_a(owner, "Optimizer") and isinstance(own, Mapping)):
+            return self._encode(own, path)
+
+        known_count = len(self._tensors)
+        node = self._encode(own, path)
+        for inner_path, tensor in self._tensors[known_count:]:
+            if list_parts(tensor) is not None:
+                raise MisuseError(
+                    f"{where(inner_path)} is a {type(tensor).__name__}, which a new optimizer "
+                    "could not get back without pickle: save its dequantized form"
+                )
+        del self._tensors[known_count:]
+        self._optimizers.append((owner, node))
+        return node
+
+    def _name_parameters(self) -> None:
+        """Tell each optimizer's node where its parameters lie in the state."""
+        if not self._optimizers:
+            return
+        paths: dict[Any, Path] = {}
+        for path, tensor in self._tensors:
+            paths.setdefault(identify_memory(tensor), path)
+        paths.pop(None, None)
+
+        def find_name(parameter: Any) -> str | None:
+            path = paths.get(identify_memory(parameter))
+            return None if path is None else name_tensor(path)
+
+        for optimizer, node in self._optimizers:
+            groups = getattr(optimizer, "param_groups", [])
+            names = [list(map(find_name, group["params"])) for group in groups]
+            if any(map(any, names)):
+                node["parameters"] = names
+
+    def _tensor(self, value: Any, path: Path) -> dict[str, Any]:
+        if isinstance(value, Shard):
+            shard = value
+        else:
+            self._tensors.append((path, value))
+            if (found := list_parts(value)) is not None:
+                parts, context = found
+                node: dict[str, Any] = self._encode(parts, path)
+                return node | {"subclass": type(value).__name__, "context": context}
+            shard = shard_of(value, path)
+        return self._leaf("tensor", str(shard.local.dtype).removeprefix("torch."), shard, path)
+
     def _key(self, key: Any, path: Path) -> Any:
         if isinstance(key, tuple):
             return {"tuple": [self._key(part, path) for part in key]}
@@ -219,33 +236,39 @@ class Snapshot:
                 f"{where(path)} is an array of objects, records or masked values: save tolist(), or its fields"
             )
         value = np.asarray(value)
-        return self._leaf(
-            kind, value.dtype.str, Shard(value, [0] * value.ndim, list(value.shape)), path
-        )
+        return self._leaf(kind, value.dtype.str, Shard.whole(value), path)
 
     def _leaf(self, kind: str, dtype: str, shard: Shard, path: Path) -> dict[str, Any]:
-        local, chunks = shard.local, []
-        if local.nbytes:
-            if list(local.shape) != shard.shape:
-                sort = "shards"
-            else:
-                sort = "large" if local.nbytes >= LARGE else "small"
-            same: tuple[Any, ...] = (id(local),)
+        is_whole = list(shard.local.shape) == shard.shape
+        if not is_whole and self._first_part is None and 0 not in shard.shape:
+            self._first_part = path
+
+        chunks = []
+        for box, view in shard.list_views():
+            same: tuple[Any, ...] = (id(view),)
             if kind == "tensor":  # tied weights are stored once
-                same = (
-                    local.device,
-                    local.data_ptr(),
-                    dtype,
-                    local.shape,
-                    local.stride(),
-                    local.is_conj(),
-                    local.is_neg(),
-                )
+                layout = (view.shape, view.stride(), view.is_conj(), view.is_neg())
+                same = (view.device, view.data_ptr(), dtype, *layout)
             if same not in self._known:
-                group = ascii(path[0]) if self._by_key else ""
-                self._known[same] = self._place(f"{self._prefix}{group} {sort}".strip(), local)
-            chunks.append({**self._known[same], "offset": shard.offset, "shape": list(local.shape)})
-        return {kind: {"dtype": dtype, "shape": shard.shape, "chunks": chunks}}
+                self._known[same] = self._place(self._choose_blob(shard, is_whole, path), view)
+            place = self._known[same]
+            chunks.append({**place, "offset": list(box.offset), "shape": list(box.shape)})
+
+        leaf = {"dtype": dtype, "shape": shard.shape, "chunks": chunks}
+        if shard.mesh is not None:
+            leaf |= {"mesh": shard.mesh, "split": list(shard.split)}
+        return {kind: leaf}
+
+    def _choose_blob(self, shard: Shard, is_whole: bool, path: Path) -> str:
+        """Name a blob for the tensors that tend to be equal on the same ranks as this one."""
+        if shard.mesh is None and is_whole:
+            sort = "large" if shard.local.nbytes >= LARGE else "small"
+        else:
+            replication = (shard.mesh, *(dim is None for dim in shard.split))
+            number = self._replications.setdefault(replication, len(self._replications))
+            sort = f"shards {number}"
+        group = ascii(path[0]) if self._by_key else ""
+        return f"{self._prefix}{group} {sort}".strip()
 
     def _place(self, name: str, source: Any) -> dict[str, Any]:
         at = _aligned(self._sizes[name])

@@ -17,10 +17,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager, MisuseError
-from runtime.checkpoint import blobs, locks, manifests, restoring
+from runtime.checkpoint import blobs, locks, manifests
+from runtime.checkpoint.index import opened
 from runtime.checkpoint.restoring import Restoring
-from runtime.checkpoint.snapshot import Shard, Snapshot
+from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.store import Folder
+from runtime.checkpoint.tensors import Shard
 from runtime.checkpoint.writer import Writing
 from runtime.cli import main
 from runtime.control import commits
@@ -76,7 +78,6 @@ def tiny(monkeypatch):
     for module, name, value in [
         (blobs, "BLOCK", 64),
         (blobs, "SPAN", 128),
-        (restoring, "SPAN", 128),
         (commits, "_SMALLEST_EXTENT", 50),
     ]:
         monkeypatch.setattr(module, name, value)
@@ -166,7 +167,7 @@ def test_n_ranks_save_and_m_restore(tmp_path, tiny, n):
                 pairs.append((shard(torch.zeros(13, 7), dim, rank, m), shard(whole, dim, rank, m)))
                 reader.fill(
                     pairs[-1][0],
-                    restoring.opened(reader.tree)[1]["w"][saved]["tensor"],
+                    opened(reader.tree)[1]["w"][saved]["tensor"],
                     ("w", saved),
                 )
             assert bits(reader.into({"same": None, "rank": None})) == bits(

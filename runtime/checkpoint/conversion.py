@@ -1,0 +1,107 @@
+"""Tell what is lost when saved values are restored into a tensor or an array of another dtype."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from runtime.checkpoint.index import MisfitError, Path, where
+
+
+class _Range(NamedTuple):
+    """The values that a dtype can hold."""
+
+    lowest: float
+    highest: float
+    step: float
+    """For floats the distance from 1 to the next number, and 0 for whole numbers."""
+    is_complex: bool = False
+
+
+class Conversion:
+    """The conversion of one tensor or array. Both dtypes are torch's, or both numpy's."""
+
+    def __init__(self, saved: Any, target: Any, path: Path) -> None:
+        self._from = _find_range(saved)
+        self._to = _find_range(target)
+        self.description = f"{where(path)} was saved as {_name(saved)}, but is {_name(target)} here"
+
+    @property
+    def may_round(self) -> bool:
+        """Tell whether floats lose digits."""
+        return self._to.step > self._from.step > 0
+
+    @property
+    def needs_check(self) -> bool:
+        """Tell whether there are values that would become quite different ones."""
+        saved = self._from
+        target = self._to
+        if saved.is_complex and not target.is_complex:
+            return True
+        if saved.step and target.step:
+            # bfloat16 ends a little before float32, which is a matter of rounding.
+            return target.highest < saved.highest / 2
+        if target.step:
+            return saved.highest > 2 / target.step
+        return bool(saved.step) or saved.lowest < target.lowest or saved.highest > target.highest
+
+    def check(self, _into: Any, values: Any) -> None:
+        """Raise `MisfitError` if one of the saved `values` does not survive."""
+        numbers = _as_array(values)
+        lost = self._find_lost(numbers.real)
+        if self._from.is_complex:
+            lost |= self._find_lost(numbers.imag) if self._to.is_complex else numbers.imag != 0
+        if lost.any():
+            raise MisfitError(
+                f"{self.description}, which cannot hold its value {numbers[lost][0]:g}: "
+                "give it the saved dtype"
+            )
+
+    def _find_lost(self, numbers: Any) -> Any:
+        target = self._to
+        if numbers.dtype.kind == "f":
+            numbers = numbers.astype(np.float64)
+            if target.step:
+                return np.isfinite(numbers) & (np.abs(numbers) > target.highest)
+            is_whole = numbers == np.floor(numbers)
+            return ~(is_whole & (numbers >= target.lowest) & (numbers < target.highest + 1))
+
+        if not target.step:
+            return (numbers < target.lowest) | (numbers > target.highest)
+        # A count or a seed must stay exact: its odd part has to fit into the float's digits.
+        magnitude = np.abs(numbers.astype(np.float64))
+        lowest_bit = np.abs((numbers & (~numbers + 1)).astype(np.float64))
+        return (magnitude > target.highest) | (magnitude > lowest_bit * (2 / target.step - 1))
+
+
+def _find_range(dtype: Any) -> _Range:
+    if _name(dtype) == "bool":
+        return _Range(0, 1, 0)
+    library: Any = np
+    if isinstance(dtype, np.dtype):
+        is_complex = dtype.kind == "c"
+        is_float = dtype.kind == "f"
+    else:
+        import torch
+
+        library = torch
+        is_complex = dtype.is_complex
+        is_float = dtype.is_floating_point
+    if is_float or is_complex:
+        info = library.finfo(dtype)
+        return _Range(float(info.min), float(info.max), float(info.eps), is_complex)
+    info = library.iinfo(dtype)
+    return _Range(info.min, info.max, 0)
+
+
+def _as_array(values: Any) -> Any:
+    if isinstance(values, np.ndarray):
+        return values
+    if values.is_floating_point():
+        values = values.double()  # numpy has no bfloat16 and no float8
+    return values.numpy()
+
+
+def _name(dtype: Any) -> str:
+    return dtype.name if isinstance(dtype, np.dtype) else str(dtype).removeprefix("torch.")

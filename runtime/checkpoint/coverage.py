@@ -1,0 +1,134 @@
+"""Put the ranks' pieces together to tensors, and check that they cover each exactly once.
+
+Pieces at the same path need not belong to one tensor: pipeline stages and groups of experts use
+the same names for different ones. So pieces are put together only within one mesh, and only once:
+where several ranks hold the same piece, each is part of another copy of the tensor.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from runtime.checkpoint.index import Leaf, Path, where
+from runtime.geometry import Box, Flaw, find_flaws
+
+
+class Piece(NamedTuple):
+    """A box of a tensor, which lies row by row in the blob with the id `blob`, from byte `at` on."""
+
+    box: Box
+    blob: str
+    at: int
+
+
+class Holding(NamedTuple):
+    """What one rank has saved at one path. `blobs` has the ids of its blobs by name."""
+
+    rank: int
+    leaf: Leaf
+    blobs: Mapping[str, str]
+
+    def list_pieces(self) -> tuple[Piece, ...]:
+        """Return the pieces that the rank holds."""
+        pieces = []
+        for chunk in self.leaf["chunks"]:
+            box = Box(tuple(chunk["offset"]), tuple(chunk["shape"]))
+            pieces.append(Piece(box, self.blobs[chunk["blob"]], chunk["at"]))
+        return tuple(pieces)
+
+
+class SavedTensor(NamedTuple):
+    """One copy of a tensor, and the ranks whose pieces make it up."""
+
+    path: Path
+    dtype: str
+    shape: tuple[int, ...]
+    mesh: str | None
+    """The label of a DTensor's mesh. Plain tensors have none, nor has anything in format 2."""
+    ranks: tuple[int, ...]
+    pieces: tuple[Piece, ...]
+
+    @property
+    def is_sharded(self) -> bool:
+        """Tell whether this was a DTensor or came in pieces, and not a rank's plain tensor."""
+        return self.mesh is not None or any(piece.box.shape != self.shape for piece in self.pieces)
+
+    @property
+    def source(self) -> tuple[Any, ...]:
+        """Return a key that is equal for tensors which are stored once, such as tied weights."""
+        return self.dtype, self.shape, self.pieces
+
+    def find_flaw(self) -> Flaw | None:
+        """Return an element that the pieces do not cover exactly once, a missing one if any."""
+        flaws = find_flaws(Box.whole(self.shape), [piece.box for piece in self.pieces])
+        return min(flaws, key=lambda flaw: flaw.times, default=None)
+
+    def describe(self, flaw: Flaw) -> str:
+        """Say what is wrong with this tensor."""
+        subject = f"{where(self.path)} of shape {list(self.shape)}"
+        if flaw.times:
+            return f"the shards of {subject} overlap at element {list(flaw.element)}"
+        return (
+            f"{subject} was sharded over ranks that did not save it: no shard has element "
+            f"{list(flaw.element)}. Every rank of a DTensor's mesh must save it, under the same key"
+        )
+
+
+def assemble(path: Path, holdings: Iterable[Holding]) -> list[SavedTensor]:
+    """Return the copies of tensors that the ranks have saved at one path, by their lowest rank."""
+    groups = defaultdict[Any, list[Holding]](list)
+    for holding in holdings:
+        leaf = holding.leaf
+        kind = (leaf["dtype"], *leaf["shape"])
+        groups[kind, leaf.get("mesh"), tuple(leaf.get("split", ()))].append(holding)
+
+    copies = []
+    for group in groups.values():
+        copies += _assemble_group(path, group)
+    return sorted(copies, key=lambda copy: copy.ranks[0])
+
+
+def find_fault(holdings: Mapping[Path, list[Holding]]) -> str | None:
+    """Say which tensor of a step cannot be put together, or return None if all can."""
+    sound = set()
+    for path, of_path in holdings.items():
+        for copy in assemble(path, of_path):
+            # Most tensors of a model are cut in the same few ways.
+            layout = (copy.shape, *(piece.box for piece in copy.pieces))
+            if layout in sound:
+                continue
+            flaw = copy.find_flaw()
+            if flaw is None:
+                sound.add(layout)
+            elif flaw.times == 0 or copy.mesh is not None:
+                # Without a mesh, shards that overlap may be those of different stages.
+                return copy.describe(flaw)
+    return None
+
+
+def _assemble_group(path: Path, group: list[Holding]) -> list[SavedTensor]:
+    """Return the copies among holdings of one dtype, shape and mesh."""
+    leaf = group[0].leaf
+    shape = tuple(leaf["shape"])
+
+    def make_copy(shards: list[tuple[int, tuple[Piece, ...]]]) -> SavedTensor:
+        ranks = tuple(sorted(rank for rank, _ in shards))
+        pieces = tuple(sorted(piece for _, pieces in shards for piece in pieces))
+        return SavedTensor(path, leaf["dtype"], shape, leaf.get("mesh"), ranks, pieces)
+
+    holders = defaultdict[tuple[Box, ...], list[tuple[int, tuple[Piece, ...]]]](list)
+    for holding in group:
+        pieces = holding.list_pieces()
+        holders[tuple(piece.box for piece in pieces)].append((holding.rank, pieces))
+
+    empty = holders.pop((), [])
+    if not holders:
+        return [make_copy(empty)]
+    copies = [make_copy([shard]) for shard in holders.pop((Box.whole(shape),), [])]
+
+    # In a mesh, the n-th holders of all shards differ only in the coordinates that shard.
+    for number in range(max(map(len, holders.values()), default=0)):
+        copies.append(make_copy([same[number % len(same)] for same in holders.values()]))
+    return copies

@@ -1,0 +1,126 @@
+"""Read the nodes of an index, which is one rank's state as JSON (docs/checkpoint-format.md)."""
+
+from __future__ import annotations
+
+import base64
+import pathlib
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping
+from importlib import import_module
+from typing import Any
+
+INDEX = "index"
+"""The name of the blob that holds a rank's index."""
+
+Path = tuple[Any, ...]
+"""The keys and positions that lead to a value of a state."""
+
+Leaf = Mapping[str, Any]
+"""What an index says about a tensor or an array: its `dtype`, `shape` and `chunks`."""
+
+DICTS: dict[str, Any] = {"dict": dict, "ordered": OrderedDict, "counter": Counter}
+ARRAYS = ("array", "scalar", "bytes")
+SCALARS = frozenset((int, float, bool, str, type(None)))
+"""The types whose values stand for themselves in an index."""
+_CONTAINERS = (*DICTS, "list", "tuple", "deque")
+
+_FROM_TEXT: dict[str, Callable[[str], Any]] = {
+    "base64": base64.b64decode,
+    "float": float,
+    "complex": complex,
+    "path": pathlib.Path,
+    "dtype": lambda name: getattr(import_module("torch"), name),
+    "device": lambda name: import_module("torch").device(name),
+}
+
+
+class MisfitError(Exception):
+    """What was saved does not fit the state that it is restored into."""
+
+
+class NotPlainError(Exception):
+    """A node has tensors or arrays in it."""
+
+
+def where(path: Path) -> str:
+    """Write a path as the expression that leads to its value."""
+    return "state" + "".join(f"[{key!r}]" for key in path)
+
+
+def opened(node: Any) -> tuple[str, Any]:
+    """Return a node's kind and content. A container's content is its children, by key or position.
+
+    Numbers, text and None have the kind "".
+    """
+    if isinstance(node, list):
+        return "list", dict(enumerate(node))
+    if not isinstance(node, dict):
+        return "", node
+    kind, content = next(iter(node.items()))
+    if kind in DICTS:
+        return kind, {decode_key(key): item for key, item in content}
+    if kind in ("tuple", "set", "deque"):
+        return kind, dict(enumerate(content))
+    return kind, content
+
+
+def decode_key(node: Any) -> Any:
+    """Return the value of a node that could be the key of a dict."""
+    if not isinstance(node, dict):
+        return node
+    kind, content = opened(node)
+    if kind == "tuple":
+        return tuple(map(decode_key, content.values()))
+    if kind == "set":
+        return frozenset(map(decode_key, content.values()))
+    return _FROM_TEXT[kind](content)
+
+
+def decode_plain(node: Any) -> Any:
+    """Return the value of a node that needs no other blob, or raise `NotPlainError`."""
+    if isinstance(node, list):
+        return list(node) if is_flat_list(node) else list(map(decode_plain, node))
+    if not isinstance(node, dict):
+        return node
+    kind, content = next(iter(node.items()))
+    if kind in DICTS:
+        made = make_dict(node)
+        for key, item in content:
+            made[decode_key(key)] = decode_plain(item)
+        return made
+    if kind == "tuple":
+        return tuple(decode_plain(content))
+    if kind == "deque":
+        return deque(decode_plain(content), node["maxlen"])
+    if kind == "set":
+        return set(decode_key(node))
+    if kind in _FROM_TEXT:
+        return _FROM_TEXT[kind](content)
+    raise NotPlainError(kind)
+
+
+def make_dict(node: dict[str, Any]) -> Any:
+    """Return an empty dict of the kind that was saved; for a module, with its parts' versions."""
+    if "versions" not in node:
+        return DICTS[next(iter(node))]()
+    made: Any = OrderedDict()
+    made._metadata = {name.removesuffix("."): about for name, about in node["versions"].items()}
+    return made
+
+
+def is_flat_list(node: Any) -> bool:
+    """Tell whether a node is a list of numbers, text and None, without a loop in Python."""
+    return isinstance(node, list) and SCALARS.issuperset(map(type, node))
+
+
+def walk(node: Any, path: Path = ()) -> Iterator[tuple[Path, dict[str, Any]]]:
+    """Yield the nodes that are JSON objects with their paths, each before its children."""
+    if is_flat_list(node):
+        return
+    if isinstance(node, dict):
+        yield path, node
+    kind, content = opened(node)
+    if kind in _CONTAINERS:
+        for key, item in content.items():
+            if type(item) not in SCALARS:
+                yield from walk(item, (*path, key))

@@ -1,0 +1,266 @@
+"""Match an optimizer's saved state with its parameters, and make the tensors for that state.
+
+torch matches by position. Here names come first: where the parameters lay in the saved state, or
+else the optimizer's own `param_names`. A `LookupError` says what does not fit.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from runtime.checkpoint.objects import Template, Way
+from runtime.checkpoint.snapshot import uncompiled
+from runtime.checkpoint.tensors import identify_memory, is_a, is_sharded, is_wrapper
+from runtime.control.messages import listed
+
+log = logging.getLogger(__name__)
+
+_MOMENTS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
+
+
+class Like(NamedTuple):
+    """Stands for an optimizer's state of a parameter, which a new optimizer does not have yet."""
+
+    parameter: Any
+    same_shape: tuple[str, ...]
+    """The entries that must have the parameter's shape."""
+    is_cast: bool
+    """Whether loading converts those to the parameter's dtype."""
+    find_ranks: Callable[[], set[int]] | None
+    """Returns the ranks that saved an optimizer for the same parameters, if names tell that."""
+
+
+class SavedOptimizer(NamedTuple):
+    """What an index says about an optimizer."""
+
+    groups: list[Mapping[str, Any]]
+    """Its `param_groups`, with values that are still nodes."""
+    state_keys: list[Any]
+    """The keys of its `state`. `torch.distributed.checkpoint` has made text of them."""
+    parameters: list[list[str | None]]
+    """For each group, the names of its parameters in the saved state. Empty if none had one."""
+    find_ranks: Callable[[], set[int]]
+    """Returns the ranks that saved the same `parameters`."""
+
+
+def of_optimizer(optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]) -> Way:
+    """Plan to restore an optimizer. `names` has those of all restored tensors, by their memory."""
+    own_groups = optimizer.param_groups
+    own_sizes = [len(group["params"]) for group in own_groups]
+    saved_sizes = [len(group["params"]) for group in saved.groups]
+    if own_sizes != saved_sizes:
+        raise LookupError(f"has groups of {own_sizes} parameters, but was saved with {saved_sizes}")
+    _refuse_other_kind(optimizer, saved.groups)
+
+    orders, is_identified = _match_parameters(optimizer, saved, names)
+    if is_a(optimizer, "LBFGS") and orders[0] != sorted(orders[0]):
+        raise LookupError("has its parameters in another order than its saved history")
+
+    # For each group, the saved keys in the order of the parameters here.
+    keys = [
+        [group["params"][position] for position in order]
+        for group, order in zip(saved.groups, orders, strict=True)
+    ]
+    flat_keys = [key for group_keys in keys for key in group_keys]
+    flat_parameters = [parameter for group in own_groups for parameter in group["params"]]
+    parameters = dict(zip(map(str, flat_keys), flat_parameters, strict=True))
+
+    def load(state: dict[str, Any]) -> None:
+        numbers = {str(key): key for key in flat_keys}
+        by_number = {
+            numbers.get(str(key), key): value for key, value in state.get("state", {}).items()
+        }
+        for group, own, order in zip(state["param_groups"], own_groups, orders, strict=True):
+            group["params"] = [group["params"][position] for position in order]
+            if "param_names" in own:
+                group["param_names"] = list(own["param_names"])
+            elif "param_names" in group:
+                group["param_names"] = [group["param_names"][position] for position in order]
+        optimizer.load_state_dict(state | {"state": by_number})
+
+    moments = _MOMENTS if _is_of_torch(optimizer) else ()
+    is_cast = not _has_custom_loading(optimizer)
+    find_ranks = saved.find_ranks if is_identified else None
+    likes = Template(
+        (key, Like(parameters[str(key)], moments, is_cast, find_ranks))
+        for key in saved.state_keys
+        if str(key) in parameters
+    )
+    return Way(Template(state=likes), _show(optimizer, flat_keys), load)
+
+
+def make_like(tensor: Any, dtype: Any) -> Any:
+    """Make a DTensor of the same shape and sharding."""
+    import torch
+
+    # Optimizers call zeros_like, which a subclass may answer with a plain tensor, as torchao's does.
+    is_subclass = is_sharded(tensor) and is_wrapper(tensor._local_tensor)
+    make = torch.zeros_like if is_subclass else torch.empty_like
+    return make(tensor, dtype=dtype, requires_grad=False)
+
+
+def make_beside(parameter: Any, shape: list[int], dtype: Any, split_dims: list[int]) -> Any:
+    """Make a DTensor of another shape on a parameter's mesh, such as one number for each row.
+
+    It is sharded along `split_dims`, as when it was saved, in the way that the parameter is now.
+    """
+    from torch.distributed.tensor import Replicate, Shard, empty
+
+    placements: list[Any] = []
+    for placement in parameter.placements:
+        dim = None
+        if not placement.is_replicate():
+            dim = _follow_dim(placement.dim % parameter.ndim, parameter.shape, shape, split_dims)
+        if dim is None:
+            placements.append(Replicate())
+        elif hasattr(placement, "split_factor") and shape[dim] == parameter.shape[placement.dim]:
+            placements.append(type(placement)(dim, split_factor=placement.split_factor))
+        else:
+            placements.append(Shard(dim))
+    return empty(shape, dtype=dtype, device_mesh=parameter.device_mesh, placements=placements)
+
+
+def _follow_dim(
+    dim: int, parameter_shape: Sequence[int], shape: list[int], split_dims: list[int]
+) -> int | None:
+    """Return which of `split_dims` of a state's `shape` stands for a parameter's dimension."""
+    as_long = [own for own in split_dims if shape[own] == parameter_shape[dim]]
+    if len(shape) == len(parameter_shape):
+        as_long = [own for own in as_long if own == dim]
+    # State by blocks has no dimension as long as the parameter's.
+    unlike = [own for own in split_dims if shape[own] not in parameter_shape]
+    return next(iter(as_long + unlike), None)
+
+
+def _match_parameters(
+    optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]
+) -> tuple[list[list[int]], bool]:
+    """Return the saved position of each parameter by group, and whether names have told all."""
+    sizes = [len(group["params"]) for group in saved.groups]
+    own_names = [
+        [names.get(identify_memory(parameter), set()) for parameter in group["params"]]
+        for group in optimizer.param_groups
+    ]
+    if list(map(len, saved.parameters)) == sizes and any(map(any, own_names)):
+        orders, renamed = _match_names(saved.parameters, own_names)
+        restored_names = set().union(*names.values())
+        for before, now in renamed:
+            # If both are restored, this cannot be the same tensor under a new name.
+            if before in restored_names:
+                raise LookupError(f"was saved for {before}, but has {now} in its place")
+        are_all_named = all(map(all, saved.parameters)) and all(map(all, own_names))
+        return orders, are_all_named and not renamed
+
+    by_position = [list(range(size)) for size in sizes]
+    if not all("param_names" in group for group in (*saved.groups, *optimizer.param_groups)):
+        return by_position, False
+    saved_labels = [list(map(_unwrap_name, group["param_names"])) for group in saved.groups]
+    own_labels = [
+        [{_unwrap_name(name)} for name in group["param_names"]] for group in optimizer.param_groups
+    ]
+    flat_labels = [label for labels in saved_labels for label in labels]
+    if len(set(flat_labels)) < len(flat_labels):  # as when each of several models has a "weight"
+        return by_position, False
+    orders, renamed = _match_names(saved_labels, own_labels)
+    if renamed:
+        log.warning(
+            "the optimizer's parameter %r gets the state that was saved for %r, by its position",
+            *reversed(renamed[0]),
+        )
+    return orders, False
+
+
+def _match_names(
+    saved_names: Sequence[Sequence[str | None]], own_names: Sequence[Sequence[set[str]]]
+) -> tuple[list[list[int]], list[tuple[str, str]]]:
+    """Match parameters by name, and the rest in their order.
+
+    Also returns the pairs of a saved name and another one that were matched so.
+    """
+    saved_places = {
+        name: (number, position)
+        for number, names in enumerate(saved_names)
+        for position, name in enumerate(names)
+        if name is not None
+    }
+    orders = []
+    renamed = []
+    for number, group in enumerate(own_names):
+        # By saved position, the position here.
+        found: dict[int, int] = {}
+        for own_position, names in enumerate(group):
+            for name in sorted(names & saved_places.keys())[:1]:
+                saved_number, position = saved_places[name]
+                if saved_number != number:
+                    raise LookupError(
+                        f"has {name} in group {number}, but it was saved in group {saved_number}"
+                    )
+                found.setdefault(position, own_position)
+
+        order = {own_position: position for position, own_position in found.items()}
+        left_saved = [position for position in range(len(group)) if position not in found]
+        left_own = [position for position in range(len(group)) if position not in order]
+        for position, own_position in zip(left_saved, left_own, strict=True):
+            order[own_position] = position
+            before = saved_names[number][position]
+            if before is not None and group[own_position]:
+                renamed.append((before, min(group[own_position])))
+        orders.append([order[own_position] for own_position in range(len(group))])
+    return orders, renamed
+
+
+def _unwrap_name(name: str) -> str:
+    """Leave out what DDP and `torch.compile` add to a parameter's name."""
+    return uncompiled(name).removeprefix("module.")
+
+
+def _refuse_other_kind(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:
+    """Refuse the state of another algorithm, with which the next step would fail."""
+    if not _is_of_torch(optimizer) or _has_custom_loading(optimizer):
+        return
+    if all(optimizer.defaults.keys() <= group.keys() for group in groups):
+        return
+    # torch fills in the settings that an older version did not have. Ask it which those are.
+    probe = object.__new__(type(optimizer))
+    filled = [dict(group, params=[]) for group in groups]
+    probe.__setstate__(
+        {"defaults": dict(optimizer.defaults), "state": defaultdict(dict), "param_groups": filled}
+    )
+    # Loading adds "differentiable" to the defaults of every optimizer.
+    needed = optimizer.defaults.keys() - {"differentiable"}
+    missing = {key for group in filled for key in needed - group.keys()}
+    if missing:
+        raise LookupError(
+            f"is {type(optimizer).__name__}, but was saved by another kind of optimizer, without "
+            f"{listed(sorted(missing), 5)}: leave it out of the state to start it anew"
+        )
+
+
+def _is_of_torch(optimizer: Any) -> bool:
+    return bool(type(optimizer).__module__.startswith("torch.optim"))
+
+
+def _has_custom_loading(optimizer: Any) -> bool:
+    """Tell whether user code takes part in `load_state_dict`, as to keep fp32 moments of bf16 weights."""
+    has_hooks = any(
+        getattr(optimizer, f"_optimizer_load_state_dict_{when}_hooks", None)
+        for when in ("pre", "post")
+    )
+    loader_module = getattr(optimizer.load_state_dict, "__module__", None) or ""
+    is_replaced = "load_state_dict" in vars(optimizer) or not loader_module.startswith("torch.")
+    return has_hooks or is_replaced
+
+
+def _show(optimizer: Any, saved_keys: list[Any]) -> dict[str, Any]:
+    """Return an optimizer's present state, with the `saved_keys` for its parameters."""
+    try:
+        own = dict(optimizer.state_dict())
+    except Exception:  # noqa: BLE001 - ZeroRedundancyOptimizer can load, but shows nothing unasked
+        return {"param_groups": optimizer.param_groups}
+    own_keys = [key for group in own.get("param_groups", []) for key in group["params"]]
+    renamed = dict(zip(own_keys, saved_keys, strict=False))
+    own["state"] = {renamed.get(key, key): value for key, value in own.get("state", {}).items()}
+    return own

@@ -1,0 +1,91 @@
+"""Read the pieces of a saved tensor into the memory of a shard."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from runtime.checkpoint import blobs
+from runtime.checkpoint.blobs import Wanted
+from runtime.checkpoint.coverage import Piece, SavedTensor
+from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.tensors import Shard
+from runtime.geometry import Box
+
+Put = Callable[[Any, Any], object]
+"""Takes a view of a shard and the saved values for it, which are valid only during the call."""
+
+
+def read_whole(step: SavedStep, tensor: SavedTensor) -> Any:
+    """Read one tensor into new memory on the CPU."""
+    import torch
+
+    whole = torch.empty(tensor.shape, dtype=getattr(torch, tensor.dtype), device="cpu")
+    step.blobs.fetch(want_shard(Shard.whole(whole), tensor.pieces, whole.dtype))
+    return whole
+
+
+def copy_values(into: Any, values: Any) -> None:
+    """Copy saved values into a tensor or an array."""
+    if isinstance(into, np.ndarray):
+        into[...] = values
+        return
+    import torch
+
+    with torch.inference_mode() if into.is_inference() else nullcontext():
+        into.copy_(values)
+
+
+def want_shard(
+    shard: Shard, pieces: Iterable[Piece], dtype: Any, put: Put = copy_values
+) -> list[Wanted]:
+    """List the ranges of blobs that fill a shard. `dtype` is the saved one, torch's or numpy's."""
+    views = shard.list_views()
+    wanted: list[Wanted] = []
+    for piece in pieces:
+        for box, view in views:
+            common = piece.box.intersect(box)
+            if common is None:
+                continue
+            into = view if common == box else view[common.slices(within=box)]
+            wanted += want_rows(piece, common, into, dtype, put)
+    return wanted
+
+
+def want_rows(piece: Piece, box: Box, into: Any, dtype: Any, put: Put) -> Iterator[Wanted]:
+    """Yield the ranges that hold the rows of `piece` which reach into `box`."""
+    if not box.shape:
+        # A scalar is read as one row of one element.
+        box = Box.whole([1])
+        piece = piece._replace(box=box)
+        into = into[None]
+
+    rows, *columns = box.slices(within=piece.box)
+    row_shape = piece.box.shape[1:]
+    row_bytes = math.prod(row_shape) * dtype.itemsize
+    if box.shape[1:] == row_shape:
+        columns = []
+
+    def take(part: Any, data: memoryview) -> None:
+        values: Any
+        if isinstance(dtype, np.dtype):
+            values = np.frombuffer(data, dtype)
+        else:
+            import torch
+
+            values = torch.frombuffer(data, dtype=dtype)
+        values = values.reshape(-1, *row_shape)
+        put(part, values[:, *columns] if columns else values)
+
+    row_count = box.shape[0]
+    rows_at_once = max(1, blobs.SPAN // row_bytes)
+    for first in range(0, row_count, rows_at_once):
+        count = min(rows_at_once, row_count - first)
+        part = into if count == row_count else into[first : first + count]
+        start = piece.at + (rows.start + first) * row_bytes
+        yield Wanted(piece.blob, start, start + count * row_bytes, partial(take, part))

@@ -1,0 +1,163 @@
+"""Tell which tensors all ranks have saved in one step. This imports neither torch nor numpy."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from functools import cached_property
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from runtime.checkpoint import blobs, coverage
+from runtime.checkpoint.blobs import Blobs, Wanted
+from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
+from runtime.checkpoint.index import INDEX, Leaf, Path, walk
+from runtime.checkpoint.lane import side_by_side
+from runtime.checkpoint.store import Store
+from runtime.errors import CheckpointError
+from runtime.geometry import Box
+
+_INDEX_READERS = 8
+
+
+class _Outline(NamedTuple):
+    """What other ranks need to know of an index."""
+
+    tensors: dict[Path, Leaf]
+    parameters: dict[Path, Any]
+    """The names of each optimizer's parameters."""
+
+
+class SavedStep:
+    """One step of a store. Raises `CheckpointCorrupt`, and `OSError` for what the store says."""
+
+    def __init__(self, store: Store, manifest: Mapping[str, Any]) -> None:
+        self.number: int = manifest["step"]
+        self.path = store.path
+        self.blobs = Blobs(store, manifest)
+        self.ranks: list[Mapping[str, str]] = manifest["ranks"]
+        """For each rank that saved, the ids of its blobs by name."""
+        self._outlines: dict[str, _Outline] = {}
+        self._digests: dict[tuple[str, int, int], bytes] = {}
+
+    def find_fault(self) -> str | None:
+        """Say which tensor's pieces do not cover it exactly once. This reads only the indexes."""
+        # Ranks with equal indexes hold the same boxes, so one of them stands for all.
+        one_of_each = {ids[INDEX]: rank for rank, ids in enumerate(self.ranks)}
+        return coverage.find_fault(self._collect(sorted(one_of_each.values())))
+
+    def list_tensors(self, prefix: Path = ()) -> dict[Path, list[SavedTensor]]:
+        """Return the different tensors that the ranks have saved at each path below `prefix`.
+
+        Equal replicas count once. Raises `CheckpointError` for a tensor that is not covered.
+        """
+        found = {}
+        for path in self._holdings:
+            if path[: len(prefix)] != prefix:
+                continue
+            different: list[SavedTensor] = []
+            for copy in self.list_copies(path):
+                if any(self.are_equal(copy, known) for known in different):
+                    continue
+                if (flaw := copy.find_flaw()) is not None:
+                    message = f"step {self.number} in {self.path}: {copy.describe(flaw)}"
+                    raise CheckpointError(message, self.number)
+                different.append(copy)
+            found[path] = different
+        return found
+
+    def list_copies(self, path: Path, ranks: set[int] | None = None) -> list[SavedTensor]:
+        """Return all copies that were saved at a path, by all ranks or by `ranks`."""
+        holdings = self._holdings.get(path, [])
+        if ranks is not None:
+            holdings = [holding for holding in holdings if holding.rank in ranks]
+        return coverage.assemble(path, holdings)
+
+    def are_equal(self, one: SavedTensor, other: SavedTensor, boxes: Iterable[Box] = ()) -> bool:
+        """Tell whether two copies have the same pieces with the same bytes.
+
+        With `boxes`, only the pieces that reach into them count. Bytes are read only where the
+        copies lie in different blobs, and only up to the first piece that differs.
+        """
+        if (one.dtype, one.shape) != (other.dtype, other.shape):
+            return False
+        if one.pieces == other.pieces:
+            return True
+        boxes = list(boxes) or [Box.whole(one.shape)]
+        ours = select_pieces(one.pieces, boxes)
+        theirs = select_pieces(other.pieces, boxes)
+        if [piece.box for piece in ours] != [piece.box for piece in theirs]:
+            return False
+        return all(
+            mine == its or self._digest(mine, one.dtype) == self._digest(its, one.dtype)
+            for mine, its in zip(ours, theirs, strict=True)
+        )
+
+    def find_optimizer_ranks(self, path: Path, parameters: Any) -> set[int]:
+        """Return the ranks whose optimizer at `path` was saved for parameters of these names."""
+        self._read_outlines(range(len(self.ranks)))
+        return {
+            rank
+            for rank, ids in enumerate(self.ranks)
+            if self._outlines[ids[INDEX]].parameters.get(path) == parameters
+        }
+
+    def read_index(self, rank: int) -> Any:
+        """Read one rank's index."""
+        return json.loads(self.blobs.whole(self.ranks[rank][INDEX]))
+
+    def list_paths(self, rank: int) -> set[Path]:
+        """Return the paths of one rank's tensors."""
+        self._read_outlines([rank])
+        return set(self._outlines[self.ranks[rank][INDEX]].tensors)
+
+    @cached_property
+    def _holdings(self) -> dict[Path, list[Holding]]:
+        return self._collect(range(len(self.ranks)))
+
+    def _collect(self, ranks: Iterable[int]) -> dict[Path, list[Holding]]:
+        ranks = list(ranks)
+        self._read_outlines(ranks)
+        holdings = defaultdict[Path, list[Holding]](list)
+        for rank in ranks:
+            ids = self.ranks[rank]
+            for path, leaf in self._outlines[ids[INDEX]].tensors.items():
+                holdings[path].append(Holding(rank, leaf, ids))
+        return dict(holdings)
+
+    def _read_outlines(self, ranks: Iterable[int]) -> None:
+        unread = list({self.ranks[rank][INDEX] for rank in ranks} - self._outlines.keys())
+        texts = side_by_side(self.blobs.whole, unread, min(_INDEX_READERS, len(unread)))
+        for blob, text in zip(unread, texts, strict=True):
+            outline = _Outline({}, {})
+            for path, node in walk(json.loads(text)):
+                if "tensor" in node:
+                    outline.tensors[path] = node["tensor"]
+                elif "parameters" in node:
+                    outline.parameters[path] = node["parameters"]
+            self._outlines[blob] = outline
+
+    def _digest(self, piece: Piece, dtype: str) -> bytes:
+        end = piece.at + piece.box.size * _count_bytes(dtype)
+        key = (piece.blob, piece.at, end)
+        if key not in self._digests:
+            digest = sha256()
+            self.blobs.fetch(
+                Wanted(piece.blob, start, min(end, start + blobs.SPAN), digest.update)
+                for start in range(piece.at, end, blobs.SPAN)
+            )
+            self._digests[key] = digest.digest()
+        return self._digests[key]
+
+
+def select_pieces(pieces: Iterable[Piece], boxes: list[Box]) -> list[Piece]:
+    """Return the pieces that reach into any of `boxes`."""
+    return [piece for piece in pieces if any(piece.box.intersect(box) for box in boxes)]
+
+
+def _count_bytes(dtype: str) -> int:
+    """Return the size of an element. torch's names have it in bits; those without have one byte."""
+    bits = re.search(r"\d+", dtype)
+    return max(1, int(bits[0]) // 8) if bits else 1

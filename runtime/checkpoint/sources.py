@@ -1,0 +1,171 @@
+"""Choose the saved pieces from which one rank fills a tensor.
+
+With the layout that saved, a rank reads back what it wrote. With another one it needs pieces of
+other ranks, and takes them all from one copy of the tensor. If the ranks saved different tensors
+at that path, as pipeline stages do, it must be known which one is meant.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
+from runtime.checkpoint.index import Leaf, MisfitError, Path, where
+from runtime.checkpoint.saved import SavedStep, select_pieces
+from runtime.checkpoint.tensors import Shard
+from runtime.geometry import Box, find_flaws
+
+
+class Sources:
+    """The pieces of one step, for a rank that goes by the index of the saved rank `own`."""
+
+    def __init__(self, step: SavedStep, own: int, world: int) -> None:
+        self._step = step
+        self._own = own
+        self._is_same_world = world == len(step.ranks)
+        self._plain_blobs: dict[str, Path] = {}
+        """By name, the blobs from which plain tensors are read, each with the path of one."""
+        self._warnings: dict[str, str] = {}
+        """By kind, the first warning."""
+
+    def choose(
+        self,
+        leaf: Leaf,
+        path: Path,
+        shard: Shard,
+        find_ranks: Callable[[], set[int]] | None = None,
+        is_new: bool = False,
+    ) -> Sequence[Piece]:
+        """Return pieces that cover `shard` exactly once. Raises `MisfitError`.
+
+        `find_ranks` tells which ranks can have saved this tensor. `is_new` says that
+        the program shows nothing in its place, and so just asks for what `own` has saved.
+        """
+        boxes = [box for box, _ in shard.list_views()]
+        if not boxes:
+            return []
+        own_pieces = self._list_own_pieces(leaf)
+        is_own_enough = _is_covered(boxes, own_pieces)
+
+        is_plain = "mesh" not in leaf and shard.mesh is None
+        if is_own_enough and is_plain and own_pieces[0].box.shape == tuple(leaf["shape"]):
+            self._plain_blobs[leaf["chunks"][0]["blob"]] = path
+            return own_pieces
+
+        is_same_mesh = shard.mesh is None or leaf.get("mesh") in (None, shard.mesh)
+        is_same_place = self._is_same_world and is_same_mesh
+        if is_own_enough and (is_same_place or len(self._step.ranks) == 1):
+            return own_pieces
+
+        copies = self._list_copies(leaf, path, find_ranks() if find_ranks else None)
+        chosen = copies[0]
+        pieces = select_pieces(chosen.pieces, boxes)
+        for box in boxes:
+            for flaw in find_flaws(box, [piece.box for piece in pieces]):
+                raise MisfitError(chosen.describe(flaw))
+
+        # On the same ranks, the mesh says which stage this is.
+        is_mesh_known = is_same_place and chosen.mesh is not None
+        other = self._find_different(chosen, copies, boxes, is_mesh_known)
+        if other is None:
+            return pieces
+
+        difference = (
+            f"ranks {chosen.ranks[0]} and {other.ranks[0]} saved different values as {where(path)}"
+        )
+        is_same_shard = shard.mesh is not None and [piece.box for piece in own_pieces] == boxes
+        if chosen.mesh is not None and chosen.mesh == other.mesh:
+            difference += ", though they are replicas"
+        elif not is_new and not (is_same_shard and is_same_mesh):
+            raise MisfitError(
+                f"{difference}, as pipeline stages or groups of experts do, and it is not known "
+                "which belong on this rank. Restore it on the ranks and the mesh that saved it. "
+                "To change them, give each stage's tensors names of their own"
+            )
+        self._warnings.setdefault("copies", f"{difference}. These are rank {chosen.ranks[0]}'s")
+        return pieces
+
+    def list_split_dims(self, leaf: Leaf, path: Path) -> list[int] | None:
+        """Return the dimensions along which a tensor was sharded, or None if it was plain."""
+        if "split" in leaf:
+            return sorted({dim for dim in leaf["split"] if dim is not None})
+        # Format 2 and torch's writer show it only by the pieces, which may all be another rank's.
+        pieces: Sequence[Piece] = self._list_own_pieces(leaf)
+        is_whole = len(pieces) == 1 and list(pieces[0].box.shape) == leaf["shape"]
+        if not leaf["shape"] or (is_whole and 1 not in leaf["shape"]):
+            return None
+        copy = self._list_copies(leaf, path, None)[0]
+        dims = {
+            dim
+            for piece in copy.pieces
+            for dim, length in enumerate(piece.box.shape)
+            if length != copy.shape[dim]
+        }
+        return sorted(dims) or None
+
+    def was_interleaved(self, leaf: Leaf, path: Path, shard: Shard) -> bool:
+        """Tell whether format 2 has stored this very shard as if it were one box.
+
+        Such boxes leave a gap in the tensor, so they cannot be mistaken for real ones.
+        """
+        if "mesh" in leaf or not shard.interleaved or not self._is_same_world:
+            return False
+        as_one_box = Box(tuple(shard.offset), tuple(shard.local.shape))
+        if [piece.box for piece in self._list_own_pieces(leaf)] != [as_one_box]:
+            return False
+        return self._list_copies(leaf, path, None)[0].find_flaw() is not None
+
+    def list_warnings(self) -> list[str]:
+        """Say where the ranks have saved more than this one gets."""
+        if not self._is_same_world:
+            self._note_sharding_by_hand()
+        return list(self._warnings.values())
+
+    def _note_sharding_by_hand(self) -> None:
+        """Note what the ranks held apart as plain tensors, which another number of them loses."""
+        saved_by = self._step.ranks
+        if saved_by[-1] == saved_by[self._own]:
+            more = set()
+        else:
+            more = self._step.list_paths(-1) - self._step.list_paths(self._own)
+        if more:
+            self._warnings["entries"] = (
+                f"only rank {self._own}'s entries are read; "
+                f"others have also {min(map(where, more))}"
+            )
+        for name, path in self._plain_blobs.items():
+            if name.endswith("large") and len({ids.get(name) for ids in saved_by}) > 1:
+                self._warnings[name] = (
+                    f"plain tensors in {where(path[:1])} differ between the {len(saved_by)} ranks "
+                    f"that saved them. These are rank {self._own}'s: only DTensors are put together"
+                )
+
+    def _list_own_pieces(self, leaf: Leaf) -> tuple[Piece, ...]:
+        return Holding(self._own, leaf, self._step.ranks[self._own]).list_pieces()
+
+    def _list_copies(self, leaf: Leaf, path: Path, ranks: set[int] | None) -> list[SavedTensor]:
+        """Return the copies that could be the tensor `leaf`; first the one that `own` is part of."""
+        kind = (leaf["dtype"], tuple(leaf["shape"]))
+        copies = [
+            copy for copy in self._step.list_copies(path, ranks) if (copy.dtype, copy.shape) == kind
+        ]
+        return sorted(
+            copies, key=lambda copy: (self._own not in copy.ranks, copy.mesh != leaf.get("mesh"))
+        )
+
+    def _find_different(
+        self, chosen: SavedTensor, copies: list[SavedTensor], boxes: list[Box], is_mesh_known: bool
+    ) -> SavedTensor | None:
+        """Return a copy with other values in `boxes`; if possible, one of another mesh."""
+        for copy in sorted(copies, key=lambda copy: copy.mesh == chosen.mesh):
+            if is_mesh_known and copy.mesh != chosen.mesh:
+                continue
+            if not self._step.are_equal(chosen, copy, boxes):
+                return copy
+        return None
+
+
+def _is_covered(boxes: list[Box], pieces: Sequence[Piece]) -> bool:
+    """Tell whether `pieces` cover each of `boxes` exactly once."""
+    saved = [piece.box for piece in pieces]
+    return saved == boxes or not any(any(find_flaws(box, saved)) for box in boxes)

@@ -1,0 +1,170 @@
+"""Find the plain memory behind a tensor, a DTensor or a tensor subclass."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from runtime.checkpoint.index import Path, where
+from runtime.errors import MisuseError
+from runtime.geometry import Box, Tile, locate_dtensor
+
+_mesh_labels = weakref.WeakKeyDictionary[Any, str]()
+
+
+class Shard(NamedTuple):
+    """A plain tensor or an array, which is the whole or a part of one of `shape`."""
+
+    local: Any
+    offset: list[int]
+    """Where its first element lies in the whole."""
+    shape: list[int]
+    interleaved: Sequence[Tile] = ()
+    """Its tiles, if it is not one box."""
+    mesh: str | None = None
+    """For a DTensor, a label that is equal on the ranks which hold it together."""
+    split: Sequence[int | None] = ()
+    """For each dimension of that mesh, the dimension of the tensor that it shards."""
+
+    @classmethod
+    def whole(cls, local: Any) -> Shard:
+        """Return the shard that is all of a plain tensor or an array."""
+        return cls(local, [0] * local.ndim, list(local.shape))
+
+    def list_views(self) -> list[tuple[Box, Any]]:
+        """Return each box that this shard holds, with the view of `local` that has its elements."""
+        if self.interleaved:
+            return [(tile.box, self.local[tile.local.slices()]) for tile in self.interleaved]
+        if 0 in self.local.shape:
+            return []
+        return [(Box(tuple(self.offset), tuple(self.local.shape)), self.local)]
+
+
+def is_tensor(value: Any) -> bool:
+    """Tell whether this is a tensor, without importing torch."""
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+
+
+def is_a(value: Any, name: str) -> bool:
+    """Do `isinstance` for a class of torch, which need not be imported."""
+    return any(
+        base.__name__ == name and base.__module__.startswith("torch.")
+        for base in type(value).__mro__
+    )
+
+
+def is_sharded(value: Any) -> bool:
+    """Tell whether this is a DTensor."""
+    return is_tensor(value) and hasattr(value, "device_mesh") and hasattr(value, "_local_tensor")
+
+
+def is_wrapper(value: Any) -> bool:
+    """Tell whether this is a tensor subclass that keeps its values in other tensors."""
+    return is_tensor(value) and hasattr(value, "__tensor_flatten__") and not value.is_nested
+
+
+def shard_of(tensor: Any, path: Path) -> Shard:
+    """Return what this rank holds of a tensor. Raises `MisuseError` unless that is dense bytes."""
+    if not is_sharded(tensor):
+        return Shard.whole(_get_plain(tensor, path))
+
+    if any(placement.is_partial() for placement in tensor.placements):
+        raise MisuseError(f"{where(path)} is a DTensor with a pending sum: redistribute() it first")
+    try:
+        tiles = locate_dtensor(tensor)
+    except ValueError as error:
+        raise MisuseError(f"{where(path)}: {error}: redistribute() it first") from None
+
+    local = _get_plain(tensor._local_tensor, path)
+    if tensor.device_mesh.get_coordinate() is None:
+        # A rank outside of the mesh has nothing, whatever its local tensor looks like.
+        local = local.new_empty(0)
+    elif len(tiles) != 1 and sum(tile.box.size for tile in tiles) != local.numel():
+        raise MisuseError(
+            f"{where(path)} has a local shape of {list(local.shape)}, which its placements "
+            f"{tensor.placements} do not give: pass shape= and stride= to DTensor.from_local()"
+        )
+
+    split = [
+        None if placement.is_replicate() else placement.dim % tensor.ndim
+        for placement in tensor.placements
+    ]
+    return Shard(
+        local,
+        offset=list(tiles[0].box.offset) if tiles else [0] * tensor.ndim,
+        shape=list(tensor.shape),
+        interleaved=tiles if len(tiles) > 1 else (),
+        mesh=_label_mesh(tensor.device_mesh),
+        split=split,
+    )
+
+
+def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:
+    """Return the inner tensors of a subclass such as a quantized weight, and its settings as text.
+
+    Returns None for any tensor that `shard_of` is to take.
+    """
+    if is_sharded(tensor):
+        return None
+    tensor = _unwrap(tensor)
+    if not is_wrapper(tensor):
+        return None
+    names, context = tensor.detach().__tensor_flatten__()
+    return {name: getattr(tensor, name) for name in names}, repr(context)
+
+
+def identify_memory(tensor: Any) -> tuple[Any, ...] | None:
+    """Return a key that a parameter shares with its entry in a `state_dict()`, even if it is empty."""
+    local = _unwrap(tensor._local_tensor if is_sharded(tensor) else tensor)
+    if is_wrapper(local) or is_a(local, "UninitializedTensorMixin"):
+        return None
+    if str(local.layout) != "torch.strided" or local.is_nested:
+        return None
+    return local.untyped_storage(), local.storage_offset(), local.shape, local.stride()
+
+
+def _get_plain(tensor: Any, path: Path) -> Any:
+    local = _unwrap(tensor)
+    if is_wrapper(local) or hasattr(local, "local_shards"):
+        raise MisuseError(
+            f"{where(path)} is a {type(local).__name__}, whose parts cannot be placed in a whole "
+            "tensor: save its dequantized form, or its parts as plain tensors"
+        )
+    if local.is_meta:
+        raise MisuseError(
+            f"{where(path)} is on the meta device: give it memory first, as with to_empty()"
+        )
+    if str(local.layout) != "torch.strided" or local.is_quantized or local.is_nested:
+        raise MisuseError(
+            f"{where(path)} is sparse, nested or quantized: save its dense form or its parts"
+        )
+    return local.detach()
+
+
+def _unwrap(tensor: Any) -> Any:
+    """Take off subclasses that only wrap one tensor like themselves, as float8 training does."""
+    while is_wrapper(tensor) and not is_sharded(tensor) and not hasattr(tensor, "local_shards"):
+        if type(tensor).__name__ == "AsyncCollectiveTensor":
+            tensor = tensor.wait()
+            continue
+        # A state_dict() detaches, too. That drops caches such as torchao's precomputed scale.
+        names, _ = tensor.detach().__tensor_flatten__()
+        if len(names) != 1:
+            break
+        inner = getattr(tensor, names[0])
+        if (inner.shape, inner.dtype) != (tensor.shape, tensor.dtype):
+            break
+        tensor = inner
+    return tensor
+
+
+def _label_mesh(mesh: Any) -> str:
+    label = _mesh_labels.get(mesh)
+    if label is None:
+        ranks = sorted(mesh.mesh.flatten().tolist())
+        label = sha256(repr(ranks).encode()).hexdigest()[:12]
+        _mesh_labels[mesh] = label
+    return label

@@ -2,6 +2,8 @@
 
 import asyncio
 import random
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +16,7 @@ from runtime import (
     S3Backend,
 )
 from runtime.checkpoint import s3 as module
+from runtime.checkpoint import s3_client
 
 DATA = random.Random(0).randbytes(3500)
 
@@ -23,8 +26,10 @@ def small_parts(monkeypatch):
     monkeypatch.setattr(module, "PART_BYTES", 1000)
 
 
-@pytest.mark.parametrize("kind", ["local", "s3"])
-async def test_both_backends_do_the_same(kind, s3, tmp_path):
+@pytest.mark.parametrize("kind", ["local", "s3", "express"])
+async def test_all_backends_do_the_same(kind, s3, tmp_path):
+    if kind == "express":
+        s3.fail("* * express")
     backend = LocalBackend(tmp_path) if kind == "local" else S3Backend(f"{s3.bucket}/in here")
     for name, data in {"a/empty": b"", "a/ü +%": b"small", "large": DATA}.items():
         assert sorted(
@@ -35,6 +40,7 @@ async def test_both_backends_do_the_same(kind, s3, tmp_path):
             assert await backend.read(name, start, size) == data[start:][:size]
         assert (await backend.stat(name)).size == len(data)
     assert await backend.list("a/") == ["a/empty", "a/ü +%"]
+    assert await backend.list("a/e") == ["a/empty"]
     await backend.delete("large")
     assert [await backend.exists(name) for name in ("large", "a", "a/empty")] == [
         False,
@@ -64,6 +70,71 @@ async def test_a_passing_fault_is_not_noticed(s3, rule):
     assert await backend.write_if_absent("x", data)
     assert await backend.read("x") == data
     assert s3.left() == ["x"]
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Let the pauses between attempts, ours and boto3's, take only fake time."""
+    clock = SimpleNamespace(now=0.0, on_sleep=lambda: None)
+
+    def sleep(seconds):
+        clock.now += seconds
+        clock.on_sleep()
+
+    fake_time = SimpleNamespace(sleep=sleep, monotonic=lambda: clock.now, time=time.time)
+    monkeypatch.setattr(s3_client, "time", fake_time)
+    monkeypatch.setattr("botocore.endpoint.time", fake_time)
+    return clock
+
+
+@pytest.mark.parametrize("status", [429, 503])
+async def test_throttling_for_minutes_is_waited_out(s3, clock, caplog, status):
+    def end_after_five_minutes():
+        if clock.now > 300:
+            s3.fail("")
+
+    clock.on_sleep = end_after_five_minutes
+    s3.fail(f"PUT * {status}")
+    backend = S3Backend(s3.bucket)
+    await backend.write("x", b"weights")
+    assert await backend.read("x") == b"weights"
+    assert 2 <= caplog.text.count("the server is busy") <= 11
+
+
+async def test_throttling_that_does_not_end_is_raised(s3, clock):
+    s3.fail("PUT * 503")
+    with pytest.raises(CheckpointError, match="SlowDown"):
+        await S3Backend(s3.bucket).write("x", b"weights")
+    assert 600 <= clock.now < 660
+
+
+def test_states_are_saved_and_expire_in_a_directory_bucket(s3):
+    s3.fail("* * express")
+    manager = CheckpointManager(f"{s3.url}/run", keep_last_n=1)
+    for step in (1, 2):
+        manager.save({"step": step}, step).committed.result()
+    assert manager.restore() == {"step": 2}
+    assert [name.partition(".")[0] for name in s3.left()] == ["run/checkpoint-2"] * 2
+
+
+@pytest.mark.parametrize("kind", ["list", "bytes"])
+def test_a_large_upload_has_few_parts_of_one_size(s3, monkeypatch, kind):
+    monkeypatch.setattr(module, "_PLANNED_PARTS", 2)
+    sizes = {}
+    upload = s3_client.Client.upload
+
+    def record_and_upload(client, operation, body, **arguments):
+        if operation == "upload_part":
+            sizes[arguments["PartNumber"]] = len(body)
+        return upload(client, operation, body, **arguments)
+
+    monkeypatch.setattr(s3_client.Client, "upload", record_and_upload)
+    if kind == "list":
+        asyncio.run(S3Backend(s3.bucket).write("checkpoint-1.ckpt", DATA))
+    else:
+        CheckpointManager(s3.url).save_sync(DATA, 1)
+    assert sizes == {1: 2000, 2: 1500}
+    assert CheckpointManager(s3.url).load_sync(1) == DATA
 
 
 def test_bytes_by_the_settings(s3, monkeypatch):

@@ -4,11 +4,12 @@ The proxy prints the port on which it listens. It reads the rules anew for every
 a line `METHOD PATH_PREFIX FAULT [TIMES]`, where `*` matches any method or path. The first rule that
 matches and is not used up applies. The faults are:
 
-    403, 503   answer with this status and S3's error body, without forwarding
+    403, 503   (or another of ERROR_CODES) answer with this status and S3's error body, without forwarding
     hang       read the request, and never answer
     cut        forward half of the request's body, then reset the connection
     drop       forward the whole request, then reset the connection instead of answering
     truncate   forward half of the response's body, then reset the connection
+    express    refuse what Amazon's directory buckets lack: Content-MD5, and listing a part of a name
 """
 
 import asyncio
@@ -20,8 +21,15 @@ import sys
 from asyncio import StreamReader, StreamWriter
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
-ERROR_CODES = {"403": "AccessDenied", "503": "SlowDown"}
+ERROR_CODES = {
+    "400": "InvalidRequest",
+    "403": "AccessDenied",
+    "429": "TooManyRequests",
+    "501": "NotImplemented",
+    "503": "SlowDown",
+}
 
 
 @dataclass
@@ -107,6 +115,14 @@ class Connection:
         self.writer.transport.abort()
 
 
+def find_express_refusal(request: Head) -> str | None:
+    """Return the status for a request that directory buckets do not support."""
+    if "content-md5" in request.headers:
+        return "501"
+    (prefix,) = parse_qs(urlsplit(request.words[1]).query).get("prefix", ["/"])
+    return None if prefix.endswith("/") else "400"
+
+
 async def refuse(client: Connection, request: Head, fault: str) -> None:
     """Read a request, and answer it with an error or not at all."""
     if request.expects_continue:
@@ -162,6 +178,8 @@ async def serve(server_port: int, rules: Rules, reader: StreamReader, writer: St
         while True:
             request = await client.read_head()
             fault = rules.take_fault(method=request.words[0], path=request.words[1])
+            if fault == "express":
+                fault = find_express_refusal(request)
             if fault == "hang" or fault in ERROR_CODES:
                 await refuse(client, request, fault)
             elif not await forward(client, server, request, fault):

@@ -24,7 +24,7 @@ CREDENTIALS = {
 def run_s3_server(folder: Path, rules: Path) -> Iterator[str]:
     """Serve objects out of `folder`, and yield the URL. `s3_proxy.py` describes the `rules`."""
     rules.write_text("")
-    with _run_ministack(folder) as server_port:
+    with run_ministack(folder) as server_port:
         command = [sys.executable, HERE / "s3_proxy.py", str(server_port), rules]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as proxy:
             try:
@@ -34,7 +34,8 @@ def run_s3_server(folder: Path, rules: Path) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def _run_ministack(folder: Path) -> Iterator[int]:
+def run_ministack(folder: Path) -> Iterator[int]:
+    """Serve objects out of `folder` without the proxy, and yield the port."""
     venv = ROOT / "build" / "s3-server"
     requirements = HERE / "s3-requirements.txt"
     install(venv, ["-r", str(requirements)], inputs=[requirements])

@@ -104,7 +104,9 @@ class Node(Service):
             spec.address, spec.host_address, spec.security, spec.accept_from, spec.port_range
         )
         transport = HostTransport(spec.peer, address, local=local, pool=pool, settings=settings)
-        return cls(transport, identity, runner=runner, prepare=prepare)
+        node = cls(transport, identity, runner=runner, prepare=prepare)
+        node.endpoint.has_user_loop = True
+        return node
 
     @classmethod
     def from_env(cls) -> Self:
@@ -122,7 +124,9 @@ class Node(Service):
                 "Node.from_env() works in a worker of a job: start the script with "
                 "`python -m runtime.launch script.py`"
             )
-        return cls.from_spec(context.held())
+        node = cls.from_spec(context.held())
+        node.endpoint.has_user_loop = False  # The program has chosen its own loop for everything.
+        return node
 
     @property
     def joined(self) -> bool:

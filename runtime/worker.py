@@ -25,7 +25,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime import debugging, entrypoint, gpu, rank_setup
+from runtime import alarms, debugging, entrypoint, gpu, rank_setup
 from runtime.errors import Closed, MisuseError
 from runtime.given import whole
 from runtime.job import ActorInfo, JobInfo
@@ -35,11 +35,10 @@ from runtime.processes.jobdir import deadline_link
 from runtime.stopping import StopRequest
 
 if TYPE_CHECKING:
-    import asyncio
-
     from runtime.blocking import BlockingNode
     from runtime.host.progress import ProgressFile
     from runtime.peer.threads import ThreadRunner
+    from runtime.peer.user_loop import UserLoop
     from runtime.plan.plan import WorkerSpec
 
 logger = logging.getLogger(__name__)
@@ -218,8 +217,9 @@ class _HandlerRunner:
                     if (work := self._queue.get()) is not None:
                         self._thread.submit(work)
 
-    def serve(self) -> None:
+    def serve(self, after_each: Callable[[], None]) -> None:
         """Run handlers on this thread until `stop`; those that wait then are run first."""
+        after_each()
         while (work := self._queue.get()) is not None:
             try:
                 work()
@@ -227,41 +227,54 @@ class _HandlerRunner:
                 logger.error("a handler asked to exit (%s): its caller was told so", error.code)
             except Exception:
                 logger.exception("a handler failed after it was answered")
+            del work  # It holds the arguments, and the next call may be long in coming.
+            after_each()
 
     def stop(self) -> None:
         """End `serve`. Safe in a signal handler."""
         self._queue.put(None)
 
 
-class _UserLoop:
-    """Runs what `async def` entries return, all of one entry in one loop."""
+class _Stages:
+    """Runs the parts of a function or class entry on the main thread, all with one event loop."""
 
     def __init__(self) -> None:
-        self._runner: asyncio.Runner | None = None
+        self._loop: UserLoop | None = None
 
-    def finish(self, result: Any) -> Any:
-        """`result`, or what comes of it if it is a coroutine."""
+    def prepare(self) -> None:
+        """Give the main thread the user loop. The entry's module may ask for it when imported."""
+        from runtime.peer import user_loop  # A script may never need asyncio.
+
+        self._loop = user_loop.adopt_main_thread()
+
+    def run(self, stage: Callable[..., Any], *args: Any) -> None:
+        """Run a plain or async stage to its end."""
+        assert self._loop is not None
+        result = stage(*args)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise MisuseError(
                 f"{result.__name__}() is a generator that nobody reads: put its items into a "
                 "DataQueue, or yield them from an @rpc method"
             )
-        if not inspect.iscoroutine(result):
-            return result
-        import asyncio
-        from concurrent.futures import ThreadPoolExecutor
+        if inspect.iscoroutine(result):
+            self._loop.run_stage(result)
 
-        if self._runner is None:
-            self._runner = asyncio.Runner()
-            executor = ThreadPoolExecutor(
-                thread_name_prefix="asyncio", initializer=gpu.apply_to_thread
-            )
-            self._runner.get_loop().set_default_executor(executor)
-        return self._runner.run(result)
+    def go_on(self) -> None:
+        """Let the tasks run that the main thread has created, on the GPU that it has chosen."""
+        assert self._loop is not None
+        gpu.adopt_main_threads_choice()
+        self._loop.follow_gpu()
+        self._loop.start_tasks()
+
+    def start_tasks(self) -> None:
+        """Let the tasks run that a plain handler on the main thread has created."""
+        if self._loop is not None:
+            self._loop.start_tasks()
 
     def close(self) -> None:
-        if self._runner is not None:
-            self._runner.close()
+        """Cancel the tasks that the stages have left, and wait for them."""
+        if self._loop is not None:
+            self._loop.end_program()
 
 
 class _Run:
@@ -276,7 +289,7 @@ class _Run:
         self._handlers = _HandlerRunner()
         self._peer: BlockingNode | None = None
         self._to_declare: set[str] = set()
-        self._user_loop = _UserLoop()
+        self._stages = _Stages()
         self._starting = threading.RLock()
 
     @property
@@ -289,6 +302,7 @@ class _Run:
         error: BaseException | None = None
         try:
             self._stop.install()
+            alarms.warn_off_main_thread()
             if not os.environ.get("PYTHONBREAKPOINT"):
                 sys.breakpointhook = partial(debugging.on_breakpoint, self._spec.info.name)
             for number in spawn.WARNING_SIGNALS:  # the agent gets them, too, and sends SIGTERM
@@ -320,6 +334,7 @@ class _Run:
     def join_from_program(self, rpc_names: frozenset[str]) -> None:
         """Of a program that runs already: connect, and let others know when it is fit to be called."""
         self._to_declare = set(rpc_names)
+        alarms.warn_off_main_thread()
         self._handlers.use_thread()
         on_main = threading.current_thread() is threading.main_thread()
         if on_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
@@ -381,6 +396,7 @@ class _Run:
         spec, target = self._spec, self._spec.entry.target
         peer = self._begin_node()
         context.on_first_use(lambda: peer.start(spec.start_timeout_s))
+        self._stages.prepare()
         loaded = entrypoint.load_target(spec.entry)
         is_class = inspect.isclass(loaded.callable)
         if is_class:
@@ -405,7 +421,7 @@ class _Run:
             self._handlers.use_thread()
             peer.run(peer.node.join())
             with self._ending_with_job():
-                self._user_loop.finish(loaded.callable(*arguments))
+                self._stages.run(loaded.callable, *arguments)
             self._serve_on(peer)
 
     def _run_instance(self, instance: Any, peer: BlockingNode) -> None:
@@ -416,9 +432,9 @@ class _Run:
             self._handlers.use_thread()
         try:
             # Both the constructor and `setup` may choose the GPU that handlers are to use.
-            gpu.adopt_main_threads_choice()
+            self._stages.go_on()
             self._call_if_there(instance, "setup")
-            gpu.adopt_main_threads_choice()
+            self._stages.go_on()
             if serves and not endpoint.exported() and not peer.run(peer.node.control.owned_names()):
                 raise MisuseError(
                     f"entry {self._spec.entry.target!r} has neither run() nor an @rpc method, and owns no "
@@ -430,7 +446,7 @@ class _Run:
                 self._serve(peer)
             else:
                 with self._ending_with_job():
-                    self._user_loop.finish(instance.run())
+                    self._stages.run(instance.run)
                 self._serve_on(peer)
         except BaseException as error:
             self._report(error)  # before a teardown that may hang
@@ -443,7 +459,7 @@ class _Run:
 
     def _serve(self, peer: BlockingNode) -> None:
         self._stop.leave_to(self._handlers.stop)
-        self._handlers.serve()
+        self._handlers.serve(after_each=self._stages.start_tasks)
         if not self._stop.requested:
             raise Closed("this worker cannot serve calls any more: its node failed") from peer.error
 
@@ -454,7 +470,7 @@ class _Run:
 
     def _call_if_there(self, instance: Any, name: str) -> None:
         if entrypoint.has_stage(instance, name):
-            self._user_loop.finish(getattr(instance, name)())
+            self._stages.run(getattr(instance, name))
 
     def _tear_down_after(self, instance: Any) -> None:
         try:
@@ -496,7 +512,7 @@ class _Run:
         self._report(error)
         limit = self._grace if code or self._stop.requested else None
         with entrypoint.bounded("what the program left running", limit, code):
-            entrypoint.finish_program(self._user_loop.close)
+            entrypoint.finish_program(self._stages.close)
         if code == 0 and (failure := _failed_save()) is not None:
             code = 1
             self._report(failure)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import gc
 import inspect
 import logging
 import os
@@ -12,15 +13,17 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing, closing, contextmanager
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, NamedTuple
 
 from runtime import gpu, process_group
-from runtime.errors import MisuseError
-from runtime.peer import context
-from runtime.peer.method import rpc
+from runtime.cluster import compression
+from runtime.cluster.guard import StepGuard
+from runtime.errors import Closed, MisuseError
+from runtime.peer import context, user_loop
+from runtime.peer.method import copy_mark, io_loop_rpc, rpc
 from runtime.peer.proxy import export_rpc_method
 from runtime.plan.devices import MASK, visible
 from runtime.rank_setup import describe_rank, find_device_type
@@ -37,17 +40,39 @@ _READ_AT_CUDA_START = (
     "PYTORCH_CUDA_ALLOC_CONF",
 )
 
+_POLL_S = 0.01
+_END = object()
+
 _settings: dict[str, Any] = {}
 """Of this process's group."""
+
+
+class _Busy(NamedTuple):
+    """A call that runs, or a generator that is making an item."""
+
+    since: float
+    method: str
+    thread: int
+    is_stream: bool
 
 
 class Host:
     """The entry of a group's role."""
 
     def __init__(self) -> None:
-        self._busy: dict[object, tuple[float, str, int]] = {}
-        """Of each call that runs: since when, its method, its thread."""
+        self._worker: Any = None
+        self._guard = StepGuard()
+        self._busy: dict[object, _Busy] = {}
         self._cpu = time.monotonic(), time.process_time()
+
+    def teardown(self) -> None:
+        """Let the async calls that run come to their end, then free the user's object."""
+        while any(not busy.is_stream for busy in self._busy.copy().values()):
+            time.sleep(_POLL_S)
+        has_destructor = hasattr(type(self._worker), "__del__")
+        self._worker = None
+        if has_destructor:
+            gc.collect()  # The object may be part of a cycle.
 
     @rpc("group.load")
     def load(self, kind: str | bytes, settings: Mapping[str, Any]) -> None:
@@ -59,6 +84,8 @@ class Host:
         self._configured_kwargs = _configured(self._class, own)
         if own["gpu"] is not None:
             _select_gpu(own["gpu"])
+        if settings["compression"] and os.environ["RANK"] == "0":
+            compression.expect_use()
 
     @rpc("group.create")
     def create(self, args: Any, kwargs: Any) -> list[str]:
@@ -77,7 +104,9 @@ class Host:
             )
         names = [name for name in dir(worker) if _is_public_method(worker, name)]
         for name in names:
-            export_rpc_method(name, self._watched(name, getattr(worker, name)))
+            export_rpc_method(name, self._guard.wrap(name, self._make_handler(name)))
+        for name, method in self._guard.exports().items():
+            export_rpc_method(name, io_loop_rpc(name)(method))
         return names
 
     @rpc("group.join")
@@ -93,64 +122,116 @@ class Host:
         if has_all_workers and _uses_nccl() and "nccl" in dist.get_backend_config():
             process_group.connect(_describe_self())
 
-    @rpc("group.inspect")
-    async def inspect(self) -> dict[str, Any]:
-        """Answers beside a plain method that runs."""
-        since, method, thread = min(self._busy.copy().values(), default=(0.0, "", 0))
-        frame = sys._current_frames().get(thread)
-        frames = traceback.extract_stack(frame) if frame and thread != threading.get_ident() else []
-        ours = max((n for n, one in enumerate(frames) if one.filename == __file__), default=-1)
+    @io_loop_rpc("group.inspect")
+    def inspect(self) -> dict[str, Any]:
+        """Say which call has been running for longest, and where it is."""
+        oldest = min(self._busy.copy().values(), default=None)
+        if oldest is None:
+            return {"busy_s": None, "stack": "", "in_group": process_group.is_member()}
+        frames = _extract_user_frames(oldest.thread)
         # The user's own call, which torch does not count before it has returned.
-        is_joining = any(one.name == "init_process_group" for one in frames)
+        is_joining = any(frame.name == "init_process_group" for frame in frames)
         return {
-            "busy_s": time.monotonic() - since if method else None,
-            "stack": f"in {method}()\n{''.join(traceback.format_list(frames[ours + 1 :]))}",
+            "busy_s": time.monotonic() - oldest.since,
+            "stack": f"in {oldest.method}()\n{''.join(traceback.format_list(frames))}",
             "in_group": is_joining or process_group.is_member(),
         }
 
-    @rpc("group.usage")
-    async def usage(self) -> list[Any]:
-        """The fields of `ResourceUsage` after the rank."""
+    @io_loop_rpc("group.usage")
+    def usage(self) -> list[Any]:
+        """Return the fields of `ResourceUsage` after the rank."""
         import resource
 
         import psutil
 
-        (then, used), self._cpu = self._cpu, (time.monotonic(), time.process_time())
-        percent = 100 * (self._cpu[1] - used) / (self._cpu[0] - then)
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
-        return [percent, psutil.Process().memory_info().rss, peak, *_gpu_bytes()]
+        then, used_then = self._cpu
+        now = time.monotonic()
+        used_now = time.process_time()
+        self._cpu = now, used_now
+        percent = 100 * (used_now - used_then) / (now - then)
+        peak_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return [percent, psutil.Process().memory_info().rss, peak_kib * 1024, *_gpu_bytes()]
 
-    def _watched(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        if not inspect.isroutine(method):  # a model, say
-            method = method.__call__  # type: ignore[operator]
+    def _make_handler(self, name: str) -> Callable[..., Any]:
+        """Make a handler of the same kind as the method `name`.
 
-        def plain(*args: Any, **kwargs: Any) -> Any:
-            with self._running(name):
-                return method(*args, **kwargs)
+        It looks the name up at each call and keeps nothing, so the user may replace or delete a
+        callable attribute such as a model.
+        """
+        method = self._find(name)
+        inner = inspect.unwrap(method, stop=inspect.iscoroutinefunction)
+        call: Callable[..., Any]
+        if inspect.isgeneratorfunction(method):
+            call = self._iterate
+        elif inspect.isasyncgenfunction(method):
+            call = self._iterate_async
+        elif inspect.iscoroutinefunction(inner):
+            call = self._call_async
+        else:
+            call = self._call
+        return copy_mark(method, functools.partial(call, name))
 
-        async def awaited(*args: Any, **kwargs: Any) -> Any:
-            with self._running(name):
-                if inspect.iscoroutinefunction(method):
-                    return await method(*args, **kwargs)
-                # The plain wrapper of a decorator: it gives the coroutine, or runs it to its end.
-                result = await asyncio.to_thread(method, *args, **kwargs)
-                return await result if inspect.isawaitable(result) else result
+    def _find(self, name: str) -> Any:
+        if self._worker is None:
+            raise Closed(f"{name}() was called while its worker was shutting down")
+        method = getattr(self._worker, name)
+        if callable(method) and not inspect.isroutine(method):  # a model, say
+            return method.__call__
+        return method
 
-        if inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
-            return method
-        is_async = inspect.iscoroutinefunction
-        inner = inspect.unwrap(method, stop=is_async)
-        return functools.update_wrapper(awaited if is_async(inner) else plain, method)
+    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        with self._running(name):
+            result = self._find(name)(*args, **kwargs)
+            if inspect.iscoroutine(result):  # The attribute has been replaced by an async one.
+                return user_loop.get().run_until_complete(result)
+            return result
+
+    async def _call_async(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        with self._running(name):
+            method = self._find(name)
+            if inspect.iscoroutinefunction(method):
+                return await method(*args, **kwargs)
+            # The plain wrapper of a decorator: it gives the coroutine, or runs it to its end.
+            result = await asyncio.to_thread(method, *args, **kwargs)
+            return await result if inspect.isawaitable(result) else result
+
+    def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        with closing(self._find(name)(*args, **kwargs)) as items:
+            while True:
+                # A generator that waits for its reader is not busy.
+                with self._running(name, is_stream=True):
+                    item = next(items, _END)
+                if item is _END:
+                    return
+                yield item
+
+    async def _iterate_async(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        async with aclosing(self._find(name)(*args, **kwargs)) as items:
+            while True:
+                with self._running(name, is_stream=True):
+                    item = await anext(items, _END)
+                if item is _END:
+                    return
+                yield item
 
     @contextmanager
-    def _running(self, name: str) -> Iterator[None]:
-        self._busy[key := object()] = time.monotonic(), name, threading.get_ident()
+    def _running(self, name: str, *, is_stream: bool = False) -> Iterator[None]:
+        key = object()
+        self._busy[key] = _Busy(time.monotonic(), name, threading.get_ident(), is_stream)
         try:
             yield
         finally:
             del self._busy[key]
-            if _settings["monitor_memory"]:
+            if _settings["monitor_memory"] and not is_stream:
                 _report_memory()
+
+
+def _extract_user_frames(thread: int) -> list[traceback.FrameSummary]:
+    """Return the frames of the method that `thread` is in. An idle event loop is in none."""
+    frame = sys._current_frames().get(thread)
+    frames = traceback.extract_stack(frame) if frame is not None else []
+    ours = [place for place, one in enumerate(frames) if one.filename == __file__]
+    return frames[ours[-1] + 1 :] if ours else []
 
 
 def _is_public_method(worker: Any, name: str) -> bool:
@@ -164,7 +245,8 @@ def _gpu_bytes() -> tuple[int, int]:
     if not gpu.is_cuda_started():
         return 0, 0
     cuda = sys.modules["torch.cuda"]
-    return cuda.memory_reserved(), cuda.max_memory_reserved()
+    device = gpu.get_selected()  # The I/O loop, which may be asking, is on no particular GPU.
+    return cuda.memory_reserved(device), cuda.max_memory_reserved(device)
 
 
 def _report_memory() -> None:
@@ -274,7 +356,9 @@ def ddp(model: Any, **options: Any) -> Any:
     from torch.nn.parallel import DistributedDataParallel
 
     init_process_group()
-    wrapped, group = DistributedDataParallel(model, **options), options.get("process_group")
+    compression.note_use()
+    wrapped = DistributedDataParallel(model, **options)
+    group = options.get("process_group")
     if (kind := _settings.get("compression")) == "powersgd":
         state = powerSGD_hook.PowerSGDState(group, 4)
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)

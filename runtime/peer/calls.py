@@ -28,8 +28,11 @@ from runtime.errors import (
     WireError,
 )
 from runtime.peer import pending
+from runtime.peer.decoding import Decoder
+from runtime.peer.directory import PeerAddress
 from runtime.peer.finding import Finder
 from runtime.peer.mailbox import Mailbox
+from runtime.peer.method import is_internal
 from runtime.peer.outgoing import DEFAULT, CallOptions, Outgoing, Waiter, size_of
 from runtime.peer.routes import Connect, Route, Routes, Spawn, Target
 from runtime.peer.running import current_handler
@@ -39,6 +42,10 @@ from runtime.wire import codec, messages
 from runtime.wire.codec import Encoded
 
 logger = logging.getLogger(__name__)
+
+Answer = messages.Result | messages.Error
+Outcome = tuple[Exception | None, Any]
+"""The error of a call, and its value if there is no error."""
 
 
 class CallFuture(asyncio.Future[Any]):
@@ -82,7 +89,12 @@ class Caller:
         spawn: Spawn,
         *,
         control_only: bool,
+        decoder: Decoder | None = None,
     ) -> None:
+        """Without a `decoder`, all answers are decoded on the loop."""
+        self.decoder = decoder
+        self._decoding: dict[Outgoing, None] = {}
+        """The calls whose answers are with the decoder."""
         self._mailbox = mailbox
         self._loop = mailbox.loop
         self._finder = finder
@@ -203,6 +215,10 @@ class Caller:
 
     def why(self, call: Outgoing) -> str:
         """What an unanswered call waits for, in words."""
+        if call in self._decoding:
+            return (
+                "its answer, or an earlier one, is being unpickled here, which may import modules"
+            )
         if call.link is None:
             return f"{call.route.why(call)}; the call was not sent"
         for_s = self._loop.time() - call.started
@@ -220,7 +236,12 @@ class Caller:
 
     def outstanding(self) -> int:
         """Calls that somebody awaits the answer of."""
-        return sum(call.waiter not in (None, _one_way) for call in self._calls.copy().values())
+        return sum(call.waiter is not _one_way for call in self.open_calls())
+
+    def open_calls(self) -> list[Outgoing]:
+        """Return the calls that are neither answered nor given up. Any thread may ask."""
+        calls = [*self._calls.copy().values(), *self._decoding.copy()]
+        return [call for call in calls if call.waiter is not None]
 
     def _routed(self, target: Target) -> Route:
         if self._closed:
@@ -252,7 +273,7 @@ class Caller:
             self.late += type(message) is not messages.Taken
             return
         waiter = call.waiter
-        if type(message) is messages.Taken:
+        if isinstance(message, messages.Taken):
             call.route.release(call)
             if waiter is None:
                 del self._calls[call.id]
@@ -263,29 +284,37 @@ class Caller:
             del self._calls[call.id]
             call.route.release(call)
         else:
-            error, value = self._decoded(link, call, message)
-            self._end(call)
-            self.errors += error is not None
-            waiter(call, value, error)
+            del self._calls[call.id]
+            call.route.release(call)
+            self._take_answer(call, message, link.peer)
 
-    def _decoded(self, link: Link, call: Outgoing, message: Any) -> tuple[Exception | None, Any]:
-        """The error of an answer, or its value."""
-        _, body, buffers = message
-        what = "the result of"
-        try:
-            if type(message) is messages.Result:
-                raw = call.options.raw
-                return None, Encoded(body, buffers) if raw else codec.decode(body, buffers)
-            what = "the error of"
-            at = call.route.address
-            return codec.decode_error(
-                body, buffers, peer=link.peer, role=at.role, rank=at.rank
-            ), None
-        except BaseException as error:  # noqa: BLE001 - what users' classes raise while they are made concerns this call only
-            told = error if isinstance(error, WireError) else f"{type(error).__name__}: {error}"
-            fault = MisuseError(f"{what} {call!r} cannot be read here: {told}")
-            fault.__cause__ = error
-            return fault, None
+    def _take_answer(self, call: Outgoing, message: Answer, peer: str) -> None:
+        """Decode an answer here if that is quick, else on a thread."""
+        route = call.route
+        decoder = self.decoder
+        if decoder is None or is_internal(call.method):
+            self._deliver(call, _decode_answer(call, message, peer, route.address))
+            return
+        if type(message) is messages.Result and not decoder.is_busy(route):
+            outcome = _decode_answer(call, message, peer, route.address, may_import=False)
+            if outcome is not None:
+                self._deliver(call, outcome)
+                return
+        self._timers.forget(call)  # The answer has come in time.
+        self._decoding[call] = None
+        decode = partial(_decode_answer, call, message, peer, route.address)
+        decoder.submit(route, decode, partial(self._deliver, call))
+
+    def _deliver(self, call: Outgoing, outcome: Outcome | None) -> None:
+        assert outcome is not None
+        self._decoding.pop(call, None)
+        waiter = call.waiter
+        if waiter is None:
+            return  # It was given up while its answer was decoded.
+        error, value = outcome
+        self._settle(call)
+        self.errors += error is not None
+        waiter(call, value, error)
 
     # -- the end --------------------------------------------------------------------------------
 
@@ -371,8 +400,36 @@ class Caller:
         for call in list(self._calls.values()):
             if call.waiter is not _one_way or call.link is None:
                 self._fail(call, Closed(f"{call!r}: this process closed its endpoint"))
+        for call in list(self._decoding):
+            self._deliver(call, (Closed(f"{call!r}: this process closed its endpoint"), None))
         for link in links:
             link.close()
+
+
+def _decode_answer(
+    call: Outgoing, message: Answer, peer: str, address: PeerAddress, may_import: bool = True
+) -> Outcome | None:
+    """Return the error or the value of an answer. Return None if that would take an import."""
+    body: Any = message.body
+    buffers: Any = message.buffers
+    is_result = type(message) is messages.Result
+    try:
+        if not is_result:
+            error = codec.decode_error(
+                body, buffers, peer=peer, role=address.role, rank=address.rank
+            )
+            return error, None
+        if call.options.raw:
+            return None, Encoded(body, buffers)
+        return None, codec.decode(body, buffers, pickle=may_import)
+    except BaseException as error:  # noqa: BLE001 - what users' classes raise while they are made concerns this call only
+        if not may_import and isinstance(error, WireError):
+            return None
+        what = "the result of" if is_result else "the error of"
+        told = error if isinstance(error, WireError) else f"{type(error).__name__}: {error}"
+        fault = MisuseError(f"{what} {call!r} cannot be read here: {told}")
+        fault.__cause__ = error
+        return fault, None
 
 
 def _lost(call: Outgoing, peer: str, cause: str | None, reason: str) -> PeerLostError:

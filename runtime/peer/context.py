@@ -107,7 +107,7 @@ def roles(wanted: str) -> Mapping[str, list[ActorInfo]]:
         and here.control
         and not here.endpoint.mailbox.on_loop_thread()
     ):
-        import asyncio
+        from runtime import waiting  # It imports asyncio, which a script may never need.
 
-        asyncio.run_coroutine_threadsafe(here.control.refresh(), here.loop).result()
+        waiting.run(here.control.refresh(), here.loop)
     return here.directory.roles()

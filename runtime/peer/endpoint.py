@@ -17,15 +17,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from runtime.aio import Service
-from runtime.errors import MisuseError, WireError
+from runtime.errors import Full, MisuseError, WireError
+from runtime.peer import user_loop
 from runtime.peer.admission import wait_for_room
 from runtime.peer.calls import Caller
+from runtime.peer.decoding import Decoder
 from runtime.peer.directory import Directory, PeerAddress
+from runtime.peer.execution import Venues
 from runtime.peer.finding import Finder
 from runtime.peer.loopback import Loopback
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import RESERVED, Exports, method_of, rpc_methods
-from runtime.peer.outgoing import DEFAULT, CallOptions
+from runtime.peer.outgoing import DEFAULT, CallOptions, size_of
 from runtime.peer.pending import Stager
 from runtime.peer.relay import RELAY, Relay
 from runtime.peer.routes import Target
@@ -97,6 +100,9 @@ class Endpoint(Service):
         self._own_runner = None if runner else ThreadRunner("rpc-handlers")
         self._plain_runner: PlainRunner = runner or self._own_runner  # type: ignore[assignment]
         self._prepare = prepare
+        self.has_user_loop = False
+        """Set it before `start` to keep the user's code off this endpoint's loop. Async handlers
+        then run on the user loop, and answers are unpickled on threads."""
         self._rejected: Counter[str] = Counter()
         self._mailbox: Mailbox | None = None
         self._mourners: list[Callable[[str, str], None]] = []
@@ -131,15 +137,10 @@ class Endpoint(Service):
             Finder(self.directory, self.lose),
             self.spawn,
             control_only=self.peer.startswith("@"),
+            decoder=Decoder(self._mailbox) if self.has_user_loop else None,
         )
-        self._serving = Serving(
-            self._exports,
-            self._mailbox,
-            self._caller,
-            self._plain_runner,
-            self._prepare,
-            self.stage,
-        )
+        venues = Venues(self._plain_runner, self._prepare, self.has_user_loop)
+        self._serving = Serving(self._exports, self._mailbox, self._caller, venues, self.stage)
         self._exports.add(RELAY, Relay(self._caller, self.stage).relay, raw=True)
         self._to_self = Loopback(self.peer, loop, self.received)
         await self._transport.start(self)
@@ -210,6 +211,17 @@ class Endpoint(Service):
         asyncio loop, and in a handler. Says after ten seconds what it waits for. Raises `Timeout`."""
         if current_handler.get() is None and asyncio._get_running_loop() is None:
             wait_for_room(self.mailbox, self.caller.routes, names, size, timeout)
+
+    def check_room_for_cast(self, names: Sequence[str], method: str, parcel: codec.Encoded) -> None:
+        """Raise `Full` if an async handler casts to somebody who is behind with what it was sent.
+
+        Such a handler cannot wait in `admit`, and no answer would ever slow it down.
+        """
+        if current_handler.get() is None or not user_loop.is_running_here():
+            return
+        behind = self.caller.routes.full(names, size_of(*parcel))
+        if behind:
+            raise Full(f"{behind[0]}.{method}(): {behind[0]} is behind with what it was sent")
 
     def lose(self, peer: str, cause: str) -> None:
         """The process `peer` is dead, says the control plane: calls to it fail now, with `PeerLostError`;

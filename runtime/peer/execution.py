@@ -1,7 +1,9 @@
-"""Running handlers: async ones on the loop, plain ones on their thread, generators item by item.
+"""Running handlers: async ones on an event loop, plain ones on their thread, generators item by item.
 
-    taken ─┬─ async ── (its lane, with `concurrency`) ── Task
-           └─ plain ── the plain lane ── handler thread ── back to the loop
+    taken ─┬─ async ── (its lane, with `concurrency`) ── task on the user loop ─┬─ back to the I/O loop
+           └─ plain ── the plain lane ── handler thread ────────────────────────┘
+
+The runtime's own async handlers stay on the I/O loop. So do all of an endpoint that has no user loop.
 
 *Over* and *ended* are two things: a call that is over gets no answer any more, while its handler may
 still run (a plain one cannot be stopped) and holds its place in the lane until it has ended. Who is
@@ -12,13 +14,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import signal
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
-from runtime.peer import pending
+from runtime.peer import pending, user_loop
 from runtime.peer.incoming import OVER, QUEUED, RUNNING, Incoming, Lane
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import Exported, misfit
@@ -28,6 +33,18 @@ from runtime.peer.threads import PlainRunner, ThreadRunner
 from runtime.wire import codec
 
 logger = logging.getLogger(__name__)
+
+_BLOCKED_S = 10.0
+"""A call that has waited this long for the user loop is reported."""
+_WIND_UP_S = 1.0
+
+
+class Venues(NamedTuple):
+    """Where handlers run. See `Endpoint` for the fields."""
+
+    runner: PlainRunner
+    prepare: Callable[[], None] | None
+    has_user_loop: bool
 
 
 class Callers(Protocol):
@@ -40,7 +57,7 @@ class Callers(Protocol):
         """It gave `value`, or raised `error`."""
 
     def reply_from_thread(self, call: Incoming, value: Any) -> bool:
-        """On a handler thread, instead of `ended`. False: that is not possible now."""
+        """Answer from outside the I/O loop, instead of `ended`. False: that is not possible now."""
         ...
 
     def give_up(self, call: Incoming) -> None:
@@ -48,28 +65,35 @@ class Callers(Protocol):
 
 
 class Execution:
-    """Starts calls in their lanes. Everything is called on the loop's thread, except what says otherwise."""
+    """Starts calls in their lanes. Everything is called on the I/O loop, except what says otherwise."""
 
     def __init__(
         self,
         owner: str,
         mailbox: Mailbox,
-        runner: PlainRunner,
-        prepare: Callable[[], None] | None,
+        venues: Venues,
         stage: Callable[[codec.Encoded], codec.Encoded],
         callers: Callers,
     ) -> None:
         self.owner = owner
         self._mailbox = mailbox
         self._loop = mailbox.loop
-        self._runner = runner
-        self._prepare = prepare
+        self._runner = venues.runner
+        self._prepare = venues.prepare
+        self._has_user_loop = venues.has_user_loop
+        self._user_loop: user_loop.UserLoop | None = None
+        """None until the first call for it has come."""
+        self._handed_over: dict[Incoming, float] = {}
+        """The calls that the user loop has not begun yet, and since when they wait."""
+        self._watch: asyncio.TimerHandle | None = None
         self._stage = stage
         self._callers = callers
         self.plain = Lane(1)
         self._lanes: dict[str, Lane] = {}
         self._pools: dict[str, ThreadRunner] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
+        """The handlers on the I/O loop."""
+        self._user_tasks: dict[asyncio.Task[None], None] = {}
         self._closed = False
 
     def take(self, call: Incoming) -> None:
@@ -92,8 +116,15 @@ class Execution:
         if call.stream is not None and call.stream.generator is not None:
             if call.stream.idle or not started:
                 self._close_generator(call)
-        elif started and call.task is not None:
-            call.task.cancel()
+        elif started and self._is_for_user_loop(call.exported):
+            if self._user_loop is not None:
+                self._user_loop.post(_cancel_task, call)
+        elif started:
+            _cancel_task(call)
+
+    def has_begun(self, call: Incoming) -> bool:
+        """Tell whether the handler of `call` runs."""
+        return call.state == RUNNING and call not in self._handed_over
 
     def go_on(self, call: Incoming) -> None:
         """Items of the stream `call` were taken: a plain generator that waited for that makes more."""
@@ -103,7 +134,8 @@ class Execution:
 
     def queued(self) -> int:
         """Calls that wait for their turn."""
-        return len(self.plain) + sum(map(len, self._lanes.values()))
+        in_lanes = len(self.plain) + sum(map(len, self._lanes.values()))
+        return in_lanes + len(self._handed_over)
 
     def encode(self, call: Incoming, value: Any, wait_for_gpu: bool = True) -> codec.Encoded:
         """On any thread: a copy of what a handler gave, ready to be sent; the handler may change it afterwards. Raises
@@ -147,10 +179,17 @@ class Execution:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
+        if self._watch is not None:
+            self._watch.cancel()
+        if self._user_loop is not None:
+            # The wait has a limit, since a handler may be blocking that loop.
+            ended = asyncio.wrap_future(self._user_loop.cancel_handler_tasks())
+            await asyncio.wait([ended], timeout=_WIND_UP_S)
+            ended.cancel()
 
     def _prepare_thread(self, call: Incoming) -> None:
         """Prepare the calling thread for the user's code of `call`."""
-        if self._prepare is not None and not call.exported.is_internal:
+        if self._prepare is not None and not call.exported.on_io_loop:
             self._prepare()
 
     def _enter(self, call: Incoming) -> Any:
@@ -175,7 +214,11 @@ class Execution:
                 raise
             raise Refused(wrong) from None
 
-    # -- on the loop --------------------------------------------------------------------------
+    # -- on the way to an event loop ----------------------------------------------------------
+
+    def _is_for_user_loop(self, exported: Exported) -> bool:
+        is_for_loop = exported.is_async or not exported.thread
+        return self._has_user_loop and is_for_loop and not exported.on_io_loop
 
     def _advance(self, lane: Lane) -> None:
         while not self._closed and (call := lane.next()) is not None:
@@ -184,18 +227,72 @@ class Execution:
 
     def _step(self, call: Incoming) -> None:
         call.state = RUNNING
+        if not self._is_for_user_loop(call.exported):
+            self._start(call, self._loop, self._tasks)
+            return
+        if self._user_loop is None:
+            self._user_loop = user_loop.get()
+        if self._watch is None:
+            self._watch = self._loop.call_later(_BLOCKED_S, self._warn_if_blocked)
+        self._handed_over[call] = self._loop.time()
+        self._user_loop.post(self._start_on_user_loop, call)
+
+    def _warn_if_blocked(self) -> None:
+        """Say once what keeps the user loop from beginning calls."""
+        assert self._user_loop is not None
+        oldest = next(iter(self._handed_over.copy().items()), None)
+        if oldest is None:
+            self._watch = None
+            return
+        call, since = oldest
+        left_s = since + _BLOCKED_S - self._loop.time()
+        if left_s > 0:
+            self._watch = self._loop.call_later(left_s, self._warn_if_blocked)
+            return
+        logger.warning(
+            "%s() has waited for %g s to begin, since other async code of this process does not "
+            "await. Move what blocks into asyncio.to_thread() or a plain method. It is in:\n%s",
+            self.label(call),
+            _BLOCKED_S,
+            self._user_loop.format_stack().rstrip(),
+        )
+
+    def _free_place(self, call: Incoming, lane: Lane) -> None:
+        lane.finish(call)
+        self._advance(lane)
+
+    # -- on the handler's event loop ----------------------------------------------------------
+
+    def _on_io_loop(self, work: Callable[..., None], *args: Any) -> None:
+        with suppress(Closed):  # The handler has outlived its endpoint.
+            self._mailbox.run(work, *args)
+
+    def _start_on_user_loop(self, call: Incoming) -> None:
+        assert self._user_loop is not None
+        del self._handed_over[call]
+        if call.state == OVER:
+            self._ended(call)
+        else:
+            self._start(call, self._user_loop, self._user_tasks)
+
+    def _start(
+        self,
+        call: Incoming,
+        loop: asyncio.AbstractEventLoop,
+        tasks: dict[asyncio.Task[None], None],
+    ) -> None:
         if call.tells:
-            self._callers.begun(call)
-        # A context of its own: what a handler sets must not leak into the next.
+            self._on_io_loop(self._callers.begun, call)
+        # Each has a context of its own: what a handler sets must not leak into the next.
         context = copy_context()
         if not call.exported.is_async and call.stream is None:
             context.run(self._run_here, call)
             return
-        task = call.task = asyncio.Task(
-            self._run(call), loop=self._loop, name=f"rpc {call.exported.name}", context=context
-        )
-        self._tasks[task] = None
-        task.add_done_callback(partial(self._ended, call))
+        name = f"rpc {call.exported.name}"
+        task = asyncio.Task(self._run(call), loop=loop, name=name, context=context)
+        call.task = task
+        tasks[task] = None
+        task.add_done_callback(partial(self._task_ended, call, tasks))
 
     async def _run(self, call: Incoming) -> None:
         value: Any = None
@@ -205,35 +302,55 @@ class Execution:
             self._prepare_thread(call)
             work = self._enter(call)
             if call.stream is not None:
-                await call.stream.run(work, partial(self._encode_on_loop, call))
+                await call.stream.run(work, partial(self._encode_on_loop, call), self._on_io_loop)
             else:
                 value = await self._encode_on_loop(call, await work)
-        except BaseException as raised:  # noqa: BLE001 - whatever user code raises is the caller's; our own cancel ends here, too
+        except BaseException as raised:  # It is the caller's. Our own cancel ends here, too.
+            if _is_from_signal(raised):
+                raise
             error = raised
-        self._callers.ended(call, value, error)
-        del error  # its traceback has this frame, and with it the arguments: a circle
+        self._answer(call, value, error)
+        del error  # Its traceback has this frame, and with it the arguments: a cycle.
 
     def _run_here(self, call: Incoming) -> None:
-        """A plain handler that runs on the loop."""
+        """Run a plain handler on an event loop."""
         current_handler.set(call)
         value: Any = None
         error: BaseException | None = None
         try:
+            self._prepare_thread(call)
             value = self.encode(call, self._enter(call))
-        except BaseException as raised:  # noqa: BLE001 - as above
+        except BaseException as raised:
+            if _is_from_signal(raised):
+                raise
             error = raised
-        self._callers.ended(call, value, error)
+        self._answer(call, value, error)
         del error
         self._ended(call)
 
-    def _ended(self, call: Incoming, task: asyncio.Task[None] | None = None) -> None:
-        """The handler of an async `call` does not run any more: the next in its lane may."""
-        if task is not None:
-            del self._tasks[task]
+    def _answer(self, call: Incoming, value: Any, error: BaseException | None) -> None:
+        if self._mailbox.on_loop_thread():
+            self._callers.ended(call, value, error)
+            return
+        # A lone answer is quicker without the I/O loop. Many are quicker in one message of it.
+        is_alone = len(self._user_tasks) <= 1 and not (self._handed_over or self._mailbox.waiting())
+        if value is not None and is_alone and self._callers.reply_from_thread(call, value):
+            return
+        self._on_io_loop(self._callers.ended, call, value, error)
+
+    def _task_ended(
+        self, call: Incoming, tasks: dict[asyncio.Task[None], None], task: asyncio.Task[None]
+    ) -> None:
+        del tasks[task]
+        if not task.cancelled():
+            task.exception()  # It can only be the request to stop, which has left the loop already.
+        self._ended(call)
+
+    def _ended(self, call: Incoming) -> None:
+        """Let the next call in the lane of `call` begin."""
         call.task = None
         if call.lane is not None:
-            call.lane.finish(call)
-            self._advance(call.lane)
+            self._on_io_loop(self._free_place, call, call.lane)
 
     # -- on handler threads -------------------------------------------------------------------
 
@@ -319,6 +436,20 @@ class Execution:
             call.stream.context.run(call.stream.generator.close)
         except Exception:  # user code; there is nobody left to be told
             logger.exception("closing the generator of %s failed", self.label(call))
+
+
+def _cancel_task(call: Incoming) -> None:
+    if call.task is not None:
+        call.task.cancel()
+
+
+def _is_from_signal(error: BaseException) -> bool:
+    """Tell whether `error` is a request to stop that has hit a handler beside an async `run`."""
+    is_stop = isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM
+    if not is_stop and not isinstance(error, KeyboardInterrupt):
+        return False
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    return is_main_thread and user_loop.is_running_here()
 
 
 class Refused(RuntimeFault):

@@ -38,6 +38,10 @@ class Method(NamedTuple):
     thread: bool = True
 
 
+class _IoLoopMethod(Method):
+    """The mark of `io_loop_rpc`."""
+
+
 class Named:
     """Base of stubs (see `stub`): `function` has the name and the signature of what providers are to
     export."""
@@ -104,9 +108,9 @@ def rpc(
     entry class, and functions of the entry module, are exported by themselves; elsewhere a top-level
     function says `export=True`. `@rpc` stands above other decorators.
 
-    `async def` handlers run on the peer loop, side by side; `concurrency` bounds how many at once.
+    `async def` handlers run on the user loop, side by side; `concurrency` bounds how many at once.
     Plain functions run one at a time, in arrival order; `concurrency=n` gives the method n threads
-    of its own; `thread=False` runs a quick one, that never waits, on the peer loop. Generators (both
+    of its own; `thread=False` runs a quick one, that never waits, on the user loop. Generators (both
     kinds) are called with `stream`. `pickle=False` refuses arguments that only pickle can carry.
     Calls of one caller start in the order they were made, among plain functions and among async ones.
 
@@ -131,6 +135,14 @@ def rpc(
         return _mark(function, Method(called, export, concurrency, pickle, thread))
 
     return decorate
+
+
+def io_loop_rpc(name: str) -> Callable[[F], F]:
+    """Mark a handler of the runtime's own that has to answer while the user loop is blocked.
+
+    It runs on the I/O loop, so it must not block, import, unpickle or start CUDA.
+    """
+    return lambda function: _mark(function, _IoLoopMethod(name, thread=False))
 
 
 def _defined(function: Any) -> Any:
@@ -217,6 +229,14 @@ def _redefines(new: Any, old: Any) -> bool:
     return named and _where(new) == _where(old)
 
 
+def copy_mark(source: Any, target: F) -> F:
+    """Give `target` the options that `@rpc` has recorded on `source`, and return it."""
+    method = method_of(source)
+    if method is not None:
+        setattr(target, _MARK, method)
+    return target
+
+
 def method_of(function: Any) -> Method | None:
     """What `@rpc` recorded on `function`; None when it is not marked."""
     found = getattr(function, _MARK, None)
@@ -271,6 +291,11 @@ def rpc_functions(module: Any) -> list[Callable[..., Any]]:
     ]
 
 
+def is_internal(name: str) -> bool:
+    """Tell whether the method `name` belongs to the runtime, not to the user."""
+    return name.startswith(_HIDDEN)
+
+
 class Exported(NamedTuple):
     """One exposed method."""
 
@@ -282,12 +307,14 @@ class Exported(NamedTuple):
     raw: bool = False
     stream: bool = False
     thread: bool = True
-    """False: a plain function that runs on the peer loop."""
+    """False: a plain function that runs on an event loop."""
+    on_io_loop: bool = False
+    """True: a handler of the runtime's own, which does not go to the user loop."""
 
     @property
     def is_internal(self) -> bool:
         """Tell whether the method belongs to the runtime, not to the user."""
-        return self.name.startswith(_HIDDEN)
+        return is_internal(self.name)
 
 
 class Exports:
@@ -339,6 +366,7 @@ class Exports:
             raw,
             is_async_stream or inspect.isgeneratorfunction(function),
             said.thread,
+            isinstance(said, _IoLoopMethod) or is_internal(name),
         )
         self._methods[name] = exported
         return exported

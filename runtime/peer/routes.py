@@ -69,6 +69,11 @@ class Route:
         """Send by `link` from now on."""
         self.link, self._limit = link, LIMIT_BYTES if limited else float("inf")
         self._pump()
+        # A handler's calls do not wait for room, or its later ones would overtake these.
+        for call in list(self._queue):
+            if call.options.within is not None and self.link is link and call in self._queue:
+                self.withdraw(call)
+                self._leave(call, link)
 
     def close(self) -> None:
         """The link has ended."""

@@ -17,14 +17,13 @@ from typing import Any
 from runtime.errors import MisuseError, NotExposedError, PeerLostError, RuntimeFault
 from runtime.peer.calls import Caller
 from runtime.peer.cycles import ASK, CycleWatch
-from runtime.peer.execution import Execution, Refused
-from runtime.peer.incoming import OVER, RUNNING, Incoming
+from runtime.peer.execution import Execution, Refused, Venues
+from runtime.peer.incoming import OVER, Incoming
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import Exports
 from runtime.peer.outgoing import size_of
 from runtime.peer.running import current_call
 from runtime.peer.streams import NEXT, Items
-from runtime.peer.threads import PlainRunner
 from runtime.peer.timers import Timers
 from runtime.transport.base import Link
 from runtime.wire import codec, messages
@@ -44,15 +43,14 @@ class Serving:
         exports: Exports,
         mailbox: Mailbox,
         caller: Caller,
-        runner: PlainRunner,
-        prepare: Callable[[], None] | None,
+        venues: Venues,
         stage: Callable[[codec.Encoded], codec.Encoded],
     ) -> None:
         self._exports = exports
         self._loop = mailbox.loop
         self._timers = Timers(mailbox.loop, self.give_up)
         self._calls: dict[Link, dict[int, Incoming]] = {}
-        self._execution = Execution(exports.owner, mailbox, runner, prepare, stage, self)
+        self._execution = Execution(exports.owner, mailbox, venues, stage, self)
         self._cycles = CycleWatch(
             exports.owner, self._execution.plain, caller, mailbox, self._fail_queued
         )
@@ -115,7 +113,7 @@ class Serving:
         large, self._large = self._large, []
         for call in large:
             call.tells = True  # its caller is told when it begins
-            if call.state == RUNNING:
+            if self._execution.has_begun(call):
                 self.begun(call)
 
     def cancel(self, link: Link, message: messages.Cancel) -> None:
@@ -200,7 +198,7 @@ class Serving:
         call.link.send(messages.encode(messages.Taken(call.id)), False)
 
     def reply_from_thread(self, call: Incoming, value: codec.Encoded) -> bool:
-        """On a handler thread: answer without the loop, if the result is small and its way is free."""
+        """On a handler's thread: answer without the I/O loop, if the result is small and its way is free."""
         if call.how != messages.ONE or call.state == OVER or value.buffers:
             return False
         sent = call.link.send_now(messages.encode(messages.Result(call.id, *value)))

@@ -1,7 +1,7 @@
 """Calls whose answer is a stream: a generator that runs some items ahead of those that were asked for.
 
 The call is answered with the first items; its caller asks for more by `NEXT`, as long as there are some. An async generator runs on the
-loop, as one handler. A plain one runs where plain handlers do, each `next` as a piece of work of its own: between two items
+user loop, as one handler. A plain one runs where plain handlers do, each `next` as a piece of work of its own: between two items
 other plain handlers of the process have their turn. When nobody wants more, the generator is closed where it runs.
 """
 
@@ -31,7 +31,7 @@ Tell = Callable[[Any, BaseException | None], None]
 
 
 class Items:
-    """What a generator has made and nobody has taken. Used on the loop, but for `generator` and `context`."""
+    """What a generator has made and nobody has taken. Used on the I/O loop, but for `run` and `step`."""
 
     def __init__(self) -> None:
         self.generator: Generator[Any, Any, Any] | None = None
@@ -40,17 +40,23 @@ class Items:
         self.idle = False
         """A plain generator that waits until items are taken."""
         self._made: deque[Encoded] = deque()
-        self._bytes = 0
+        # The maker and the taker may be on two threads, so each has counts that only it changes.
+        self._items_made = 0
+        self._bytes_made = 0
+        self._items_taken = 0
+        self._bytes_taken = 0
         self._ended = False
         self._error: BaseException | None = None
         self._tell: Tell | None = None
-        self._room: asyncio.Event = asyncio.Event()
-        self._room.set()
+        self._room: asyncio.Future[None] | None = None
+        """What an async generator awaits while it is too far ahead."""
 
     @property
     def open(self) -> bool:
         """May the next item be made?"""
-        return self._room.is_set()
+        items_ahead = self._items_made - self._items_taken
+        bytes_ahead = self._bytes_made - self._bytes_taken
+        return items_ahead < AHEAD_ITEMS and bytes_ahead < AHEAD_BYTES
 
     @property
     def finished(self) -> bool:
@@ -58,11 +64,16 @@ class Items:
         return self._ended and not self._made and self._error is None
 
     def put(self, item: Encoded) -> None:
-        """The next one."""
+        """Keep the next item."""
+        self._count(item)
+        self._keep(item)
+
+    def _count(self, item: Encoded) -> None:
+        self._items_made += 1
+        self._bytes_made += size_of(*item)
+
+    def _keep(self, item: Encoded) -> None:
         self._made.append(item)
-        self._bytes += size_of(*item)
-        if len(self._made) >= AHEAD_ITEMS or self._bytes >= AHEAD_BYTES:
-            self._room.clear()
         self._give()
 
     def end(self, error: BaseException | None = None) -> None:
@@ -83,26 +94,47 @@ class Items:
             error, self._error = self._error, None
             tell(None, error)
             return
-        items, self._bytes = list(self._made), 0
+        items = list(self._made)
         self._made.clear()
-        self._room.set()
+        self._items_taken += len(items)
+        self._bytes_taken += sum(size_of(*item) for item in items)
+        room = self._room
+        if room is not None and not room.done():
+            room.get_loop().call_soon_threadsafe(_resolve, room)
         tell(join([self.finished], items), None)
 
     async def run(
         self,
         work: AsyncGenerator[Any, None] | Awaitable[Any],
         encode: Callable[[Any], Awaitable[Encoded]],
+        on_io_loop: Callable[..., None],
     ) -> None:
-        """Make the items of an async generator; of a coroutine its result, as the only item."""
+        """Make the items of an async generator. A coroutine's result is its only item.
+
+        This runs on the handler's loop. `on_io_loop(function, *args)` leads back from there.
+        """
+
+        async def put(value: Any) -> None:
+            item = await encode(value)
+            self._count(item)
+            on_io_loop(self._keep, item)
+
         if not isinstance(work, AsyncGenerator):
-            self.put(await encode(await work))
+            await put(await work)
             return
         try:
-            async for item in work:
-                self.put(await encode(item))
-                await self._room.wait()
+            async for value in work:
+                await put(value)
+                await self._wait_for_room()
         finally:
             await work.aclose()
+
+    async def _wait_for_room(self) -> None:
+        while not self.open:
+            self._room = asyncio.get_running_loop().create_future()
+            # Items may have been taken before the taker could see that future.
+            if not self.open:
+                await self._room
 
     def step(self, start: Callable[[], Any], encode: Callable[[Any], Encoded]) -> Any:
         """On a handler thread: the next item of a plain generator, encoded, or `END`; `start` makes the
@@ -115,6 +147,11 @@ class Items:
             self.generator = made
         item = next(self.generator, END)
         return END if item is END else encode(item)
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 def _nothing() -> Generator[Any, Any, Any]:

@@ -6,12 +6,15 @@ A worker whose main thread has nothing else to do gives a runner of its own, tha
 from __future__ import annotations
 
 import logging
+import math
 import queue
 import threading
 from collections.abc import Callable
 from typing import Protocol
 
 logger = logging.getLogger(__name__)
+
+_IDLE_S = 10.0
 
 
 class PlainRunner(Protocol):
@@ -72,3 +75,48 @@ class ThreadRunner:
             except BaseException:  # sys.exit() in a handler: answered; the thread goes on
                 logger.exception("%s: a handler asked the thread to end", self._name)
             del work  # it may hold gigabytes, and the next may be long in coming
+
+
+class ElasticThreads:
+    """Runs work on daemon threads. One is added when all are busy, and ends when it has been idle."""
+
+    def __init__(self, name: str, *, limit: float = math.inf) -> None:
+        self._name = name
+        self._limit = limit
+        self._work: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._threads = 0
+        self._unfinished = 0
+
+    def submit(self, work: Callable[[], None]) -> None:
+        """Run `work` at once, or when a thread is free if there are `limit` of them."""
+        with self._lock:
+            self._unfinished += 1
+            needs_thread = self._threads < min(self._unfinished, self._limit)
+            self._threads += needs_thread
+        self._work.put(work)
+        if needs_thread:
+            threading.Thread(target=self._run, name=self._name, daemon=True).start()
+
+    def _run(self) -> None:
+        while True:
+            try:
+                work = self._work.get(timeout=_IDLE_S)
+            except queue.Empty:
+                if self._retire():
+                    return
+                continue
+            try:
+                work()
+            except Exception:
+                logger.exception("%s: work failed", self._name)
+            del work  # It may hold gigabytes, and the next may be long in coming.
+            with self._lock:
+                self._unfinished -= 1
+
+    def _retire(self) -> bool:
+        """Count the calling thread out, unless work has just come that counts on it."""
+        with self._lock:
+            is_spare = self._threads > self._unfinished
+            self._threads -= is_spare
+        return is_spare

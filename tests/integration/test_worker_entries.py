@@ -73,7 +73,7 @@ def test_a_class_goes_through_its_life_and_calls_wait_for_its_set_up(
         "constructed",
         "set up",
         "(True, 'MainThread')",
-        "(True, 'runtime-peer')",
+        "(True, 'runtime-user-loop')",
         "[2]",
         "torn down",
     ], job.describe()

@@ -1,0 +1,126 @@
+"""Lets plain methods use asyncio's objects while a user loop runs on another thread.
+
+asyncio assumes one thread. `Event.wait` looks at the flag and then joins the waiters, so a `set`
+from another thread between these two steps is lost. The wrappers here close such gaps, which the
+loop's class cannot reach. For any other loop they do what the originals do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
+
+
+class SharedLoop(Protocol):
+    """What the wrappers need of `user_loop.UserLoop`."""
+
+    def is_shared(self) -> bool:
+        """Tell whether the loop may be running on a thread other than the calling one."""
+
+    def post(self, work: Callable[..., None], *args: Any) -> None:
+        """Run `work(*args)` on the loop."""
+
+    def borrow(self) -> AbstractContextManager[None]:
+        """Keep the loop's own thread from running it."""
+
+
+class _Thread(threading.local):
+    loop: SharedLoop | None = None
+    """The loop that plain code on this thread creates its tasks on."""
+
+
+this_thread = _Thread()
+shared_loops: list[SharedLoop] = []
+
+
+@functools.cache
+def install() -> None:
+    """Put the wrappers in place, once."""
+    _replace(asyncio.Event, "set", _wrap_set)
+    _replace(asyncio.Queue, "put_nowait", _wrap_queue_method)
+    _replace(asyncio.Queue, "get_nowait", _wrap_queue_method)
+    _replace(asyncio, "gather", _wrap_gather)
+    # `asyncio.create_task` looks this name up at each call. `asyncio.get_running_loop` is left as
+    # it is: libraries ask it whether they may block, and `asyncio.run` has to keep working.
+    _replace(asyncio.events, "get_running_loop", _wrap_get_running_loop)
+
+
+def _replace(owner: object, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
+    original = getattr(owner, name)
+    setattr(owner, name, functools.update_wrapper(wrap(original), original))
+
+
+def _wrap_get_running_loop(original: Callable[[], Any]) -> Callable[[], Any]:
+    def get_running_loop() -> Any:
+        return asyncio._get_running_loop() or this_thread.loop or original()
+
+    return get_running_loop
+
+
+def _wrap_gather(original: Callable[..., Any]) -> Callable[..., Any]:
+    def gather(*awaitables: Any, **options: Any) -> Any:
+        loop = this_thread.loop
+        if loop is None or not loop.is_shared() or asyncio._get_running_loop() is not None:
+            return original(*awaitables, **options)
+        # Its future is never resolved if the children finish before `gather` has returned.
+        with loop.borrow():
+            return original(*awaitables, **options)
+
+    return gather
+
+
+def _find_other_users(primitive: Any) -> Sequence[SharedLoop]:
+    """Return the loops whose tasks may be using an event or a queue on another thread."""
+    owner = primitive._loop
+    running = asyncio._get_running_loop()
+    if running is not None and (owner is None or owner is running):
+        return ()
+    # Without an owner, nobody has waited for it yet, but a task of any loop may be about to.
+    return [loop for loop in shared_loops.copy() if owner in (None, loop) and loop.is_shared()]
+
+
+def _wrap_set(original: Callable[[Any], None]) -> Callable[[Any], None]:
+    def set_event(event: Any) -> None:
+        loops = _find_other_users(event)
+        if not loops:
+            original(event)
+        elif not event.is_set():
+            event._value = True
+            for loop in loops:
+                loop.post(_wake_event, event, tuple(event._waiters))
+
+    return set_event
+
+
+def _wake_event(event: Any, earlier_waiters: Sequence[asyncio.Future[bool]]) -> None:
+    if event._loop is not asyncio.get_running_loop():
+        return
+    # Those that waited at the time of `set` are woken even if `clear` has followed.
+    waiters = [*earlier_waiters, *event._waiters] if event.is_set() else earlier_waiters
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_result(True)
+
+
+def _wrap_queue_method(original: Callable[..., Any]) -> Callable[..., Any]:
+    def use_queue(queue: Any, *args: Any, **kwargs: Any) -> Any:
+        result = original(queue, *args, **kwargs)
+        for loop in _find_other_users(queue):
+            loop.post(_wake_queue, queue)
+        return result
+
+    return use_queue
+
+
+def _wake_queue(queue: Any) -> None:
+    if queue._loop is not asyncio.get_running_loop():
+        return
+    # A task that is woken in vain looks at the queue and waits again.
+    if not queue.empty():
+        queue._wakeup_next(queue._getters)
+    if not queue.full():
+        queue._wakeup_next(queue._putters)

@@ -17,17 +17,21 @@ from concurrent.futures import Future, wait
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime import gpu
+from runtime import alarms, gpu
 from runtime.cluster import session
 from runtime.dataflow import remote
-from runtime.dataflow.contexts import Wiring, settle
+from runtime.dataflow.contexts import Wiring
+from runtime.dataflow.factory import make_task
 from runtime.dataflow.graph import IN_PROGRAM, SOURCES, ExecutionGraph, Node
 from runtime.dataflow.packets import StopSignal, unpack
 from runtime.dataflow.queues import Aborted, QueueDescriptor
+from runtime.dataflow.remote import ActorWrapper
 from runtime.dataflow.router import Edge
-from runtime.dataflow.tasks import BaseServiceTask, BaseTask, DeadLetter, Report
+from runtime.dataflow.service_calls import settle
+from runtime.dataflow.service_task import DRAIN, OPEN
+from runtime.dataflow.tasks import DeadLetter, Report, Task
 from runtime.errors import DataflowError, MisuseError, RuntimeFault, Timeout
 from runtime.plan import by_value
 from runtime.wire import codec
@@ -68,9 +72,12 @@ class Dispatcher:
         self._counts: dict[tuple[str, int, int], Counter[str]] = {}
         """By name, replica and attempt."""
         self._letters: list[DeadLetter] = []
-        self._tasks: dict[str, list[BaseTask | BaseServiceTask]] = {}
-        """Those that run in this program; the others have `_roles`."""
+        self._tasks: dict[str, list[Any]] = {}
+        """By name, the task or `ActorWrapper` of each replica."""
+        self._services: dict[str, Any] = {}
+        self._tasks_are_made = threading.Event()
         self._roles: dict[str, str] = {}
+        """Of the nodes whose processes were asked for."""
         self._sources_to_stop: set[str] = set()
         self._queues = {name: self._queues_of(node) for name, node in self._nodes.items()}
         self._reports = QueueDescriptor(f"flow.{self._mark}", shared=self._is_remote)
@@ -80,6 +87,24 @@ class Dispatcher:
         self._members_at = self._begun = 0.0
         self._waiters, self._program_has_ended = 0, False
         _known[self.id] = self
+
+    @property
+    def tasks(self) -> dict[str, list[Any]]:
+        """By operator, the `BaseTask` of each replica, or its `ActorWrapper` if it has a process."""
+        self._wait_for_tasks()
+        return {
+            name: list(tasks) for name, tasks in self._tasks.items() if name in self.graph.nodes
+        }
+
+    @property
+    def services(self) -> dict[str, Any]:
+        """By service, its `BaseServiceTask`, or its `ActorWrapper` if it has a process."""
+        self._wait_for_tasks()
+        return dict(self._services)
+
+    def _wait_for_tasks(self) -> None:
+        while self.status == "running" and not self._tasks_are_made.wait(_LOOK_S):
+            pass
 
     def submit(self) -> None:
         """Make the tasks, and `start` them."""
@@ -149,11 +174,11 @@ class Dispatcher:
         return {name: dict(counts) for name, counts in sums.items()}
 
     def _queues_of(self, node: Node) -> list[QueueDescriptor]:
-        prefix, batches = f"flow.{self._role_of(node.name)}", node.queue_size // _batch_of(node)
-        return [
-            QueueDescriptor(f"{prefix}.{n}", batches, self._is_remote)
-            for n in range(node.parallelism)
-        ]
+        prefix = f"flow.{self._role_of(node.name)}"
+        batches = node.queue_size // _batch_of(node)
+        # The queue of a service or a source carries only the dispatcher's orders.
+        kind = self.env.queue_class if node.inputs else QueueDescriptor
+        return [kind(f"{prefix}.{n}", batches, self._is_remote) for n in range(node.parallelism)]
 
     def _role_of(self, name: str) -> str:
         """A name that no other node of any run has."""
@@ -178,49 +203,81 @@ class Dispatcher:
 
     def _run_nodes(self) -> None:
         by_value.use()
+        alarms.warn_off_main_thread()
         for queue in (self._reports, *chain(*self._queues.values())):
             queue.create()
-        services: dict[str, Any] = {}
-        for name in self.graph.service_nodes:  # each may call those before it
-            self._launch(name, dict(services))
-            if self._is_remote:
-                services[name] = partial(remote.call, self._roles[name], self._nodes[name].restarts)
-            else:
-                services[name] = cast(BaseServiceTask, self._tasks[name][0]).submit
-            self._wait_until([name], "running")
+        services = list(self.graph.service_nodes)
         sources = [name for name, node in self.graph.nodes.items() if node.kind in SOURCES]
-        for name in sorted(self.graph.nodes, key=sources.__contains__):  # sources last
-            self._launch(name, services)
+        operators = sorted(self.graph.nodes, key=sources.__contains__)  # sources last
+
+        # All services can be reached before the first is opened, which may call a later one.
+        for name in services:
+            self._make_tasks(name)
+            self._services[name] = self._tasks[name][0]
+        for name in services:
+            self._launch(name)
+        for name in services:
+            self._order(name, OPEN)
+            self._wait_until([name], "running")
+
+        for name in operators:
+            self._make_tasks(name)
+            self._launch(name)
+        self._tasks_are_made.set()
         self._running_sources = sources
-        self._wait_until(self.graph.nodes, "finished")
+        self._wait_until(operators, "finished")
+
+        for name in services[:-1]:  # They may still have calls under way to later ones.
+            self._order(name, DRAIN)
+            self._wait_until([name], "drained")
         for name in reversed(services):
-            self._send_stop(name)
+            self._order(name, StopSignal())
             self._wait_until([name], "finished")
 
-    def _launch(self, name: str, services: dict[str, Any]) -> None:
-        node = self._nodes[name]
+    def _has_processes(self, node: Node) -> bool:
+        return self._is_remote and node.kind not in IN_PROGRAM
+
+    def _wire(self, node: Node) -> Wiring:
         edges = [
-            Edge(self._queues[other.name], number, _batch_of(other))
+            Edge(self._queues[other.name], number, _batch_of(other), self.env.connection_class)
             for other in self._nodes.values()
             for number, source in enumerate(other.inputs)
-            if source == name
+            if source == node.name
         ]
-        producers = sum(self._nodes[source].parallelism for source in node.inputs)
-        queues, interceptors = self._queues[name], self.env.interceptors
-        wiring = Wiring(node, queues, producers, edges, self._reports, services, interceptors)
-        if self._is_remote and node.kind not in IN_PROGRAM:
-            self._roles[name] = self._role_of(name)
-            session.ask(**remote.request(self._roles[name], wiring, self.env.task_factory))
+        return Wiring(
+            node=node,
+            queues=self._queues[node.name],
+            producers=sum(self._nodes[source].parallelism for source in node.inputs),
+            edges=edges,
+            reports=self._reports,
+            services=self._services,
+            interceptors=self.env.interceptors,
+            service_manager_class=self.env.service_manager_class,
+        )
+
+    def _make_tasks(self, name: str) -> None:
+        node = self._nodes[name]
+        replicas = range(node.parallelism)
+        if self._has_processes(node):
+            role = self._role_of(name)
+            self._tasks[name] = [ActorWrapper(role, n, node.restarts) for n in replicas]
         else:
-            self._tasks[name] = [
-                remote.make_task(self.env.task_factory, wiring, n) for n in range(node.parallelism)
-            ]
+            wiring = self._wire(node)
+            self._tasks[name] = [make_task(self.env.task_factory, wiring, n) for n in replicas]
+
+    def _launch(self, name: str) -> None:
+        node = self._nodes[name]
+        if self._has_processes(node):
+            self._roles[name] = self._role_of(name)
+            request = remote.request(self._roles[name], self._wire(node), self.env.task_factory)
+            session.ask(**request)
+        else:
             for task in self._tasks[name]:
                 task.start()
 
-    def _send_stop(self, name: str) -> None:
+    def _order(self, name: str, order: str | StopSignal) -> None:
         for queue in self._queues[name]:
-            queue.deliver(StopSignal(), self._aborted)
+            queue.deliver(order, self._aborted)
 
     def _wait_until(self, names: Iterable[str], state: str) -> None:
         keys = [key for key in self._states if key[0] in names]
@@ -245,7 +302,7 @@ class Dispatcher:
         for name in list(self._running_sources):
             if self._stopping.is_set() or name in self._sources_to_stop:
                 self._running_sources.remove(name)
-                self._send_stop(name)
+                self._order(name, StopSignal())
 
     def _take(self, report: Report) -> None:
         key, letter = (*report.task, report.attempt), report.letter
@@ -283,7 +340,8 @@ class Dispatcher:
                 self._reports.get_queue().close()
         services = [[name] for name in reversed(self.graph.service_nodes)]
         for names in (list(self.graph.nodes), *services):
-            tasks = [task for name in names for task in self._tasks.get(name, ())]
+            in_program = [name for name in names if not self._has_processes(self._nodes[name])]
+            tasks: list[Task] = [task for name in in_program for task in self._tasks.get(name, ())]
             until = time.monotonic() + _END_S
             for task in tasks:
                 task.stop()
@@ -294,7 +352,7 @@ class Dispatcher:
                 task.cleanup(max(0.1, until - time.monotonic()))
         self._reports.discard()
         for key, state in self._states.items():
-            if state == "running":
+            if state in ("running", "drained"):
                 self._states[key] = "stopped"
 
 

@@ -6,10 +6,20 @@ import inspect
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from runtime.dataflow.contexts import Interceptor
+from runtime.dataflow.connection import Connection
 from runtime.dataflow.dispatcher import Dispatcher, Result
-from runtime.dataflow.graph import ExecutionGraph, Node, Placed, Stream, check_keywords
-from runtime.dataflow.tasks import TaskFactory
+from runtime.dataflow.factory import TaskFactory
+from runtime.dataflow.graph import (
+    ExecutionGraph,
+    Node,
+    Placed,
+    Stream,
+    check_keywords,
+    warn_of_taken_keywords,
+)
+from runtime.dataflow.items import check_collection
+from runtime.dataflow.queues import QueueDescriptor
+from runtime.dataflow.service_calls import Interceptor, ServiceManager
 from runtime.errors import MisuseError
 from runtime.given import whole
 
@@ -18,6 +28,11 @@ class LocalEnvironment:
     """A pipeline whose replicas are threads of this process."""
 
     platform = "local"
+
+    # Set these to subclasses to replace the parts.
+    queue_class: type[QueueDescriptor] = QueueDescriptor
+    connection_class: type[Connection] = Connection
+    service_manager_class: type[ServiceManager] = ServiceManager
 
     def __init__(self, name: str = "pipeline") -> None:
         self.name, self.graph, self.task_factory = name, ExecutionGraph(), TaskFactory(self)
@@ -36,24 +51,23 @@ class LocalEnvironment:
         return self.graph.add("batch", source, args, kwargs)
 
     def from_collection(self, items: Iterable[Any], name: str | None = None) -> Stream:
-        """The items of a list, a file, a generator. This program reads them, as there is room."""
-        is_iterable = hasattr(items, "__iter__") or hasattr(items, "__getitem__")
-        if isinstance(items, str | bytes) or not is_iterable:
-            raise MisuseError(
-                f"from_collection takes a list or another iterable, not {items!r:.60}"
-            )
+        """Send the items of a list, a file or a generator, or the rows of a table as dicts. This
+        program reads them, as there is room."""
+        check_collection(items)
         return self.graph.add("collection", items, (), {"name": name})
 
     def register_service(
         self, name: str, service: Any, /, *args: Any, concurrency: int = 1, **kwargs: Any
     ) -> Placed:
         """One object, `service(*args, **kwargs)`, that all operators can call, `concurrency` calls at a time. It is opened
-        before the first operator and closed after the last, and may call the services that were registered before it."""
+        before the first operator and closed after the last, and may call the other services."""
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(f"service {name}: arguments are for the constructor of a class")
         node = Node("service", service, args, kwargs, name=self.graph.unused(name))
         node.concurrency = whole("concurrency", concurrency, 1)
         check_keywords(node, ["concurrency"])
+        if concurrency != 1:
+            warn_of_taken_keywords(node, ["concurrency"])
         self.graph.service_nodes[name] = node
         return Placed(self.graph, node)
 

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import inspect
 import itertools
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from runtime.dataflow import callables
 from runtime.dataflow.packets import STRATEGIES
 from runtime.errors import MisuseError, nearest
 from runtime.given import whole
+
+log = logging.getLogger(__name__)
 
 SOURCES = ("source", "batch", "collection")
 _SINKS = ("sink", "collect")
@@ -41,6 +45,13 @@ class Node:
     gpus: float = 0
     restarts: int = 3
     replay: bool = False
+    has_hooks: bool = False
+    """The operator is an object with `__call__` that is opened and closed."""
+
+    @property
+    def is_callable_object(self) -> bool:
+        is_operator = self.kind not in ("service", "comap", *IN_PROGRAM)
+        return is_operator and callables.is_callable_object(self.operator)
 
     @property
     def methods(self) -> list[str]:
@@ -50,7 +61,7 @@ class Node:
         is_class = inspect.isclass(self.operator) and self.operator.__module__ != "builtins"
         name = "execute"
         if not hasattr(self.operator, name) and (not is_class or "__call__" in dir(self.operator)):
-            name = "__call__" if is_class else ""
+            name = "__call__" if is_class or self.has_hooks else ""
         return [name] * max(1, len(self.inputs))
 
 
@@ -72,15 +83,27 @@ class ExecutionGraph:
         options = {key: kwargs.pop(key) for key in _OPTIONS if key in kwargs}
         node = Node(kind, operator, args, kwargs, [one.name for one in inputs], **options)
         node.replay = kind == "join"
-        if node.methods[0] and any(operator is other.operator for other in self.nodes.values()):
-            node.operator = deepcopy(operator)  # each has its own `ctx`
         node.name = self.unused(node.name or self._name_for(node))
         node.parallelism = whole("parallelism", node.parallelism, 1)
         node.queue_size = whole("queue_size", node.queue_size, 1)
+        self._prepare_object(node)
         _check(node, inputs)
+        warn_of_taken_keywords(node, options)
         node.strategy = "hash" if inputs and all(one.strategy == "hash" for one in inputs) else None
         self.nodes[node.name] = node
         return Stream(self, node)
+
+    def _prepare_object(self, node: Node) -> None:
+        """Give the node its own copy of an object that others use, since each has its own `ctx`."""
+        others = [other for other in self.nodes.values() if other.operator is node.operator]
+        if node.is_callable_object:
+            hooks = [name for name in callables.HOOKS if callables.has_hook(node.operator, name)]
+            needs_copies = bool(others) or node.parallelism > 1
+            node.has_hooks = bool(hooks) and (not needs_copies or _can_be_copied(node))
+            for other in others:
+                other.has_hooks = other.has_hooks and node.has_hooks
+        if others and node.methods[0]:
+            node.operator = deepcopy(node.operator)
 
     def unused(self, name: str) -> str:
         """The name; `MisuseError` if it is taken."""
@@ -104,6 +127,20 @@ class ExecutionGraph:
                 raise MisuseError(
                     f"what {name} gives goes nowhere: end it with sink() or collect()"
                 )
+
+
+def _can_be_copied(node: Node) -> bool:
+    try:
+        deepcopy(node.operator)
+    except Exception as error:  # noqa: BLE001 - it is the object's own code that copies it
+        log.warning(
+            "%s cannot be copied for each replica (%s), so they share it and neither open nor "
+            "close it. Give the class and its arguments",
+            node.name,
+            error,
+        )
+        return False
+    return True
 
 
 def _check(node: Node, inputs: Sequence[Node]) -> None:
@@ -149,6 +186,26 @@ def check_keywords(node: Node, options: Sequence[str]) -> None:
     except TypeError as error:
         hints = "".join(nearest(key, options) for key in node.kwargs)
         raise MisuseError(f"{node.name}: {error}{hints}") from None
+
+
+def warn_of_taken_keywords(node: Node, given: Iterable[str]) -> None:
+    """Warn of the options among `given` that the operator's class or function takes, too."""
+    if not (inspect.isclass(node.operator) or inspect.isfunction(node.operator)):
+        return
+    try:
+        parameters = inspect.signature(node.operator).parameters
+    except ValueError:  # It is a builtin without a signature.
+        return
+    gets_item = inspect.isfunction(node.operator) and bool(node.inputs)
+    unfilled = list(parameters)[gets_item + len(node.args) :]
+    for key in given:
+        if key in unfilled:
+            log.warning(
+                "%s= is an option of the pipeline and does not reach %s, which takes one, too: "
+                "pass that by position, or give an object that is made already",
+                key,
+                node.operator.__name__,
+            )
 
 
 class Placed:

@@ -24,7 +24,11 @@ class Aborted(BaseException):
 
 @dataclass(frozen=True)
 class QueueDescriptor:
-    """Can be pickled. A `shared` one is a `DataQueue`, owned by the process that has called `create()`."""
+    """Can be pickled. A `shared` one is a `DataQueue`, owned by the process that has called `create()`.
+
+    For another transport, a subclass overrides `get_queue`, and `create` and `discard` if it has
+    something to set up. Its queue needs the `put` and `get` of `queue.Queue`.
+    """
 
     queue_id: str
     maxsize: int = 1024
@@ -60,7 +64,28 @@ class QueueDescriptor:
             got = self.get_queue().get(timeout=timeout)
         except queue.Empty:
             raise Timeout(f"queue {self.queue_id!r} is still empty", timeout or 0.0) from None
-        return got[0] if self.shared else got
+        return got[0] if self._is_data_queue() else got
+
+    @property
+    def redelivers(self) -> bool:
+        """Whether what `lease` has given comes back if its reader dies."""
+        return self._is_data_queue()
+
+    @property
+    def longest_wait(self) -> float | None:
+        """The timeout for a task that has to notice the pipeline's end, which closes a `DataQueue`."""
+        return None if self._is_data_queue() else _LOOK_S
+
+    def close(self) -> None:
+        """Note that its reader has done all, for the case that this is restarted."""
+        if self._is_data_queue():
+            self.get_queue().close()
+
+    def is_closed(self) -> bool:
+        return self._is_data_queue() and self.get_queue().statistics().closed
+
+    def _is_data_queue(self) -> bool:
+        return self.shared and isinstance(self.get_queue(), DataQueue)
 
     def clone(self, queue_id: str | None = None) -> Self:
         """Of the same queue, or of another like it."""
@@ -86,7 +111,7 @@ class QueueDescriptor:
         while not aborted.is_set():
             with suppress(Timeout):
                 with suppress(Closed):
-                    self.put(item, None if self.shared else _LOOK_S)
+                    self.put(item, self.longest_wait)
                 return
         raise Aborted
 
@@ -94,7 +119,7 @@ class QueueDescriptor:
         """`get`, for a task: an item, which comes back if this process dies, and what acknowledges it."""
         while not aborted.is_set():
             try:
-                if not self.shared:
+                if not self._is_data_queue():
                     return self.get(_LOOK_S), lambda: None
                 (leased,) = self.get_queue().get(timeout=_ASK_AGAIN_S, lease=True)
                 return leased.value, leased.ack

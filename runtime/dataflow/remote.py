@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import sys
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from runtime import alarms
 from runtime.cluster import session
-from runtime.dataflow.contexts import ServiceContext, TaskContext, Wiring
-from runtime.dataflow.tasks import BaseServiceTask, BaseTask, TaskFactory
+from runtime.dataflow.contexts import Wiring
+from runtime.dataflow.factory import TaskFactory, make_task
+from runtime.dataflow.service_calls import Request
+from runtime.dataflow.service_task import BaseServiceTask
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
+from runtime.peer.actor import RoleActor
 from runtime.peer.group import RoleGroup
 from runtime.peer.method import rpc
 from runtime.plan import by_value, shipping
@@ -22,6 +28,7 @@ from runtime.roles import addition
 from runtime.worker import current_worker
 
 _GRACE_S = 5.0
+_ANSWER_S = 5.0
 
 
 class Host:
@@ -29,6 +36,7 @@ class Host:
 
     def __init__(self) -> None:
         by_value.use()
+        alarms.warn_off_main_thread()
         me, (wiring, factory) = current_worker().actor_info, current_worker().job_info.user_config
         self._task = make_task(factory, wiring, me.rank, me.restart_count)
 
@@ -36,23 +44,65 @@ class Host:
         self._task.run()
 
     @rpc
-    async def serve(self, method: str, arguments: Any) -> Any:
+    async def serve(self, method: str, arguments: Request) -> Any:
         assert isinstance(self._task, BaseServiceTask)
         return await asyncio.wrap_future(self._task.submit(method, arguments))
 
+    @rpc
+    async def measure_wait(self, call_id: str) -> float:
+        assert isinstance(self._task, BaseServiceTask)
+        return self._task.measure_wait(call_id)
 
-def make_task(
-    factory: TaskFactory, wiring: Wiring, replica: int, restarts: int = 0
-) -> BaseTask | BaseServiceTask:
-    if wiring.node.kind == "service":
-        return factory.create_service_task(ServiceContext(wiring, replica, restarts))
-    return factory.create_task(wiring.node.name, TaskContext(wiring, replica, restarts))
+    @rpc
+    def get_status(self) -> str:
+        return self._task.status
+
+    @rpc
+    def call_task(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        return getattr(self._task, method)(*args, **kwargs)
 
 
-def call(role: str, restarts: int, method: str, arguments: Any) -> Future[Any]:
-    """A service that is restarted gets its open calls again, as an operator its packets."""
-    service = RoleGroup(role)[0].options(retry=restarts, idempotent=True)
-    return service.call("serve", method, arguments)
+class ActorWrapper:
+    """Stands for a task in another process: its `status` and its methods are asked there.
+
+    It can be pickled, and used while the pipeline runs.
+    """
+
+    def __init__(self, role: str, replica: int, restarts: int) -> None:
+        self.role = role
+        self.replica = replica
+        self._restarts = restarts
+
+    @property
+    def status(self) -> str:
+        return str(self._find_actor().call("get_status").result())
+
+    def submit(self, method: str, arguments: Request) -> Future[Any]:
+        """Begin a call of a service. One that is restarted gets its open calls again."""
+        service = self._find_actor().options(retry=self._restarts, idempotent=True)
+        return service.call("serve", method, arguments)
+
+    def measure_wait(self, call_id: str) -> float:
+        """Ask the service how long that call has waited; if it does not say, too long."""
+        try:
+            service = self._find_actor().options(timeout=_ANSWER_S)
+            return float(service.call("measure_wait", call_id).result())
+        except RuntimeFault:
+            return math.inf
+
+    def __getattr__(self, method: str) -> Any:
+        if method.startswith("_"):
+            raise AttributeError(method)
+        return partial(self._call_task, method)
+
+    def __repr__(self) -> str:
+        return f"ActorWrapper({self.role!r}, {self.replica})"
+
+    def _call_task(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        return self._find_actor().call("call_task", method, args, kwargs).result()
+
+    def _find_actor(self) -> RoleActor:
+        return RoleGroup(self.role)[self.replica]
 
 
 def role_name(node: str, mark: str) -> str:
@@ -61,11 +111,18 @@ def role_name(node: str, mark: str) -> str:
 
 def request(role: str, wiring: Wiring, factory: TaskFactory) -> dict[str, Any]:
     """The entry that adds the role."""
-    node, preload = wiring.node, ("torch", __name__) if "torch" in sys.modules else (__name__,)
+    node = wiring.node
     spec = RoleSpec(
-        role, "simple", Entry("object", f"{__name__}:Host"), node.parallelism, driver=False, preload=preload,
-        resource=Resource(accelerator=node.gpus), restart=Restart("one", node.restarts, only_killed=True),
-    )  # fmt: skip
+        role,
+        "simple",
+        Entry("object", f"{__name__}:Host"),
+        node.parallelism,
+        driver=False,
+        preload=("torch", __name__) if "torch" in sys.modules else (__name__,),
+        resource=Resource(accelerator=node.gpus),
+        # A task reports what its operator raises, so a process that fails has crashed.
+        restart=Restart("one", node.restarts),
+    )
     try:
         shipping.pickled(node.operator)  # which finds out whether workers can import its module
         return addition(JobSpec(role, {role: spec}, config=(wiring, factory)))

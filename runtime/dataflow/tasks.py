@@ -6,34 +6,36 @@ end, so a replica that is restarted gets them again. A replica that is done clos
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import math
 import pickle
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
-from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple
 
 from runtime import gpu
-from runtime.blocking import Aside
-from runtime.dataflow.contexts import NoService, ServiceContext, TaskContext, settle
+from runtime.dataflow import callables
+from runtime.dataflow.contexts import BaseRuntimeContext, TaskContext
 from runtime.dataflow.graph import SOURCES
+from runtime.dataflow.items import iterate_rows, take_apart
 from runtime.dataflow.packets import Packet, StopSignal, pack, unpack
 from runtime.dataflow.queues import Aborted
-from runtime.errors import MisuseError, NotExposedError, RuntimeFault
-from runtime.peer.threads import ThreadRunner
+from runtime.dataflow.service_calls import NoService
+from runtime.errors import MisuseError, RuntimeFault
 from runtime.wire import codec
 
-_LINGER_S, _REPORT_S, _IDLE_S, _BLOCKED_S, _END_S = 0.02, 0.5, 0.005, 2.0, 5.0
-_ERRORS_LOGGED, _SOURCE_ERRORS_IN_A_ROW, _HANGING_CALLS = 3, 100, 32
-_ONE_ITEM = (str, bytes, dict, int, float)
+_LINGER_S = 0.02
+_REPORT_S = 0.5
+_IDLE_S = 0.005
+_BLOCKED_S = 2.0
+_END_S = 5.0
+_ERRORS_LOGGED = 3
+_SOURCE_ERRORS_IN_A_ROW = 100
 _ASYNC = (CoroutineType, AsyncGeneratorType)
 
 
@@ -70,10 +72,10 @@ class Report(NamedTuple):
     cause: Any = None
 
 
-class _Task:
-    """`status`: "created", "running", "finished", "failed", or "stopped" before its end."""
+class Task:
+    """What operators and services share. `status`: "created", "running", "finished", "failed", or "stopped" before its end."""
 
-    def __init__(self, ctx: ServiceContext) -> None:
+    def __init__(self, ctx: BaseRuntimeContext) -> None:
         self.ctx, self.status, self._node = ctx, "created", ctx.wiring.node
         self.operator: Any = None
         self._thread: threading.Thread | None = None
@@ -107,17 +109,11 @@ class _Task:
     def run(self) -> None:
         """From the constructor of the operator to its `close`."""
         try:
-            queue = self.ctx.input_qd
-            if not (self.ctx.restart_count and queue.get_queue().statistics().closed):
+            if not self._was_done_before():
                 self._open()
                 self._report("running")
                 self._work()
-            if queue.shared:
-                queue.get_queue().close()
-            self._report("finished")
-            for acknowledge in self._late_acks:
-                with suppress(RuntimeFault):
-                    acknowledge()
+            self._finish()
         except Aborted:
             self.status = "stopped"
         except BaseException as error:  # noqa: BLE001 - it is raised by `submit`
@@ -131,8 +127,28 @@ class _Task:
                 self.ctx.logger.exception("close() of %s has failed, too", self.ctx.name)
             self._release()
 
+    def _was_done_before(self) -> bool:
+        """Tell whether an earlier process of this replica has done all, and died only then."""
+        if not self.ctx.restart_count:
+            return False
+        queue = self.ctx.input_qd
+        if not queue.redelivers:
+            raise MisuseError(
+                f"its process has died, and a {type(queue).__name__} does not give the items again "
+                "that it was at: such a queue needs lease() and redelivers = True"
+            )
+        return queue.is_closed()
+
+    def _finish(self) -> None:
+        self.ctx.input_qd.close()
+        self._report("finished")
+        for acknowledge in self._late_acks:
+            with suppress(RuntimeFault):
+                acknowledge()
+
     def _open(self) -> None:
-        node, self.operator = self._node, self._node.operator
+        node = self._node
+        self.operator = node.operator
         has_methods = node.kind == "service" or node.methods[0]
         if node.kind == "collection" or inspect.isroutine(node.operator) or not has_methods:
             return
@@ -140,8 +156,12 @@ class _Task:
             self.operator = node.operator(*node.args, **node.kwargs)
         elif node.parallelism > 1:
             self.operator = deepcopy(node.operator)
-        with suppress(AttributeError):  # it has slots, or is frozen
-            self.operator.ctx = self.ctx
+
+        # A callable object need not be written for pipelines, and its `ctx` may be something else.
+        known_ctx = getattr(self.operator, "ctx", None) if node.is_callable_object else None
+        if known_ctx is None or isinstance(known_ctx, BaseRuntimeContext):
+            with suppress(AttributeError):  # It has slots, or is frozen.
+                self.operator.ctx = self.ctx
         self._hook("open")
         self._is_open = True
 
@@ -153,13 +173,17 @@ class _Task:
     def _hook(self, name: str) -> Any:
         """Call that method of the operator, if it has one."""
         method = getattr(self.operator, name, None)
-        return method() if callable(method) else None
+        if not callable(method):
+            return None
+        if self._node.is_callable_object and not callables.has_hook(self.operator, name):
+            return None
+        return method()
 
     def _work(self) -> None:
         raise NotImplementedError
 
     def _release(self) -> None:
-        self.ctx._threads.stop()
+        self.ctx.proxy.close()
 
     def _report(self, status: str = "", **more: Any) -> None:
         self.status, ctx = status or self.status, self.ctx
@@ -208,12 +232,16 @@ class _Task:
         threading.Thread(target=gpu.bind_to_current(run), name=name, daemon=True).start()
 
 
-class BaseTask(_Task):
+class BaseTask(Task):
     """One replica of an operator."""
 
     ctx: TaskContext
     _fetching_since = math.inf
     """When a source was asked for the item that it has not given yet."""
+
+    def __init__(self, ctx: TaskContext) -> None:
+        super().__init__(ctx)
+        self._unacknowledged: list[tuple[Callable[[], bool], Callable[[], object]]] = []
 
     def _hook(self, name: str) -> None:
         """What it yields is sent on, as is what `close` returns, unless that is a status."""
@@ -221,7 +249,7 @@ class BaseTask(_Task):
             raise NotRun.of(items)
         gives = name == "close" and self._node.kind != "sink" and not isinstance(items, bool)
         if gives or inspect.isgenerator(items):
-            for item in _several(items, f"{name}()"):
+            for item in take_apart(items, f"{name}()"):
                 if not self.ctx.aborted.is_set():
                     self.ctx.send_packet(item if isinstance(item, Packet) else Packet(item))
 
@@ -236,12 +264,32 @@ class BaseTask(_Task):
         self._beside(self._flush_often)
         if self._node.kind in SOURCES:
             self._produce()
+        elif self._shares_its_operator():
+            before = callables.Attributes(self.operator)
+            self._consume()
+            self._warn_of_shared_state(before.list_changed())
         else:
             self._consume()
         self.ctx.wait_for_calls()
         self._close()
         self.ctx.wait_for_calls()  # those that `close` has made
         self.ctx.router.send_stop_signal()
+
+    def _shares_its_operator(self) -> bool:
+        """Tell, in the first replica only, whether all replicas call one object."""
+        node = self._node
+        is_first_of_threads = self.ctx.parallel_index == 0 and not self.ctx.input_qd.shared
+        is_shared = node.is_callable_object and not node.methods[0] and node.parallelism > 1
+        return is_first_of_threads and is_shared
+
+    def _warn_of_shared_state(self, changed: list[str]) -> None:
+        if changed:
+            self.ctx.logger.warning(
+                "the replicas of %s have shared one object and changed its %s; in an Environment "
+                "each has a copy. Give the class and its arguments, so that each makes its own",
+                self.ctx.name,
+                ", ".join(changed),
+            )
 
     def _report(self, status: str = "", **more: Any) -> None:
         self._given = self.ctx.router.sent
@@ -254,7 +302,7 @@ class BaseTask(_Task):
             if time.monotonic() > report_at:
                 report_at = time.monotonic() + _REPORT_S
                 self._report()
-            self.ctx.router.flush()
+            self.ctx.router.offer()
 
     def _functions(self) -> list[Callable[..., Any]]:
         node = self._node
@@ -272,7 +320,7 @@ class BaseTask(_Task):
         kind, enough, failures = self._node.kind, threading.Event(), 0
         self._beside(lambda: self._wait_for_stop(enough))
         iterates = kind == "collection"
-        execute = iter(self.operator).__next__ if iterates else self._functions()[0]
+        execute = iter(iterate_rows(self.operator)).__next__ if iterates else self._functions()[0]
         while not enough.is_set():
             if self.ctx.aborted.is_set():
                 raise Aborted
@@ -316,7 +364,9 @@ class BaseTask(_Task):
                 return self._report("finished")
 
     def _consume(self) -> None:
-        ctx, functions, stopped = self.ctx, self._functions(), set[StopSignal]()
+        ctx = self.ctx
+        functions = self._functions()
+        stopped: set[StopSignal] = set()
         while len(stopped) < ctx.wiring.producers:
             batch, acknowledge = ctx.input_qd.lease(ctx.aborted)
             if isinstance(batch, StopSignal):
@@ -325,15 +375,27 @@ class BaseTask(_Task):
                 continue
             number, packets = batch
             self._take(functions[number], number, pickle.loads(packets))
-            ctx.router.flush()
+            ctx.router.offer()
             if ctx.input_qd.shared and not self._node.replay:
                 ctx.wait_for_calls()  # their callbacks may send what has come of this batch
             self._hook("flush")
-            ctx.router.flush()
+            ctx.router.offer()
             if self._node.replay:
                 self._late_acks.append(acknowledge)
             else:
+                self._unacknowledged.append((ctx.router.mark(), acknowledge))
+                self._acknowledge_delivered()
+        self._late_acks += [acknowledge for _, acknowledge in self._unacknowledged]
+
+    def _acknowledge_delivered(self) -> None:
+        """Acknowledge each batch whose results no longer wait for room in a queue."""
+        waiting = []
+        for is_delivered, acknowledge in self._unacknowledged:
+            if is_delivered():
                 acknowledge()
+            else:
+                waiting.append((is_delivered, acknowledge))
+        self._unacknowledged = waiting
 
     def _take(self, function: Callable[..., Any], number: int, packets: list[Any]) -> None:
         ctx, kind, send = self.ctx, self._node.kind, self.ctx.router.send
@@ -361,7 +423,7 @@ class BaseTask(_Task):
                 elif kind == "key_by":
                     send(item, result, self._node.strategy)
                 elif kind in ("flat_map", "join"):
-                    _send_each(send, _several(result, kind), key, onward)
+                    _send_each(send, take_apart(result, kind), key, onward)
             except Exception as error:
                 if not self._tolerates(error, packet := _packet(*fields)):
                     self._failed_at = packet
@@ -375,100 +437,6 @@ def _packet(payload: Any, *fields: Any) -> Packet:
     return Packet(payload, *fields)
 
 
-def _several(items: Any, giver: str) -> Any:
-    """Refuses what is meant as one item, as is the pair of a join."""
-    if items is None:
-        return ()
-    is_pair = giver == "join" and isinstance(items, tuple) and items
-    if is_pair or isinstance(items, _ONE_ITEM):
-        raise MisuseError(
-            f"{giver} has returned a {type(items).__name__}: return a list of items, or yield them"
-        )
-    return items
-
-
 def _send_each(send: Callable[..., None], items: Any, key: Any, strategy: str | None) -> None:
     for item in items:
         send(item, key, strategy)
-
-
-class BaseServiceTask(_Task):
-    """A service. Its `async def` methods run on a loop of its own, the others on threads."""
-
-    def __init__(self, ctx: ServiceContext) -> None:
-        super().__init__(ctx)
-        self._turns, self._ready = asyncio.Semaphore(self._node.concurrency), asyncio.Event()
-        self._threads = ThreadRunner(ctx.name, threads=self._node.concurrency + _HANGING_CALLS)
-        self._loop = Aside(asyncio.Event().wait(), ctx.name)
-
-    def submit(self, method: str, arguments: Any) -> Future[Any]:
-        """Cancelling the future frees its turn, even if a plain method still runs."""
-        return self._loop.submit(self._call(method, arguments))
-
-    async def _call(self, method: str, arguments: Any) -> Any:
-        await self._ready.wait()
-        self._taken += 1
-        try:
-            itself = self.operator if method == "process" else None  # it may be a function
-            function = getattr(self.operator, method, itself)
-            if not callable(function):
-                raise NotExposedError(
-                    f"the service {self.ctx.name} has no method {method!r}; method= names another"
-                )
-            args, kwargs = unpack(arguments)
-            async with self._turns:
-                future, work = Future[Any](), partial(function, *args, **kwargs)
-                self._threads.submit(gpu.bind_to_current(partial(settle, future, work)))
-                result = await asyncio.wrap_future(future)
-                if inspect.iscoroutine(result):
-                    result = await _without_exit(result)
-                packed = pack(result)
-        except BaseException:
-            self._errors += 1
-            raise
-        self._given += 1
-        return packed
-
-    def _hook(self, name: str) -> None:
-        if inspect.iscoroutine(result := super()._hook(name)):
-            self._move_loop_to_gpu()
-            self._loop.submit(_without_exit(result)).result()
-
-    def _move_loop_to_gpu(self) -> None:
-        """Put the service's loop on the GPU that its constructor has left this thread on."""
-        self._loop.call(gpu.bind_to_current(lambda: None))
-
-    def _work(self) -> None:
-        self._move_loop_to_gpu()
-        self._loop.call(self._ready.set)
-        self._late_acks.append(self.ctx.input_qd.lease(self.ctx.aborted)[1])
-        self.ctx.wait_for_calls()
-        self._close()
-
-    def _release(self) -> None:
-        super()._release()
-        self._threads.stop()
-        self._loop.cancel()
-
-
-async def _without_exit(work: Awaitable[Any]) -> Any:
-    try:
-        return await work
-    except (SystemExit, KeyboardInterrupt) as error:  # they would end the service's loop
-        raise RuntimeError(f"it has raised {error!r}") from error
-
-
-class TaskFactory:
-    """Makes the tasks, where they run. Set `env.task_factory` to one of a subclass to have others; `env` is None in workers."""
-
-    def __init__(self, env: Any = None) -> None:
-        self.env = env
-
-    def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"env": None}
-
-    def create_task(self, name: str, ctx: TaskContext) -> BaseTask:
-        return BaseTask(ctx)
-
-    def create_service_task(self, ctx: ServiceContext) -> BaseServiceTask:
-        return BaseServiceTask(ctx)

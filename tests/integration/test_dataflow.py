@@ -46,7 +46,7 @@ def parallel_replicas_keep_all_items_in_order(kind):
     for (a, b), items in found.items():
         assert sorted(item[1:] for item in items) == list(itertools.product(range(a), range(150)))
         assert sorted(items, key=lambda item: item[:2]) == sorted(items)
-        assert Counter(item[0] for item in items) == dict.fromkeys(range(b), 150 * a // b)
+        assert {item[0] for item in items} == set(range(b))
 
 
 def keys_comaps_and_joins(kind):
@@ -219,10 +219,127 @@ def a_source_that_waits_is_stopped(kind):
     assert total == [3]
 
 
+def a_stuck_replica_holds_up_no_other(kind):
+    def work(n):
+        while n == 0 and not Path("go").exists():
+            time.sleep(0.01)
+        return n
+
+    env = kind()
+    numbers = env.from_collection(range(300)).map(int, queue_size=8)
+    items = numbers.map(work, parallelism=2, queue_size=8).collect()
+    run = env.submit(blocking=False)
+    # The stuck one has a batch of two in its hands, four in its queue, and one on the way.
+    while len(items) < 300 - 12:
+        time.sleep(0.01)
+    Path("go").touch()
+    run.wait()
+    assert sorted(items) == list(range(300))
+
+
+def own_parts_and_services_that_call_later_ones(kind):
+    from runtime.dataflow import BaseTask, Connection, QueueDescriptor, ServiceManager, TaskFactory
+
+    class Queue(QueueDescriptor):
+        def get_queue(self):
+            Path(f"queue {os.getpid()}").touch()
+            return super().get_queue()
+
+    class Notes(Connection):
+        def put(self, entry, timeout):
+            Path("connection").touch()
+            super().put(entry, timeout)
+
+    class AddsOne(ServiceManager):
+        def call(self, call, **options):
+            return super().call(call, **options) + 1
+
+    class Task(BaseTask):
+        def tell_name(self, end):
+            return self.ctx.name + end
+
+    class Factory(TaskFactory):
+        def create_task(self, name, ctx):
+            return Task(ctx)
+
+    class First:
+        def open(self):
+            self.base = self.ctx.call_service("later", 10, timeout=60)
+
+        def process(self, n):
+            return self.base + self.ctx.call_service("later", n, timeout=60)
+
+    class Asks:
+        def execute(self, n):
+            # Together they take longer than one may, and only their own time counts.
+            answers = [self.ctx.call_service_async("slow", timeout=3) for _ in range(35)]
+            assert sum(answer.result() for answer in answers) == 35
+            return self.ctx.call_service("first", n, timeout=60)
+
+    env = kind()
+    env.queue_class = Queue
+    env.connection_class = Notes
+    env.service_manager_class = AddsOne
+    env.task_factory = Factory(env)
+    env.register_service("first", First)
+    env.register_service("later", lambda n: 2 * n)
+    env.register_service("slow", lambda: time.sleep(0.1) or 0)
+    env.from_source(lambda: None).collect()
+    items = env.from_collection([1]).map(Asks).collect()
+    run = env.submit(blocking=False)
+    while not items and run.status == "running":
+        time.sleep(0.01)
+    assert run.services["later"].status == "running"
+    assert run.tasks["Asks"][0].tell_name("!") == "Asks!"
+    run.stop()
+    assert items == [21 + 3 + 1]
+    assert Path("connection").exists()
+    assert len(list(Path().glob("queue *"))) == (1 if env.platform == "local" else 3)
+
+
+def a_plain_service_has_the_main_thread(kind):
+    import signal
+
+    class Grader:
+        def process(self, seconds):
+            signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
+            signal.setitimer(signal.ITIMER_REAL, seconds)
+            try:
+                time.sleep(60)
+            except ZeroDivisionError:
+                return "interrupted"
+
+        def hang(self):
+            Path("hangs").touch()
+            time.sleep(60)
+
+        def close(self):
+            Path("closed").touch()
+
+    class Asks:
+        def execute(self, seconds):
+            answer = self.ctx.call_service("grader", seconds, timeout=60)
+            self.ctx.call_service_async("grader", method="hang", timeout=None)
+            while not Path("hangs").exists():
+                time.sleep(0.01)
+            Path("answer").write_text(answer)
+            raise OSError("the pipeline fails while the main thread is in a call")
+
+    env = kind()
+    env.register_service("grader", Grader)
+    env.from_collection([0.01]).sink(Asks)
+    with pytest.raises(DataflowError, match="the pipeline fails"):
+        env.submit()
+    assert Path("answer").read_text() == "interrupted"
+    assert Path("closed").exists()
+
+
 def kills_lose_nothing(kind):
     def die(mark):
         if not Path(mark).exists():
             Path(mark).touch()
+            if mark == "map":
+                os._exit(1)
             os.kill(os.getpid(), 9)
 
     class Passes:
@@ -269,6 +386,8 @@ CASES = [
     a_source_that_waits_is_stopped,
     whatever_raises_ends_an_endless_pipeline,
     queues_push_back_and_stop_loses_nothing,
+    a_stuck_replica_holds_up_no_other,
+    own_parts_and_services_that_call_later_ones,
 ]
 
 
@@ -289,7 +408,11 @@ def test_on_threads(case):
 
 @pytest.mark.parametrize(
     ("case", "how"),
-    [*((case, "python") for case in CASES), (kills_lose_nothing, "peer-runtime launch")],
+    [
+        *((case, "python") for case in CASES),
+        (a_plain_service_has_the_main_thread, "python"),
+        (kills_lose_nothing, "peer-runtime launch"),
+    ],
 )
 def test_in_processes(case, how, write, shell):
     write("t.py", f"{HEAD}\n{inspect.getsource(case)}\n{case.__name__}(runtime.Environment)")

@@ -1,12 +1,15 @@
 """`self.ctx`: what an operator knows of its place, the items that it sends, and its services."""
 
 import asyncio
+import itertools
+import signal
 import sys
 import threading
+from contextlib import suppress
 
 import pytest
 
-from runtime import DataflowError, MisuseError, Packet, Timeout
+from runtime import DataflowError, MisuseError, Packet, Timeout, alarms
 from runtime.errors import NotExposedError
 from tests.unit.dataflow.support import PATIENCE_S
 
@@ -79,7 +82,7 @@ def test_a_call_gives_what_the_service_returns_or_raises(env):
         assert ctx.call_service("length", "word") == 4
         with pytest.raises(ZeroDivisionError):
             ctx.call_service("judge", 0, method="divide")
-        with pytest.raises(NotExposedError, match="judge has no method 'devide'"):
+        with pytest.raises(NotExposedError, match=r"no method 'devide'.*: divide, exit, .*process"):
             ctx.call_service("judge", method="devide")
 
     env.register_service("judge", Judge, bonus=100)
@@ -130,6 +133,66 @@ def test_a_service_can_call_those_that_were_registered_before_it(env):
     env.register_service("twice", Twice)
     run_in_operator(env, lambda ctx: scores.append(ctx.call_service("twice", "word")))
     assert scores == [8]
+
+
+def test_calls_to_a_later_service_are_seen_through_before_that_is_closed(env):
+    written = []
+    operators_are_done = threading.Event()
+
+    class Judge:
+        def process(self):
+            for line in range(3):
+                self.ctx.call_service_async("log", line, timeout=None)
+
+    def log(line):
+        operators_are_done.wait(PATIENCE_S)
+        written.append(line)
+
+    class Caller:
+        def execute(self, item):
+            self.ctx.call_service("judge")
+
+        def close(self):
+            operators_are_done.set()
+
+    env.register_service("judge", Judge)
+    env.register_service("log", log)
+    env.from_collection([1]).sink(Caller)
+    env.submit()
+    assert sorted(written) == [0, 1, 2]
+
+
+def test_a_service_that_is_closed_says_how_to_order_them(env):
+    class Reports:
+        def close(self):
+            self.ctx.call_service("judge", "word")
+
+    env.register_service("reports", Reports)
+    env.register_service("judge", Judge)
+    with pytest.raises(DataflowError, match="judge is closed already: register it before"):
+        run_in_operator(env, lambda ctx: None)
+
+
+def test_asynchronous_calls_to_a_service_that_hangs_time_out(env):
+    async def hang():
+        await asyncio.Event().wait()
+
+    def work(ctx):
+        answers = [ctx.call_service_async("hang", timeout=0.02) for _ in range(4)]
+        assert all(isinstance(answer.exception(), Timeout) for answer in answers)
+
+    env.register_service("hang", hang)
+    run_in_operator(env, work)
+
+
+def test_a_grader_that_swallows_the_error_of_signal_alarm_is_warned_of(env, caplog, monkeypatch):
+    def grade(ctx):
+        with suppress(Exception):
+            signal.signal(signal.SIGALRM, signal.SIG_IGN)
+
+    monkeypatch.setattr(alarms, "_failures", itertools.count(1))
+    run_in_operator(env, grade)
+    assert "signal.alarm cannot be used on the thread 'caller-0'" in caplog.text
 
 
 def test_a_service_runs_as_many_calls_at_a_time_as_its_concurrency(env):

@@ -1,16 +1,21 @@
 """`Router`: which replica gets an item, in which order, and when a batch leaves."""
 
+import math
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime import MisuseError
-from runtime.dataflow import Router, StopSignal
+from runtime import MisuseError, Timeout
+from runtime.dataflow import QueueDescriptor, Router, StopSignal
+from runtime.dataflow import router as router_module
+from runtime.dataflow.packets import key_hash
 from runtime.dataflow.queues import Aborted
 from runtime.dataflow.router import Edge
-from tests.unit.dataflow.support import make_queue, take_batches, take_items
+from tests.unit.dataflow.support import PATIENCE_S, make_queue, take_batches, take_items
 
 REPLICAS = st.integers(1, 4)
 BATCH_SIZES = st.integers(1, 5)
@@ -135,6 +140,70 @@ def test_what_cannot_be_routed_is_refused_and_not_counted(arguments, words):
     with pytest.raises(MisuseError, match=words):
         router.send(*arguments)
     assert router.sent == 0
+
+
+@pytest.fixture
+def stuck(monkeypatch):
+    """Return a router to two replicas, with their queues. That of the first is full."""
+    monkeypatch.setattr(router_module, "_TURN_S", 0)
+    queues = [make_queue(maxsize=1), make_queue()]
+    queues[0].put("earlier")
+    aborted = threading.Event()
+    yield Router("map-0", [Edge(queues, batch=3)], aborted), *queues
+    aborted.set()
+
+
+def test_a_batch_grows_behind_a_full_queue_and_then_others_take_its_turns(stuck):
+    router, _, free = stuck
+    for item in range(10):
+        router.send(item)
+        router.offer()
+    assert take_items(free) == [1, 3, 5, 6, 7, 8, 9]
+
+
+@pytest.mark.parametrize("strategy", ["round_robin", "hash"])
+def test_items_with_a_strategy_wait_for_their_replica(stuck, strategy):
+    router, full, free = stuck
+    key = next(key for key in range(99) if key_hash(key) % 2 == 0)
+
+    def send():
+        for item in range(10):
+            router.send(item, key, strategy)
+        router.send_stop_signal()
+
+    with ThreadPoolExecutor(1) as sender:
+        sender.submit(send)
+        while router.connections[0].blocked_since == math.inf:
+            time.sleep(0.001)
+        while full.get(PATIENCE_S) != StopSignal("map-0"):
+            pass
+    assert take_items(free) == ([] if strategy == "hash" else [1, 3, 5, 7, 9])
+
+
+def test_a_mark_waits_only_for_its_own_items(stuck):
+    router, full, _ = stuck
+    marks = []
+    for item in range(2):
+        router.send(item)
+        router.offer()
+        marks.append(router.mark())
+    assert [is_delivered() for is_delivered in marks] == [False, True]
+    full.get()
+    router.flush()
+    assert marks[0]()
+
+
+def test_the_error_of_a_batch_that_waited_reaches_the_sender():
+    errors = [OSError("broken"), Timeout("full", 0)]
+
+    class Breaks(QueueDescriptor):
+        def put(self, item, timeout=None):
+            raise errors.pop()
+
+    router = make_router(Edge([make_queue(Breaks)]))
+    router.send("item")
+    with pytest.raises(OSError, match="broken"):
+        router.flush()
 
 
 def test_a_sender_gives_up_when_the_pipeline_is_aborted():

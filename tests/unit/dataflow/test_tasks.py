@@ -1,11 +1,15 @@
 """One replica, run on the test's thread between queues that the test fills and reads."""
 
+import pickle
 import sys
 import threading
+import time
+from collections import UserDict
+from contextlib import suppress
 
 import pytest
 
-from runtime import Packet
+from runtime import Packet, Timeout
 from runtime.dataflow import BaseTask, QueueDescriptor, Router, StopSignal, TaskContext, tasks
 from runtime.dataflow.contexts import Wiring
 from runtime.dataflow.graph import Node
@@ -172,7 +176,7 @@ def test_what_close_returns_is_sent_on_unless_it_is_a_status(last, expected):
     assert (replica.end.status, replica.items) == ("finished", expected)
 
 
-@pytest.mark.parametrize("result", ["text", b"bytes", {"a": 1}, 3])
+@pytest.mark.parametrize("result", ["text", b"bytes", {"a": 1}, UserDict(a=1), 3])
 def test_one_item_from_a_flat_map_is_not_taken_apart(result):
     replica = Replica("flat_map", lambda item: result).feed([1]).run()
     replica.assert_failed("return a list of items, or yield them")
@@ -324,6 +328,32 @@ def test_with_replay_no_batch_is_done_before_the_end():
     inbox = note_acknowledgements(events)
     Replica("sink", lifecycle(events), inbox=inbox, replay=True).feed(["a"], ["b"]).run()
     assert events[2:] == ["a", "flush", "b", "flush", "close", "ack batch", "ack batch", "ack stop"]
+
+
+def test_a_batch_whose_results_wait_for_room_is_not_done_and_holds_up_no_other():
+    events = []
+
+    def keep_first(item):
+        events.append(item)
+        return item == "a"
+
+    replica = Replica("filter", keep_first, inbox=note_acknowledgements(events))
+    replica.outbox.get_queue().maxsize = 2
+    replica.outbox.put((0, pickle.dumps([])))
+    replica.outbox.put((0, pickle.dumps([])))
+    threading.Thread(target=replica.feed(["a"], ["b"], ["c"]).task.run).start()
+    while replica.task.status != "finished":
+        if "c" in events:
+            with suppress(Timeout):
+                replica.outbox.get(0.01)
+        time.sleep(0.001)
+    assert events[:4] == ["a", "b", "ack batch", "c"]
+
+
+def test_a_restart_is_refused_where_the_queue_has_lost_what_was_taken():
+    replica = Replica("map", str).feed([1])
+    replica.task.ctx.restart_count = 1
+    replica.run().assert_failed("does not give the items again")
 
 
 def test_the_batch_at_which_a_replica_fails_is_not_done():

@@ -1,13 +1,15 @@
-"""Batches with the objects of pandas, tensordict and transformers."""
+"""Batches and pipelines with the objects of pandas, tensordict and transformers."""
 
 import pandas as pd
+import pyarrow as pa
 import pytest
 import torch
 from tensordict import NonTensorStack, TensorDict, tensorclass
 from transformers import BatchEncoding
 
-from runtime import BatchedDataDict, MisuseError
+from runtime import BatchedDataDict, DataflowError, LocalEnvironment, MisuseError
 from runtime.cluster import spreading
+from runtime.wire import values
 
 LIMITS = {"max_tokens_per_microbatch": 4, "input_key": "ids", "input_lengths_key": "length"}
 
@@ -91,3 +93,31 @@ def test_the_results_of_a_tokenizer_are_batches():
     moved = BatchedDataDict(encoded=parts).to_device("meta")
     assert moved["encoded"][0]["input_ids"].is_meta
     assert not parts[0]["input_ids"].is_meta
+
+
+@pytest.fixture
+def env(monkeypatch):
+    monkeypatch.setattr(values, "PICKLER", values.PICKLER)  # A pipeline changes it.
+    return LocalEnvironment()
+
+
+def test_a_pipeline_takes_tables_apart_into_rows(env, shuffled):
+    tables = [shuffled, pa.Table.from_pandas(shuffled, preserve_index=False)]
+    found = [env.from_collection(table).collect() for table in tables]
+    found += [env.from_collection([table]).flat_map(lambda it: it).collect() for table in tables]
+    rollouts = env.from_collection(make_rollouts(2, 1)).map(lambda row: int(row["ids"])).collect()
+    env.submit()
+    rows = [{"prompt": "abcd"[n], "length": n + 1} for n in (2, 0, 3, 1)]
+    assert found == [rows] * 4
+    assert rollouts == [0, 1]
+
+
+def test_a_pipeline_does_not_take_the_names_of_columns_for_items(env, caplog):
+    encoded = BatchEncoding({"input_ids": [[5]]})
+    for columns in (encoded, BatchedDataDict(encoded)):
+        with pytest.raises(MisuseError, match="only the keys"):
+            env.from_collection(columns)
+    env.from_collection({"a": 1}).flat_map(lambda key: encoded).collect()
+    assert "only the keys of a dict" in caplog.text
+    with pytest.raises(DataflowError, match="has returned a BatchEncoding"):
+        env.submit()

@@ -1,0 +1,84 @@
+"""What counts as several items: the rows of a table do, and the keys of a mapping do not."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections import UserDict
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from runtime.errors import MisuseError
+
+log = logging.getLogger(__name__)
+
+_SINGLE_VALUES = (str, bytes, int, float)
+_ROWS_AT_ONCE = 1024
+_AS_ROWS = "[dict(zip(columns, row)) for row in zip(*columns.values())]"
+
+
+def check_collection(items: Any) -> None:
+    """Refuse what `from_collection` cannot take apart, and warn of what may not be meant."""
+    is_iterable = hasattr(items, "__iter__") or hasattr(items, "__getitem__")
+    if isinstance(items, str | bytes) or not is_iterable:
+        raise MisuseError(f"from_collection takes a list or another iterable, not {items!r:.60}")
+    if not _gives_keys(items):
+        iterate_rows(items)  # which refuses tables that it cannot read
+        return
+    words = (
+        f"from_collection would give only the keys of a {type(items).__name__}: "
+        f"give its .keys(), .values() or .items(), or its rows as {_AS_ROWS}"
+    )
+    # The results of tokenizers and our batches hold columns. Of a plain dict, the keys may be meant.
+    if isinstance(items, UserDict) or hasattr(items, "shard_by_batch_size"):
+        raise MisuseError(words)
+    log.warning("%s", words)
+
+
+def take_apart(result: Any, giver: str) -> Any:
+    """Return the items of what an operator has returned. Refuse what is meant as one item."""
+    if type(result) is list:
+        return result
+    if result is None:
+        return ()
+    is_pair = giver == "join" and isinstance(result, tuple) and result
+    if is_pair or isinstance(result, _SINGLE_VALUES) or _gives_keys(result):
+        raise MisuseError(
+            f"{giver} has returned a {type(result).__name__}: return a list of items, or yield them"
+        )
+    return iterate_rows(result)
+
+
+def iterate_rows(items: Any) -> Any:
+    """Return the rows of a table as dicts, and any other iterable as it is."""
+    if _is_instance(items, "pandas", "DataFrame"):
+        if not items.columns.is_unique:
+            raise MisuseError(f"a DataFrame has a column twice: {list(items.columns)}")
+        return _read_dataframe(items)
+    if _is_instance(items, "pyarrow", "Table") or _is_instance(items, "pyarrow", "RecordBatch"):
+        return _read_arrow(items)
+    if hasattr(type(items), "__dataframe__"):  # Such tables iterate over their columns.
+        raise MisuseError(
+            f"a {type(items).__name__} would give its columns: give its rows, or a table of pandas"
+        )
+    return items
+
+
+def _read_dataframe(table: Any) -> Iterator[dict[Any, Any]]:
+    for start in range(0, len(table), _ROWS_AT_ONCE):
+        yield from table.iloc[start : start + _ROWS_AT_ONCE].to_dict("records")
+
+
+def _read_arrow(table: Any) -> Iterator[dict[str, Any]]:
+    for start in range(0, len(table), _ROWS_AT_ONCE):
+        yield from table.slice(start, _ROWS_AT_ONCE).to_pylist()
+
+
+def _gives_keys(items: Any) -> bool:
+    # A TensorDict is a mapping, but iterates over its rows.
+    return isinstance(items, Mapping) and not _is_instance(items, "tensordict", "TensorDictBase")
+
+
+def _is_instance(value: Any, module: str, class_name: str) -> bool:
+    """Tell without importing the library: who has one of its objects has done that."""
+    return isinstance(value, getattr(sys.modules.get(module), class_name, ()))

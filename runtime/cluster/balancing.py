@@ -5,11 +5,11 @@ from __future__ import annotations
 import itertools
 import random
 from collections import Counter
-from concurrent import futures
 from typing import Any
 
 from runtime.cluster.calls import Caller, Part
 from runtime.peer.future import Future
+from runtime.waiting import wait_for_any
 
 STRATEGIES = ("round_robin", "least_loaded", "random")
 
@@ -40,10 +40,13 @@ class Balancer:
         self, method: str, items: list[Part], targets: list[list[int]], *, waits: bool
     ) -> list[tuple[int, Future[Any]]]:
         """If it `waits`, "least_loaded" gives each item to the next that is free, until one dies."""
-        sent, left, lost = [], items[::-1], set(self._caller.lost)
+        sent = []
+        left = items[::-1]
+        lost = set(self._caller.lost)
         while left and waits and self._strategy == "least_loaded" and self._caller.lost == lost:
-            if all(loads := [list(self._caller.open[ranks[0]]) for ranks in self._living(targets)]):
-                futures.wait([*itertools.chain(*loads)], return_when=futures.FIRST_COMPLETED)
+            loads = [list(self._caller.open[ranks[0]]) for ranks in self._living(targets)]
+            if all(loads):
+                wait_for_any(list(itertools.chain(*loads)))
             sent += self._caller.send(method, self.spread([left.pop()], targets))
         return sent + self._caller.send(method, self.spread(left[::-1], targets))
 

@@ -13,7 +13,6 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Iterable
-from concurrent.futures import Future, wait
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain
@@ -34,6 +33,7 @@ from runtime.dataflow.service_task import DRAIN, OPEN
 from runtime.dataflow.tasks import DeadLetter, Report, Task
 from runtime.errors import DataflowError, MisuseError, RuntimeFault, Timeout
 from runtime.plan import by_value
+from runtime.waiting import SafeFuture, wait_for_all
 from runtime.wire import codec
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Dispatcher:
         self._queues = {name: self._queues_of(node) for name, node in self._nodes.items()}
         self._reports = QueueDescriptor(f"flow.{self._mark}", shared=self._is_remote)
         self._stopping, self._aborted = threading.Event(), threading.Event()
-        self._done = Future[Result]()
+        self._done = SafeFuture[Result]()
         self._running_sources: list[str] = []
         self._members_at = self._begun = 0.0
         self._waiters, self._program_has_ended = 0, False
@@ -123,7 +123,7 @@ class Dispatcher:
         self._waiters += 1
         try:
             self.start()
-            wait([self._done], timeout)
+            wait_for_all([self._done], timeout)
         except BaseException:
             self.cleanup()
             raise
@@ -148,7 +148,7 @@ class Dispatcher:
         """End all now, if it has not ended by itself."""
         self._aborted.set()
         if self.status != "created":
-            wait([self._done])
+            wait_for_all([self._done])
 
     def receive_stop_signal(self, source: str | StopSignal = "") -> None:
         """End that source, or all, without waiting."""

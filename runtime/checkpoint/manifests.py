@@ -21,6 +21,7 @@ from runtime.checkpoint import retention
 from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
 from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.layout import MANIFEST, PARTS, manifest_name, part_name
+from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.store import Folder, Store
 from runtime.errors import CheckpointCorrupt, CheckpointError
 
@@ -75,7 +76,14 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
     step = manifest["step"]
     generations = _read_generations(store)
     generation = retention.choose_generation(step, generations)
-    _publish(store, {"generation": generation, **manifest})
+    manifest = {"format": FORMAT, "generation": generation, **manifest}
+    # The state of a single rank was checked before it was copied.
+    if len(manifest["ranks"]) > 1:
+        _check_parts(store, manifest)  # Or a part on another disk would be called damaged.
+        fault = SavedStep(store, manifest).find_fault()
+        if fault is not None:
+            raise CheckpointError(fault, step)
+    _publish(store, manifest)
     generations[step] = generation
 
     highest = max(generations)
@@ -99,7 +107,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
 def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
     """Write a manifest, unless its parts are gone."""
     name = manifest_name(manifest["step"])
-    text = _wrapped(json.dumps({"format": FORMAT, **manifest}).encode())
+    text = _wrapped(json.dumps(manifest).encode())
     # A writer may freeze here, and wake when its successor has cleared its parts away and saved
     # the step anew. What was staged among the parts is gone then too, and replaces nothing.
     staging = store.below(manifest["folder"]) if isinstance(store, Folder) else store
@@ -151,12 +159,13 @@ def _read_generation(store: Store, step: int) -> int | None:
 def _is_good(store: Store, step: int) -> bool:
     """Tell whether a step may count for `keep_last_n`. Its tensors' bytes are not read."""
     try:
-        read(store, step)
+        manifest = read(store, step)
+        # Steps with a generation were checked at their commit.
+        return "generation" in manifest or SavedStep(store, manifest).find_fault() is None
     except (FileNotFoundError, PermissionError, CheckpointCorrupt):
         return False
     except CheckpointError:
-        pass  # A later version of this package has saved it, and can read it.
-    return True
+        return True  # A later version of this package has saved it, and can read it.
 
 
 def delete(store: Store, step: int) -> None:

@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from runtime.checkpoint import manifests
-from runtime.checkpoint.blobs import Blobs
-from runtime.checkpoint.layout import PARTS
+from runtime.checkpoint.layout import PARTS, manifest_name
+from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.store import Store
 from runtime.errors import CheckpointCorrupt, CheckpointError
@@ -136,7 +136,12 @@ class Shelf:
         """False only for bytes that have no digest: a state always has its own."""
 
         def of_state(store: Store) -> None:
-            Blobs(store, self.manifest(step)).verify()
+            saved = SavedStep(store, self.manifest(step))
+            saved.blobs.verify()
+            fault = saved.find_fault()
+            if fault is not None:
+                message = f"step {step} in {store.path} cannot be restored: {fault}"
+                raise CheckpointCorrupt(message, step, manifest_name(step))
 
         return self._both(step, "verify", of_state, self.series.verify) is not False
 

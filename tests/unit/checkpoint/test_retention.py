@@ -5,15 +5,17 @@ import os
 import shutil
 
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime import CheckpointManager
+from runtime import CheckpointCorrupt, CheckpointManager
 from runtime.checkpoint import manifests
 from runtime.checkpoint.layout import manifest_name
 from runtime.checkpoint.retention import choose_expired, choose_generation
+from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.store import Folder
-from tests.unit.checkpoint.test_writer import save
+from tests.unit.checkpoint.test_writer import save, shard
 
 
 @given(st.lists(st.integers(0, 12), max_size=30), st.integers(1, 4))
@@ -82,6 +84,23 @@ def test_steps_without_a_generation_stay_if_they_may_be_the_last(tmp_path, next_
         forget_generation(tmp_path, step)
     save_state(tmp_path, next_step, 3)
     assert list_steps(tmp_path) == left
+
+
+def test_a_step_with_a_hole_is_not_committed_and_an_old_one_does_not_count(tmp_path, monkeypatch):
+    two_of_three = [{"w": shard(torch.rand(6, 2), 0, rank, 3)} for rank in range(2)]
+    save_state(tmp_path, 1, 2)
+    before = set(tmp_path.rglob("*"))
+    assert "state['w'] of shape [6, 2]" in save(tmp_path, *two_of_three, step=2, keep=1)
+    assert set(tmp_path.rglob("*")) == before
+
+    with monkeypatch.context() as unchecked:
+        unchecked.setattr(SavedStep, "find_fault", lambda step: None)
+        assert not save(tmp_path, *two_of_three, step=2)
+    forget_generation(tmp_path, 2)
+    with pytest.raises(CheckpointCorrupt, match="cannot be restored"):
+        CheckpointManager(tmp_path).verify_sync(2)
+    save_state(tmp_path, 3, 2)
+    assert manifests.steps(Folder(tmp_path)) == [1, 2, 3]
 
 
 def test_a_damaged_manifest_does_not_push_a_good_step_out(tmp_path):

@@ -9,6 +9,7 @@ import argparse
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -162,10 +163,22 @@ def _add_ckpt(commands: Any) -> None:
     verb("verify", "read all bytes and check them").add_argument(
         "steps", nargs="*", type=int, metavar="STEP", help="default: all"
     )
-    export = verb("export", "write one step into one file, with whole tensors")
-    export.add_argument("out", metavar="FILE", help="for torch.load, or *.safetensors")
+    export = verb("export", "write one step with whole tensors, as for from_pretrained")
+    export.add_argument(
+        "out",
+        metavar="OUT",
+        help="FOLDER/ for from_pretrained, a *.safetensors file, or any other file for torch.load",
+    )
     export.add_argument("--step", type=int, help="default: the newest")
-    export.add_argument("--key", help="only this entry of the state, such as model")
+    export.add_argument("--key", help="only this entry of the state, such as model or app.model")
+    export.add_argument(
+        "--dtype",
+        choices=("bfloat16", "float16", "float32"),
+        help="convert floating-point tensors; default: as they were saved",
+    )
+    export.add_argument(
+        "--max-shard-size", type=_size, metavar="SIZE", help="of a folder's files; default: 5GB"
+    )
     verb("rm", "remove steps").add_argument("steps", nargs="+", type=int, metavar="STEP")
 
 
@@ -173,6 +186,17 @@ def _ckpt(arguments: argparse.Namespace) -> int:
     from runtime.checkpoint.commands import run
 
     return run(arguments)
+
+
+def _size(text: str) -> int:
+    """Return the bytes of a size such as 5GB or 500MiB."""
+    found = re.fullmatch(r"([1-9][0-9]*) ?(?:([KMG])(I?)B)?", text.upper())
+    if found is None:
+        raise argparse.ArgumentTypeError(f"{text!r} is no size such as 5GB or 500MiB")
+    count, prefix, binary = found.groups()
+    base = 1024 if binary else 1000
+    factors = {None: 1, "K": base, "M": base**2, "G": base**3}
+    return int(count) * factors[prefix]
 
 
 def _lines(text: str) -> int | None:

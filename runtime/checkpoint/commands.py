@@ -6,22 +6,20 @@ import json
 import os
 import sys
 from argparse import Namespace
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
-from typing import IO, Any
+from typing import Any
 
 from runtime import config
 from runtime.checkpoint import layout, manifests
+from runtime.checkpoint.output import replacing
 from runtime.checkpoint.paths import address_of, store_at
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.shelf import Shelf
 from runtime.errors import CheckpointCorrupt, CheckpointError, MisuseError
 
-_SAFETENSORS = {
-    "float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16", "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2",
-    "int64": "I64", "int32": "I32", "int16": "I16", "int8": "I8", "uint8": "U8", "bool": "BOOL",
-}  # fmt: skip
+_MAX_SHARD_BYTES = 5 * 10**9
 
 
 def run(arguments: Namespace) -> int:
@@ -112,68 +110,55 @@ def _rm(shelf: Shelf, arguments: Namespace) -> int:
 
 def _export(shelf: Shelf, arguments: Namespace) -> int:
     step = shelf.steps()[-1] if arguments.step is None else arguments.step
-    key, out = arguments.key, arguments.out
+    out = arguments.out
     if "://" in out:
         raise MisuseError(f"{out}: export writes a local file")
-    is_state, as_tensors = step in shelf.states(), out.lower().endswith(".safetensors")
-    if step in shelf.series.steps() and not is_state and (key or as_tensors):
-        raise MisuseError(
-            f"step {step} was saved as bytes, which are exported as they are: no --key, no .safetensors"
-        )
-    value = shelf.restore(key and {key: None}, step, 0, 1) if is_state else shelf.load(step)
-    if key and not isinstance(value, Mapping):
-        raise MisuseError(
-            f"step {step} holds a {type(value).__name__}, which has no keys: no --key"
-        )
+    if arguments.max_shard_size is not None and not _is_folder(out):
+        raise MisuseError(f"--max-shard-size is for a folder: end its name with a slash, {out}/")
     try:
-        with open(f"{out}.part", "wb") as file:
-            if is_state:
-                import torch
-
-                write = _write_safetensors if as_tensors else torch.save
-                write(value[key] if key else value, file)
-            else:
-                file.write(value)
-        os.replace(f"{out}.part", out)
-    except (OSError, RuntimeError) as error:
-        raise CheckpointError(f"cannot write {out}: {getattr(error, 'strerror', error)}") from None
-    finally:
-        with suppress(OSError):
-            os.unlink(f"{out}.part")
+        if step in shelf.states():
+            _export_state(shelf, step, arguments)
+        else:
+            _export_bytes(shelf, step, arguments)
+    except OSError as error:
+        if error.errno is None:
+            raise  # There is no such step.
+        raise CheckpointError(f"cannot write {out}: {error.strerror}") from None
     _say(f"step {step} is in {out}")
     return 0
 
 
-def _write_safetensors(state: Any, file: IO[bytes]) -> None:
-    """The tensors, named by their keys with dots between. The widest come first, which aligns them all."""
-    import torch
+def _export_state(shelf: Shelf, step: int, arguments: Namespace) -> None:
+    from runtime.checkpoint.export import Export  # This imports torch.
 
-    tensors = dict(sorted(_tensors(state, ()), key=lambda item: -item[1].element_size()))
-    if not tensors:
-        raise MisuseError("there is no tensor in that: export to a .pt file")
-    header, at = dict[str, Any](__metadata__={"format": "pt"}), 0
-    for name, tensor in tensors.items():
-        if (dtype := _SAFETENSORS.get(str(tensor.dtype).removeprefix("torch."))) is None:
-            raise MisuseError(f"{name} is {tensor.dtype}: export to a .pt file")
-        header[name] = {
-            "dtype": dtype,
-            "shape": tensor.shape,
-            "data_offsets": [at, at + tensor.nbytes],
-        }
-        at += tensor.nbytes
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
-    file.write(len(text).to_bytes(8, "little") + text)
-    for tensor in tensors.values():
-        file.write(tensor.reshape(-1).view(torch.uint8).numpy() if tensor.nbytes else b"")
+    export = Export(shelf, step, arguments.key, arguments.dtype)
+    if _is_folder(arguments.out):
+        export.write_folder(arguments.out, arguments.max_shard_size or _MAX_SHARD_BYTES)
+    elif _is_safetensors(arguments.out):
+        export.write_safetensors(arguments.out)
+    else:
+        export.write_torch_file(arguments.out)
 
 
-def _tensors(value: Any, path: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
-    if hasattr(value, "element_size"):
-        yield ".".join(path) or "tensor", value
-    elif isinstance(value, Mapping | list | tuple):
-        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _tensors(item, (*path, str(key)))
+def _export_bytes(shelf: Shelf, step: int, arguments: Namespace) -> None:
+    out = arguments.out
+    wants_tensors = arguments.key or arguments.dtype or _is_safetensors(out) or _is_folder(out)
+    if wants_tensors and step in shelf.series.steps():
+        raise MisuseError(
+            f"step {step} was saved as bytes, which are exported as they are: "
+            "no --key, no .safetensors, no --dtype, no folder"
+        )
+    data = shelf.load(step)
+    with replacing(out) as file:
+        file.write(data)
+
+
+def _is_folder(out: str) -> bool:
+    return out.endswith("/") or os.path.isdir(out)
+
+
+def _is_safetensors(out: str) -> bool:
+    return out.lower().endswith(".safetensors")
 
 
 def _say(line: str) -> None:

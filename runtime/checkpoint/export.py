@@ -1,0 +1,307 @@
+"""Export a saved state with whole tensors: those of all ranks, under the plain model's names."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+import torch
+
+from runtime.checkpoint import safetensors_files
+from runtime.checkpoint.coverage import SavedTensor
+from runtime.checkpoint.devices import Shown
+from runtime.checkpoint.index import DICTS, Path, opened, walk, where
+from runtime.checkpoint.output import replacing
+from runtime.checkpoint.reading import read_whole
+from runtime.checkpoint.restoring import Restoring
+from runtime.checkpoint.safetensors_files import LazyTensor
+from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.shelf import Shelf
+from runtime.control.messages import listed
+from runtime.errors import CheckpointError, MisuseError
+
+log = logging.getLogger(__name__)
+
+_WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+"""What torch.compile, activation checkpointing and FSDP put into the names of weights."""
+_DDP_PREFIX = "module."
+_CONVERTED = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
+"""The dtypes that `--dtype` changes. Weights of 8 bits mean nothing without their scales."""
+
+
+class Selection(NamedTuple):
+    """What `--key` means: the value at `path`, or those of its entries that begin with `prefix`.
+
+    `rank` is the first rank that has it.
+    """
+
+    rank: int
+    path: Path
+    prefix: str = ""
+
+
+class Export:
+    """One step, or one entry of it, which can be written in three forms."""
+
+    def __init__(self, shelf: Shelf, step: int, key: str | None, dtype: str | None) -> None:
+        self._shelf = shelf
+        self._verb = f"export step {step}"
+        self._manifest = shelf.manifest(step)
+        self._dtype: torch.dtype | None = getattr(torch, dtype) if dtype else None
+        with shelf.store(self._verb) as store:
+            self._step = SavedStep(store, self._manifest)
+            self._selection = _find_key(self._step, key) if key else Selection(0, ())
+            found = self._step.list_tensors(self._selection.path)
+        self._copies = {path: copies for path, copies in found.items() if self._is_selected(path)}
+        """The different tensors that the ranks have saved at each path."""
+
+    def write_folder(self, folder: str, max_shard_bytes: int) -> None:
+        """Write the weights of one model as `from_pretrained` reads them."""
+        named = []
+        for tensor in self._choose_copies(refuse_weights=True):
+            keys = self._shorten(tensor.path)
+            # A rank that runs several pipeline stages has them in a list.
+            if len(keys) > 1 and isinstance(keys[0], int):
+                keys = keys[1:]
+            self._refuse_unless_weight(keys, tensor)
+            named.append((_join(keys), tensor))
+        if all(name.startswith(_DDP_PREFIX) for name, _ in named):
+            named = [(name.removeprefix(_DDP_PREFIX), tensor) for name, tensor in named]
+        with self._shelf.store(self._verb):
+            named = _drop_tied(self._step, named)
+        tensors = self._plan_reads(named)
+        safetensors_files.write_folder(tensors, folder, max_shard_bytes)
+
+    def write_safetensors(self, path: str) -> None:
+        """Write all tensors, also tied ones, so that `load_state_dict` misses none."""
+        named = [(_join(self._shorten(tensor.path)), tensor) for tensor in self._choose_copies()]
+        tensors = self._plan_reads(named)
+        with replacing(path) as file:
+            safetensors_files.write_file(tensors, file)
+
+    def write_torch_file(self, path: str) -> None:
+        """Write tensors and plain data for `torch.load`. All of it is in memory at once."""
+        tensors = self._choose_copies()
+        value = self._read_own_value()
+        own_paths = self._step.list_paths(self._selection.rank)
+        for tensor in tensors:
+            if tensor.path not in own_paths:
+                self._insert(value, tensor)
+        value = self._rename_and_convert(value, self._selection.path)
+        with replacing(path) as file:
+            try:
+                torch.save(value, file)
+            except RuntimeError as error:  # This is how torch tells of a full disk.
+                raise CheckpointError(f"cannot write {path}: {error}") from None
+
+    # Choosing tensors
+
+    def _is_selected(self, path: Path) -> bool:
+        prefix = self._selection.prefix
+        return _join(path[len(self._selection.path) :]).startswith(prefix)
+
+    def _shorten(self, path: Path) -> Path:
+        """Return the keys that lead from the selected value to a tensor."""
+        keys = path[len(self._selection.path) :]
+        if not self._selection.prefix:
+            return keys
+        return (_join(keys[:1]).removeprefix(self._selection.prefix), *keys[1:])
+
+    def _choose_copies(self, *, refuse_weights: bool = False) -> list[SavedTensor]:
+        """Return one tensor for each path.
+
+        Data-parallel ranks may differ in buffers, such as running means. Where shards or matrices
+        differ, they are those of stages or experts, and one of them is not the model.
+        """
+        differing = [copies for copies in self._copies.values() if len(copies) > 1]
+        for first, *others in differing:
+            if first.mesh is not None and all(other.mesh == first.mesh for other in others):
+                continue  # These are replicas of one DTensor that have drifted apart.
+            second = others[0]
+            if first.is_sharded or (refuse_weights and len(first.shape) > 1):
+                raise CheckpointError(
+                    f"step {self._step.number}: ranks {first.ranks[0]} and {second.ranks[0]} have "
+                    f"different tensors at {where(first.path)}, as pipeline stages or experts do "
+                    "that number their parts from 0. Save them under their names in the whole "
+                    "model, or export another entry with --key",
+                    self._step.number,
+                )
+        if differing:
+            log.warning(
+                "step %d: these tensors differ between the ranks, and are the first rank's: %s",
+                self._step.number,
+                listed([where(copies[0].path) for copies in differing], 3),
+            )
+        return [copies[0] for copies in self._copies.values()]
+
+    def _refuse_unless_weight(self, keys: Path, tensor: SavedTensor) -> None:
+        """Refuse what is no flat `state_dict()`: `from_pretrained` would pass over all its names."""
+        if len(keys) > 1 and not str(keys[0]).endswith("_extra_state"):
+            raise MisuseError(
+                f"a folder takes the weights of one model, but {where(tensor.path)} lies deeper: "
+                f"choose the model with --key, as in --key {_join(tensor.path[:-1])}"
+            )
+
+    # Reading them
+
+    def _plan_reads(self, named: Iterable[tuple[str, SavedTensor]]) -> dict[str, LazyTensor]:
+        paths: dict[str, Path] = {}
+        planned = {}
+        for name, tensor in named:
+            if name in paths:
+                raise MisuseError(
+                    f"{where(paths[name])} and {where(tensor.path)} would both be named {name}: "
+                    "export one of them with --key"
+                )
+            paths[name] = tensor.path
+            dtype = self._choose_dtype(getattr(torch, tensor.dtype))
+            planned[name] = LazyTensor(dtype, tensor.shape, partial(self._read_converted, tensor))
+        if not planned:
+            raise MisuseError("there is no tensor in that: export to a .pt file")
+        return planned
+
+    def _read(self, tensor: SavedTensor) -> Any:
+        with self._shelf.store(self._verb):
+            return read_whole(self._step, tensor)
+
+    def _read_converted(self, tensor: SavedTensor) -> torch.Tensor:
+        return self._convert(self._read(tensor), tensor.path)
+
+    def _choose_dtype(self, saved: torch.dtype) -> torch.dtype:
+        if self._dtype is not None and saved in _CONVERTED:
+            return self._dtype
+        return saved
+
+    def _convert(self, tensor: torch.Tensor, path: Path) -> torch.Tensor:
+        converted = tensor.to(self._choose_dtype(tensor.dtype))
+        if converted is tensor:
+            return tensor
+        overflowed = converted.isinf()
+        if overflowed.any() and tensor[overflowed].isfinite().any():
+            raise MisuseError(
+                f"{where(path)} has values that are too large for {converted.dtype}: "
+                "choose another --dtype"
+            )
+        return converted
+
+    # The file for torch.load
+
+    def _read_own_value(self) -> Any:
+        """Read the selected value as the first rank that has it saved it."""
+        rank, path, _ = self._selection
+        with self._shelf.store(self._verb) as store:
+            reader = Restoring(store, self._manifest, rank, len(self._step.ranks))
+            node = reader.tree
+            for key in path:
+                node = opened(node)[1][key]
+            finish = reader.plan_value(node, path, Shown(None))
+            reader.fetch()
+            return finish()
+
+    def _insert(self, value: Any, tensor: SavedTensor) -> None:
+        """Add a tensor that only other ranks have, such as a later pipeline stage's."""
+        keys = tensor.path[len(self._selection.path) :]
+        for key in keys[:-1]:
+            if isinstance(value, dict):
+                value = value.setdefault(key, {})
+            elif isinstance(value, list | tuple) and key in range(len(value)):
+                value = value[key]
+            else:
+                value = None
+        if keys and isinstance(value, dict) and keys[-1] not in value:
+            value[keys[-1]] = self._read(tensor)
+        else:
+            log.warning("%s of rank %d is left out", where(tensor.path), tensor.ranks[0])
+
+    def _rename_and_convert(self, value: Any, path: Path) -> Any:
+        if isinstance(value, torch.Tensor):
+            return self._convert(value, path)
+        if type(value) in (list, tuple):
+            return type(value)(
+                self._rename_and_convert(item, (*path, number)) for number, item in enumerate(value)
+            )
+        if not isinstance(value, dict):
+            return value
+
+        prefix = self._selection.prefix if path == self._selection.path else ""
+        items = list(value.items())
+        value.clear()
+        for key, item in items:
+            if not _join([key]).startswith(prefix):
+                continue
+            name = _join([key]).removeprefix(prefix) if isinstance(key, str) and key else key
+            if name in value:
+                raise MisuseError(f"{where(path)} would have two entries named {name}")
+            value[name] = self._rename_and_convert(item, (*path, key))
+        # A module's state dict has the versions of its parts, by their names.
+        if prefix and hasattr(value, "_metadata"):
+            value._metadata = {
+                name.removeprefix(prefix[:-1]).removeprefix("."): versions
+                for name, versions in value._metadata.items()
+                if f"{name}.".startswith(prefix)
+            }
+        return value
+
+
+def _join(keys: Iterable[Any]) -> str:
+    """Name a tensor by its keys, with dots between and without the wrappers of modules."""
+    *modules, last = ".".join(map(str, keys)).split(".")
+    return ".".join([*(word for word in modules if word not in _WRAPPERS), last]) or "tensor"
+
+
+def _drop_tied(
+    step: SavedStep, named: Iterable[tuple[str, SavedTensor]]
+) -> list[tuple[str, SavedTensor]]:
+    """Keep the first name of tensors that shared their memory, as `save_pretrained` does."""
+
+    @cache
+    def read_nodes(rank: int) -> dict[Path, Any]:
+        return dict(walk(step.read_index(rank)))
+
+    seen = set()
+    kept = []
+    for name, tensor in named:
+        # Blobs that happen to be equal have one id too. Only tied tensors have one blob's name.
+        chunks = read_nodes(tensor.ranks[0])[tensor.path]["tensor"]["chunks"]
+        memory = (tensor.ranks, tensor.source, *(chunk["blob"] for chunk in chunks))
+        if memory not in seen or not chunks:
+            kept.append((name, tensor))
+        seen.add(memory)
+    return kept
+
+
+def _find_key(step: SavedStep, key: str) -> Selection:
+    """Look a key up in the state of each rank, since pipeline stages may have their own."""
+    failures = []
+    for rank in range(len(step.ranks)):
+        try:
+            return _descend(step.read_index(rank), Selection(rank, ()), key)
+        except LookupError as error:
+            failures.append(error)
+    raise CheckpointError(f"step {step.number} in {step.path}: {failures[0]}", step.number)
+
+
+def _descend(node: Any, reached: Selection, key: str) -> Selection:
+    """Follow a key with dots from a node. The keys of the state may have dots themselves."""
+    kind, content = opened(node)
+    if kind not in (*DICTS, "list", "tuple"):
+        raise LookupError(f"{where(reached.path)} has no keys: no --key {key}")
+    children: Mapping[Any, Any] = content
+    by_text = {str(child): child for child in children}
+    if key in by_text:
+        return reached._replace(path=(*reached.path, by_text[key]))
+
+    for text in sorted(by_text, key=len, reverse=True):
+        if key.startswith(f"{text}."):
+            below = reached._replace(path=(*reached.path, by_text[text]))
+            return _descend(children[by_text[text]], below, key.removeprefix(f"{text}."))
+
+    # The names in a module's state dict begin with those of its submodules.
+    if any(_join([text]).startswith(f"{key}.") for text in by_text):
+        return reached._replace(prefix=f"{key}.")
+    if kind not in DICTS:
+        raise LookupError(f"{where(reached.path)} is a {kind}, which has no keys: no --key {key}")
+    known = listed(list(map(repr, children)), 8)
+    raise LookupError(f"{where(reached.path)} was saved without {key!r}; it has {known}")

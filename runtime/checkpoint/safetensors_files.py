@@ -1,0 +1,124 @@
+"""Write tensors as one safetensors file, or as a folder of shards in Hugging Face's layout.
+
+The safetensors library wants all tensors of a file in memory at once. Here each is read just
+before it is written, so an export needs memory for its largest tensor only.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import IO, Any, NamedTuple
+
+import torch
+
+from runtime.checkpoint.output import replacing
+from runtime.errors import MisuseError
+
+_DTYPE_NAMES = {
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.float16: "F16",
+    torch.bfloat16: "BF16",
+    torch.float8_e4m3fn: "F8_E4M3",
+    torch.float8_e5m2: "F8_E5M2",
+    torch.int64: "I64",
+    torch.int32: "I32",
+    torch.int16: "I16",
+    torch.int8: "I8",
+    torch.uint8: "U8",
+    torch.bool: "BOOL",
+}
+_ONLY_SHARD = "model.safetensors"
+_INDEX = "model.safetensors.index.json"
+_WEIGHT_FILES = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors|model\.safetensors\.index\.json")
+
+
+class LazyTensor(NamedTuple):
+    """A tensor that is not in memory yet."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    read: Callable[[], torch.Tensor]
+
+    @property
+    def nbytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.itemsize
+
+
+def write_file(tensors: Mapping[str, LazyTensor], file: IO[bytes]) -> None:
+    """Write the header, and then one tensor after the other."""
+    # With the widest elements first, every tensor is aligned without padding.
+    names = sorted(tensors, key=lambda name: -tensors[name].dtype.itemsize)
+    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+    offset = 0
+    for name in names:
+        tensor = tensors[name]
+        if tensor.dtype not in _DTYPE_NAMES:
+            raise MisuseError(f"{name} is {tensor.dtype}: export to a .pt file")
+        header[name] = {
+            "dtype": _DTYPE_NAMES[tensor.dtype],
+            "shape": tensor.shape,
+            "data_offsets": [offset, offset + tensor.nbytes],
+        }
+        offset += tensor.nbytes
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    file.write(len(text).to_bytes(8, "little") + text)
+
+    for name in names:
+        if tensors[name].nbytes:
+            file.write(tensors[name].read().reshape(-1).view(torch.uint8).numpy().data)
+
+
+def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes: int) -> None:
+    """Write shards and their index in place of the weights that the folder has. Other files stay."""
+    shards = _split_into_shards(tensors, max_shard_bytes)
+    os.makedirs(folder, exist_ok=True)
+    # No file gets its name before all are written, so a failure leaves the old weights whole.
+    with ExitStack() as written:
+
+        def create(name: str) -> IO[bytes]:
+            return written.enter_context(replacing(os.path.join(folder, name)))
+
+        if len(shards) > 1:
+            with create(_INDEX) as file:
+                file.write(_make_index(shards))
+        for name, shard in shards.items():
+            with create(name) as file:
+                write_file(shard, file)
+
+        # from_pretrained would prefer an old single file to the index, and mix old and new shards.
+        for name in filter(_WEIGHT_FILES.fullmatch, os.listdir(folder)):
+            os.unlink(os.path.join(folder, name))
+
+
+def _split_into_shards(
+    tensors: Mapping[str, LazyTensor], max_shard_bytes: int
+) -> dict[str, dict[str, LazyTensor]]:
+    """Return the tensors by file name. One that is larger than a shard gets a file to itself."""
+    shards: list[dict[str, LazyTensor]] = [{}]
+    size = 0
+    for name, tensor in tensors.items():
+        if shards[-1] and size + tensor.nbytes > max_shard_bytes:
+            shards.append({})
+            size = 0
+        shards[-1][name] = tensor
+        size += tensor.nbytes
+    if len(shards) == 1:
+        return {_ONLY_SHARD: shards[0]}
+    return {
+        f"model-{number:05}-of-{len(shards):05}.safetensors": shard
+        for number, shard in enumerate(shards, 1)
+    }
+
+
+def _make_index(shards: Mapping[str, Mapping[str, LazyTensor]]) -> bytes:
+    total_size = sum(tensor.nbytes for shard in shards.values() for tensor in shard.values())
+    weight_map = {name: file_name for file_name, shard in shards.items() for name in shard}
+    index = {"metadata": {"total_size": total_size}, "weight_map": weight_map}
+    return json.dumps(index, indent=2).encode() + b"\n"

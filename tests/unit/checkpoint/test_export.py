@@ -1,0 +1,156 @@
+"""`ckpt export` in its three forms. The safetensors library reads what it writes."""
+
+import json
+import weakref
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from runtime.checkpoint import export as module
+from runtime.cli import main
+from tests.unit.checkpoint.test_writer import bits, save, shard
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def save_ranks(*states):
+    assert not save(Path("saved").absolute(), *states)
+
+
+def run_export(out, *options):
+    return main(["ckpt", "export", "saved", out, *options])
+
+
+def export(out, *options):
+    """Export, and return what the usual reader of that form finds."""
+    assert run_export(out, *options) == 0
+    if out.endswith(".pt"):
+        return torch.load(out)
+    files = Path(out).glob("*.safetensors") if out.endswith("/") else [out]
+    return {name: tensor for file in files for name, tensor in load_file(file).items()}
+
+
+def assert_same(found, expected):
+    assert bits(sorted(found.items())) == bits(sorted(expected.items()))
+
+
+FORMS = pytest.mark.parametrize("out", ["model/", "model.safetensors", "model.pt"])
+
+
+@FORMS
+def test_all_stages_are_exported_under_a_nested_key(out):
+    weights = {f"layers.{stage}.weight": torch.rand(5, 3) for stage in range(2)}
+    states = [
+        {"app": {"model": {name: shard(whole, 0, rank, 2)}, "optimizer": {0: torch.rand(2, 2)}}}
+        for name, whole in weights.items()
+        for rank in range(2)
+    ]
+    save_ranks(*states)
+    assert_same(export(out, "--key", "app.model"), weights)
+
+
+@FORMS
+def test_wrappers_leave_the_names_and_a_submodule_can_be_chosen(out):
+    weight = torch.rand(2, 2)
+    policy = "_orig_mod.policy.layers.0._checkpoint_wrapped_module.weight"
+    save_ranks({"model": {policy: weight, "_orig_mod.value_head.weight": torch.rand(2)}})
+    assert_same(export(out, "--key", "model.policy"), {"layers.0.weight": weight})
+
+
+@FORMS
+def test_dtype_converts_floats_only_and_refuses_an_overflow(out, capsys):
+    state = {"weight": torch.tensor([0.1, 1e6, torch.inf]), "count": torch.tensor(3)}
+    save_ranks(state)
+    expected = state | {"weight": state["weight"].bfloat16()}
+    assert_same(export(out, "--dtype", "bfloat16"), expected)
+
+    before = {file: file.read_bytes() for file in Path().rglob("model*") if file.is_file()}
+    assert run_export(out, "--dtype", "float16")
+    assert "too large for torch.float16" in capsys.readouterr().err
+    assert {file: file.read_bytes() for file in Path().rglob("model*") if file.is_file()} == before
+
+
+@FORMS
+def test_stages_with_equal_names_are_refused(out, capsys):
+    stages = [torch.rand(4, 3), torch.rand(4, 3)]
+    save_ranks(*({"weight": shard(whole, 0, rank, 2)} for whole in stages for rank in range(2)))
+    assert run_export(out)
+    assert "different tensors at state['weight']" in capsys.readouterr().err
+
+
+def test_buffers_that_differ_are_rank_0_s_and_matrices_are_refused_for_a_folder(caplog):
+    states = [{"a": {"mean": torch.rand(3)}, "b": {"weight": torch.rand(3, 3)}} for _ in range(2)]
+    save_ranks(*states)
+    assert_same(export("a/", "--key", "a"), states[0]["a"])
+    assert "differ between the ranks" in caplog.text
+    assert_same(export("b.safetensors", "--key", "b"), states[0]["b"])
+    assert run_export("b/", "--key", "b")
+
+
+def test_a_folder_has_tied_weights_once_and_a_single_file_under_each_name():
+    tied = torch.rand(4, 2)
+    save_ranks({"module.embed": tied, "module.equal": tied.clone(), "module.head": tied})
+    assert sorted(export("model/")) == ["embed", "equal"]
+    assert sorted(export("model.safetensors")) == ["module.embed", "module.equal", "module.head"]
+
+
+def test_equal_weights_in_lists_of_stages_are_not_taken_for_tied():
+    save_ranks(*([{f"norm{rank}": torch.ones(3)}] for rank in range(2)))
+    assert sorted(export("model/")) == ["norm0", "norm1"]
+
+
+def test_shards_have_an_index_and_replace_the_weights_before():
+    weights = {f"w{number}": torch.rand(size) for number, size in enumerate([100, 100, 400, 0, 1])}
+    save_ranks(weights)
+    export("model/")
+    Path("model/config.json").touch()
+
+    assert_same(export("model/", "--max-shard-size", "1KB"), weights)
+    index = json.loads(Path("model/model.safetensors.index.json").read_text())
+    files = [f"model-0000{number}-of-00003.safetensors" for number in (1, 1, 2, 3, 3)]
+    assert index["weight_map"] == dict(zip(weights, files, strict=True))
+    assert index["metadata"] == {"total_size": 2404}
+    assert not Path("model/model.safetensors").exists()
+
+    export("model/")
+    assert {file.name for file in Path("model").iterdir()} == {"config.json", "model.safetensors"}
+
+
+@pytest.mark.parametrize("out", ["model/", "model.safetensors"])
+def test_one_tensor_at_a_time_is_in_memory(out, monkeypatch):
+    save_ranks({f"w{number}": torch.rand(9) for number in range(3)})
+    storages = []
+    read_whole = module.read_whole
+
+    def read_and_watch(*arguments):
+        assert all(storage() is None for storage in storages)
+        tensor = read_whole(*arguments)
+        storages.append(weakref.ref(tensor.untyped_storage()))
+        return tensor
+
+    monkeypatch.setattr(module, "read_whole", read_and_watch)
+    export(out)
+    assert len(storages) == 3
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("model/", "as in --key app.model"),
+        ("model/ --key app.modle", "state['app'] was saved without 'modle'; it has 'model'"),
+        ("model/ --key step", "there is no tensor"),
+        ("model.pt --max-shard-size 1GB", "end its name with a slash"),
+        ("model.safetensors --key twice", "would both be named w"),
+        ("missing/model.pt --key step", "cannot write missing/model.pt"),
+    ],
+)
+def test_a_refusal_says_what_to_write(arguments, words, capsys):
+    twice = {"w": torch.ones(1), "_orig_mod.w": torch.zeros(1)}
+    save_ranks({"app": {"model": {"w": torch.ones(2)}}, "step": 1, "twice": twice})
+    assert run_export(*arguments.split())
+    assert words in capsys.readouterr().err

@@ -19,6 +19,7 @@ With `pickle=False` nothing is pickled and, what counts, nothing is unpickled: n
 from __future__ import annotations
 
 import copyreg
+import importlib
 import io
 import pickle as pickling
 import sys
@@ -28,6 +29,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from runtime.errors import MisuseError, WireError
+from runtime.imports import get_imported
 from runtime.wire import reducers, tensors
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuCopy
@@ -279,13 +281,18 @@ def _pickler(stream: io.BytesIO, buffers: list[Any], reading: tensors.Reading) -
         return False
 
     pickler = PICKLER(stream, protocol=5, buffer_callback=keep)
-    torch = sys.modules.get("torch")
-    if torch is not None and hasattr(torch, "Tensor"):
-        others: Any = getattr(pickler, "dispatch_table", copyreg.dispatch_table)
-        table = reducers.DispatchTable(reading, others)
-        # By the descriptor: an attribute of a subclass would hide it from the C pickler.
-        vars(pickling.Pickler)["dispatch_table"].__set__(pickler, table)
+    add_tensor_reducers(pickler, reading)
     return pickler
+
+
+def add_tensor_reducers(pickler: pickling.Pickler, reading: tensors.Reading) -> None:
+    """Make `pickler` hand the bytes of tensors to its `buffer_callback`."""
+    if get_imported("torch") is None:
+        return
+    others: Any = getattr(pickler, "dispatch_table", copyreg.dispatch_table)
+    table = reducers.DispatchTable(reading, others)
+    # By the descriptor: an attribute of a subclass would hide it from the C pickler.
+    vars(pickling.Pickler)["dispatch_table"].__set__(pickler, table)
 
 
 def _try_pickle(value: Any) -> BaseException | None:
@@ -348,13 +355,17 @@ def class_name(kind: type) -> str:
 # decoding
 
 
-def decode(body: Buffer, buffers: Sequence[Buffer] = (), *, pickle: bool = True) -> Any:
-    """The value again. It owns `buffers` from now on.
+def decode(
+    body: Buffer, buffers: Sequence[Buffer] = (), *, pickle: bool = True, may_import: bool = True
+) -> Any:
+    """Rebuild the value. It owns `buffers` from now on.
 
     Raises `WireError`, and nothing else: "pickle refused" when `pickle` is off and the value needs it,
-    "cannot rebuild" when a pickle names what does not exist here or its code raises.
+    "cannot rebuild" when a pickle names what does not exist here or its code raises,
+    "needs import" when `may_import` is off and the value is a pickle, or holds a tensor or array
+    whose library is not imported yet. The same body can be decoded again after that.
     """
-    hook = _Decoder(buffers, pickle).extension
+    hook = _Decoder(buffers, pickle, may_import).extension
     try:
         return msgpack.unpackb(body, ext_hook=hook, strict_map_key=False)
     except WireError:
@@ -364,9 +375,10 @@ def decode(body: Buffer, buffers: Sequence[Buffer] = (), *, pickle: bool = True)
 
 
 class _Decoder:
-    def __init__(self, buffers: Sequence[Buffer], pickle: bool) -> None:
+    def __init__(self, buffers: Sequence[Buffer], pickle: bool, may_import: bool) -> None:
         self._buffers = buffers
         self._pickle = pickle
+        self._may_import = may_import
         self._made: list[Any] = []
         self._nested = 0
 
@@ -426,6 +438,10 @@ class _Decoder:
 
     def _tensor(self, data: bytes) -> Any:
         which, description, place = self._fields(data, 3)
+        if not self._may_import:
+            library = "torch" if which == tensors.TENSOR else "numpy"
+            if get_imported(library) is None:
+                raise WireError("needs import", library)
         if type(place) is list:
             return tensors.restore(which, description, self._again(*place))
         raw = place if type(place) is bytes else self._buffer(place)
@@ -437,6 +453,8 @@ class _Decoder:
     def _unpickle(self, data: bytes) -> Any:
         if not self._pickle:
             raise WireError("pickle refused", "the value needs pickle, and pickle is off here")
+        if not self._may_import:
+            raise WireError("needs import", "a pickle may name any module")
         buffers = list(self._buffers)
         stream: Buffer = data or (buffers.pop() if buffers else b"")
         try:
@@ -452,7 +470,12 @@ class _Unpickler(pickling.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         found = getattr(sys.modules.get(module), name, None)
-        return super().find_class(module, name) if found is None else found
+        if found is not None:
+            return found
+        if module not in sys.modules:
+            # Two threads that begin with different modules of one package can deadlock.
+            importlib.import_module(module.partition(".")[0])
+        return super().find_class(module, name)
 
 
 _READERS: dict[int, Callable[[_Decoder, bytes], Any]] = {

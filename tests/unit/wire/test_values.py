@@ -14,6 +14,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from runtime.errors import WireError
 from runtime.wire import codec
 
 
@@ -182,6 +183,7 @@ def test_attributes_of_a_tensor_come_along() -> None:
 
 CALLS_WHILE_IMPORTED = """
 import threading
+from runtime.errors import WireError
 from runtime.wire import codec
 
 class Reply:
@@ -202,3 +204,20 @@ def test_a_module_may_wait_for_its_own_classes_while_it_is_imported(
     monkeypatch.syspath_prepend(tmp_path)
     module = importlib.import_module("calls_while_imported")
     assert [type(reply) for reply in module.got] == [module.Reply]
+
+
+@pytest.mark.parametrize(
+    ("value", "library"), [(torch.ones(1), "torch"), (numpy.ones(1), "numpy"), (Box(1), "numpy")]
+)
+def test_a_value_that_may_import_is_left_for_a_thread_that_may(value, library, monkeypatch):
+    encoded = codec.encode([value])
+    with monkeypatch.context() as patch:
+        patch.setattr(importlib.import_module(library).__spec__, "_initializing", True)
+        with pytest.raises(WireError) as raised:
+            codec.decode(*encoded, may_import=False)
+    assert raised.value.reason == "needs import"
+    assert codec.decode(*encoded) == [value]
+
+
+def test_a_tensor_needs_no_import_once_torch_is_there():
+    assert codec.decode(*codec.encode(torch.ones(1)), may_import=False) == torch.ones(1)

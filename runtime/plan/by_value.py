@@ -1,121 +1,304 @@
-"""Pickles functions and classes with their code where the receiver cannot import them: those of a script or notebook."""
+"""Pickles functions and classes with their code where the receiver cannot import them.
+
+These are the ones of a script, of a notebook, and of a file that was loaded by hand. cloudpickle
+takes them apart. `code.arrivals` says how their globals and attributes meet the receiver's.
+"""
 
 from __future__ import annotations
 
 import functools
-import inspect
 import io
-import linecache
-import marshal
+import logging
+import multiprocessing
+import os
 import pickle
 import sys
-import weakref
-from contextlib import suppress
+import uuid
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.reduction import ForkingPickler
-from operator import attrgetter
-from tokenize import TokenError
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import cloudpickle
 
-from runtime.wire import sharded, values
+from runtime.plan.code import (
+    arrivals,
+    modules,
+    reducers,
+    resolvers,
+    sources,
+    tensorclasses,
+    variables,
+)
+from runtime.plan.code.arrivals import Arrival, FunctionHeader
+from runtime.plan.code.fingerprints import (
+    Fingerprint,
+    Fingerprinter,
+    UnsendableError,
+    name_global,
+)
+from runtime.plan.code.modules import Deferred, has_name
+from runtime.wire import values
 
-_known = weakref.WeakSet[Any]()
-"""Classes and functions that have left or arrived by value."""
+log = logging.getLogger(__name__)
+
+_Reduced = tuple[Any, ...]
+_Fingerprints = dict[str, Fingerprint]
+
+_NOT_ATTRIBUTES = ("_abc_impl", "__slotnames__")
+"""In cloudpickle's state of a class: its virtual subclasses, and a cache of pickle's."""
 
 
-class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """For a program that drives a job: no other process has its `__main__`."""
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Sends code as a copy, which changes nothing that the receiver has."""
+
+    # Most values hold no code, so these two are made on first use.
+    _made_arrival: Deferred | None = None
+    _made_fingerprinter: Fingerprinter | None = None
+
+    @property
+    def _arrival(self) -> Deferred:
+        if self._made_arrival is None:
+            self._made_arrival = Deferred(_begin_arrival, self._find_late_folders())
+        return self._made_arrival
+
+    @property
+    def _fingerprinter(self) -> Fingerprinter:
+        if self._made_fingerprinter is None:
+            self._made_fingerprinter = Fingerprinter()
+        return self._made_fingerprinter
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, CodeType):  # cloudpickle drops the file name, which tracebacks need
-            return _code, (marshal.dumps(value), _source(value.co_filename, value))
-        if type(value) is functools.cached_property:  # its lock cannot be pickled
-            return type(value), (value.func,), {"attrname": value.attrname}
-        if isinstance(value, functools._lru_cache_wrapper) and value.__module__ == "__main__":
-            return _cached, (value.__wrapped__, value.cache_parameters())
-        kind: type = type(value)
-        reduce_distributed = sharded.find_reducer(kind)
-        if reduce_distributed is not None:  # in a job's config, or a global of a function
-            return reduce_distributed(value)
+        kind: Any = type(value)
+        if kind is FunctionType or issubclass(kind, type):
+            return self._reduce_definition(value)
+        reducer = reducers.find_reducer(kind)
+        if reducer is not None:
+            return reducer(value)
+        if kind is CodeType:
+            return sources.reduce_code(value, self._arrival)
+        if kind is ModuleType:
+            return self._reduce_module(value)
+        if resolvers.is_node(kind):
+            return self._reduce_config_node(value)
+        return NotImplemented
+
+    def _reduce_definition(self, value: Any) -> Any:
+        if self._goes_by_name(value):
+            return self._reduce_by_name(value.__module__, value.__qualname__)
+        module = sys.modules.get(value.__module__)
+        if modules.is_loaded_by_hand(module) and has_name(value):
+            cloudpickle.register_pickle_by_value(module)
         reduced = super().reducer_override(value)
-        if reduced is NotImplemented or len(reduced) < 6:
+        if reduced is NotImplemented or len(reduced) < 6:  # A built-in type, such as NoneType.
             return reduced
-        _known.add(value)
+        arrivals.known.add(value)
+        if type(value) is FunctionType:
+            return self._reduce_function(value, reduced)
+        return self._reduce_class(value, reduced)
+
+    def _reduce_function(self, function: FunctionType, reduced: _Reduced) -> _Reduced:
         make, arguments, state, _, _, fill = reduced
-        return make, arguments, (fill, state), None, None, _fill_once
+        _, slots = state
+        slots["__globals__"] = variables.read_globals(function)
+        if slots["__defaults__"]:
+            slots["__defaults__"] = tuple(
+                map(modules.refer_to_process_state, slots["__defaults__"])
+            )
+        library = modules.find_library(function)
+        if reducers.is_dispatcher(function):
+            make = reducers.make_dispatcher
+            arguments = ()
+            fill = reducers.fill_dispatcher
+            state = reducers.describe_dispatcher(function)
+        elif library is not None:
+            # A library's closure, such as a decorator's wrapper, uses the receiver's own library.
+            arguments = (arguments[0], Deferred(modules.get_globals, library), *arguments[2:])
+        elif (description := self._describe_function(function, slots["__globals__"])) is not None:
+            header, fingerprints = description
+            making = (self._arrival, header, make, arguments)
+            filling = (Arrival.fill_function, self._arrival, header, fill, state, fingerprints)
+            return Arrival.make_function, making, filling, None, None, _fill
+        return make, arguments, (Arrival.fill_copy, self._arrival, fill, state), None, None, _fill
+
+    def _reduce_class(self, cls: type, reduced: _Reduced) -> _Reduced:
+        if tensorclasses.is_tensorclass(cls):
+            reduced = tensorclasses.undecorate(cls, reduced)
+        make, arguments, state, _, _, fill = reduced
+        attributes, _ = state
+        for name, value in attributes.items():
+            attributes[name] = modules.refer_to_process_state(value)
+        own = {name: value for name, value in attributes.items() if name not in _NOT_ATTRIBUTES}
+        filling = (Arrival.fill_class, self._arrival, fill, state, self._describe_class(cls, own))
+        file = getattr(sys.modules.get(cls.__module__), "__file__", None)
+        if file is not None and cls.__module__ != "__main__" and has_name(cls):
+            making = (cls.__module__, file, cls.__qualname__, make, arguments)
+            return arrivals.make_class_of_file, making, filling, None, None, _fill
+        return make, arguments, filling, None, None, _fill
+
+    def _reduce_module(self, module: ModuleType) -> Any:
+        if sys.modules.get(module.__name__) is not module:
+            return NotImplemented
+        return self._reduce_by_name(module.__name__, "")
+
+    def _reduce_by_name(self, module_name: str, qualname: str) -> Any:
+        folders = self._find_late_folders()
+        if folders and modules.is_in_folders(module_name, folders):
+            return modules.import_late, (folders, module_name, qualname)
+        return NotImplemented
+
+    def _reduce_config_node(self, node: Any) -> Any:
+        sendable = {}
+        for name, resolver in resolvers.find_used(node).items():
+            try:
+                self._fingerprinter.take(resolver, f"the OmegaConf resolver {name!r}")
+            except UnsendableError as error:
+                resolvers.warn_of_unsendable(name, str(error))
+            else:
+                sendable[name] = resolver
+        if not sendable:
+            return NotImplemented
+        make, arguments, *rest = node.__reduce_ex__(self.proto)
+        return resolvers.make_node, (sendable, make, arguments), *rest
+
+    def _goes_by_name(self, value: Any) -> bool:
+        """Tell whether the receiver has `value`. The ranks of a script have the same `__main__`."""
+        return has_name(value) and value not in arrivals.known
+
+    def _find_late_folders(self) -> modules.LateFolders:
+        return ()
+
+    def _describe_function(
+        self, function: FunctionType, used: dict[str, Any]
+    ) -> tuple[FunctionHeader, _Fingerprints] | None:
+        """Return what the receiver needs to merge the globals `used`, or None to send a copy."""
+        return None
+
+    def _describe_class(self, cls: type, attributes: dict[str, Any]) -> _Fingerprints | None:
+        """Return what the receiver needs to update `cls`, or None if it must not."""
+        if cls in arrivals.class_digests:
+            return None
+        return self._fingerprinter.take_attributes(cls, attributes)
 
 
-class _WorkersPickler(Pickler):
-    """The ranks of a script have the same `__main__`: what has a name there is sent by it."""
+class Pickler(_Pickler):
+    """For a program that drives a job. No other process has its `__main__`, and its values count."""
 
-    def reducer_override(self, value: Any) -> Any:
-        named = isinstance(value, type | FunctionType) and has_name(value) and value not in _known
-        return NotImplemented if named else super().reducer_override(value)
+    def _goes_by_name(self, value: Any) -> bool:
+        return modules.is_importable(value)
+
+    def _find_late_folders(self) -> modules.LateFolders:
+        return modules.find_late_folders()
+
+    def _reduce_module(self, module: ModuleType) -> Any:
+        if modules.is_loaded_by_hand(module) and module.__name__ in sys.modules:
+            cloudpickle.register_pickle_by_value(module)
+            return NotImplemented
+        return super()._reduce_module(module)
+
+    def _describe_function(
+        self, function: FunctionType, used: dict[str, Any]
+    ) -> tuple[FunctionHeader, _Fingerprints] | None:
+        namespace = function.__globals__
+        if "__name__" not in namespace or variables.is_made_by_dataclass(function):
+            return None
+        fingerprints = {
+            name: self._fingerprinter.take(value, name_global(function, name))
+            for name, value in used.items()
+        }
+        qualname = function.__qualname__
+        digest = None
+        if function.__module__ == "__main__" and qualname.isidentifier() and has_name(function):
+            digest, _ = self._fingerprinter.take(function, f"the function {qualname}")
+        origin = (_name_process(os.getpid()), namespace["__name__"], namespace.get("__file__"))
+        shares_globals = self._fingerprinter.uses_assigned_global(function)
+        return FunctionHeader(origin, shares_globals, qualname, digest), fingerprints
+
+    def _describe_class(self, cls: type, attributes: dict[str, Any]) -> _Fingerprints:
+        return self._fingerprinter.take_attributes(cls, attributes)
+
+
+class _ChildPickler(_Pickler):
+    """For a worker's child processes. It passes the program's changes on, with their hashes."""
+
+    def _describe_function(
+        self, function: FunctionType, used: dict[str, Any]
+    ) -> tuple[FunctionHeader, _Fingerprints] | None:
+        record = arrivals.get_record(function)
+        if record is None:
+            return None
+        origin, digests = record
+        shares_globals = arrivals.shares_globals(function, origin)
+        header = FunctionHeader(origin, shares_globals, function.__qualname__, None)
+        return header, {name: (digests.get(name, b""), None) for name in used}
+
+    def _describe_class(self, cls: type, attributes: dict[str, Any]) -> _Fingerprints | None:
+        digests = arrivals.class_digests.get(cls)
+        if digests is None:
+            return None
+        return {name: (digest, None) for name, digest in digests.items() if name in attributes}
 
 
 def use(*, program: bool = False) -> None:
-    """From now on this process sends code. A worker needs to once it has got some."""
-    if values.PICKLER is not Pickler:
-        values.PICKLER = Pickler if program else _WorkersPickler
-        if not program:
-            ForkingPickler.reducer_override = staticmethod(_for_child)  # type: ignore[method-assign,assignment]
+    """Send code by value from now on. A worker needs to once it has received some."""
+    if program:
+        values.PICKLER = Pickler
+    elif values.PICKLER is not Pickler:
+        values.PICKLER = _Pickler
+        ForkingPickler.reducer_override = staticmethod(_reduce_for_child)  # type: ignore[method-assign,assignment]
 
 
-def has_name(value: Any) -> bool:
-    """Whether its module has it under its name."""
+def _begin_arrival(late_folders: modules.LateFolders) -> Arrival:
+    use()
+    modules.add_folders(late_folders)  # For the `import` statements inside of functions.
+    return Arrival(_name_process(os.getpid()), is_program=values.PICKLER is Pickler)
+
+
+def _fill(made: Any, filling: tuple[Any, ...]) -> None:
+    """Call a method of the `Arrival`. Pickle gives a state setter only these two arguments."""
+    method, arrival, *arguments = filling
+    method(arrival, made, *arguments)
+
+
+@functools.cache
+def _name_process(pid: int) -> str:
+    """Return a name that no other process has, not even a fork of this one."""
+    return uuid.uuid4().hex
+
+
+def _reduce_for_child(value: Any) -> Any:
+    """Send what has arrived by value on by value, unless `multiprocessing` can find it by name."""
+    definition = value.__wrapped__ if type(value) is functools._lru_cache_wrapper else value
+    if not isinstance(definition, type | FunctionType) or definition not in arrivals.known:
+        return NotImplemented
+    # By name, a forked child uses the globals that it has inherited, and none is pickled.
+    can_go_by_name = has_name(value) and get_spawning_popen() is None
+    if can_go_by_name and all(map(_is_up_to_date, multiprocessing.active_children())):
+        return NotImplemented
+    is_worker = multiprocessing.parent_process() is None
+    stream = io.BytesIO()
+    pickler = _ChildPickler(stream) if is_worker else _Pickler(stream)
     try:
-        return attrgetter(value.__qualname__)(sys.modules[value.__module__]) is value
-    except (AttributeError, KeyError):
-        return False
+        pickler.dump(value)
+    except Exception as error:
+        if not can_go_by_name:
+            raise
+        _warn_of_inherited(value.__qualname__, str(error))
+        return NotImplemented
+    return pickle.loads, (stream.getvalue(),)
 
 
-def _for_child(value: Any) -> Any:
-    """A process that `multiprocessing` spawns has no script to find them in, so it gets them by value, too."""
-    if get_spawning_popen() and isinstance(value, type | FunctionType) and value in _known:
-        _WorkersPickler(stream := io.BytesIO()).dump(value)
-        return pickle.loads, (stream.getvalue(),)
-    return NotImplemented
+def _is_up_to_date(child: Any) -> bool:
+    """Tell whether `child` has inherited everything that has arrived here."""
+    method = getattr(child, "_start_method", None) or multiprocessing.get_start_method()
+    return method == "fork" and child not in arrivals.outdated_children
 
 
-@functools.lru_cache(1024)
-def _source(file: str, code: CodeType) -> list[str]:
-    """The lines of a definition in a notebook's cell, which is no file. Tracebacks, TorchScript and Triton read them."""
-    match linecache.cache.get(file):
-        case (_, None, lines, _):
-            with suppress(TokenError, SyntaxError):
-                return list(inspect.getblock(lines[code.co_firstlineno - 1 :]))
-    return []
-
-
-def _code(marshalled: bytes, source: list[str]) -> CodeType:
-    code: CodeType = marshal.loads(marshalled)
-    if source and values.PICKLER is not Pickler:  # the program has its cells
-        file, start = code.co_filename, code.co_firstlineno - 1
-        lines = linecache.getlines(file)
-        lines = lines + ["\n"] * (start - len(lines))
-        lines[start : start + len(source)] = source
-        linecache.cache[file] = (0, None, lines, file)
-    return code
-
-
-def _cached(function: Any, parameters: dict[str, Any]) -> Any:
-    return functools.lru_cache(**parameters)(function)
-
-
-def _fill_once(made: Any, how: tuple[Any, Any]) -> None:
-    """cloudpickle would replace the methods and attributes of a class each time that an instance of it arrives."""
-    if made not in _known:
-        how[0](made, how[1])
-        _known.add(made)
-        use()
-        main = vars(sys.modules["__main__"])
-        # `torch.save` and `multiprocessing` look it up by name. A script's own globals stay as they are.
-        if (
-            made.__module__ == "__main__"
-            and values.PICKLER is not Pickler
-            and "__file__" not in main
-        ):
-            main.setdefault(made.__qualname__, made)
+@functools.cache
+def _warn_of_inherited(name: str, reason: str) -> None:
+    log.warning(
+        "%s cannot be sent to a child process (%s). A forked child uses it as it was at the fork: "
+        "if the program has sent or changed it since, make the pool anew",
+        name,
+        reason,
+    )

@@ -5,16 +5,13 @@ from __future__ import annotations
 import io
 import os
 import re
-import site
 import sys
 from collections.abc import Callable
 from typing import Any
 
-import cloudpickle
-
 from runtime.job import Entry
-from runtime.plan.by_value import Pickler, has_name
-from runtime.plan.entries import files_of
+from runtime.plan.by_value import Pickler
+from runtime.plan.code import modules
 
 _LARGEST_MIB = 64
 
@@ -23,17 +20,13 @@ def entry_of(given: Callable[..., Any]) -> Entry:
     """By name where workers can import it, else by value. Raises as `pickled`."""
     module = getattr(given, "__module__", None) or "__main__"
     target = f"{module}:{getattr(given, '__qualname__', type(given).__name__)}"
-    if module != "__main__" and _on_path(module) and has_name(given):
+    if modules.is_importable(given):
         return Entry("object", target)
     return Entry("object", target, code=pickled(given))
 
 
 def pickled(value: Any) -> bytes:
     """`value` with the code that it needs. Raises `ValueError` saying why it cannot be sent."""
-    name = getattr(value, "__module__", None) or "__main__"
-    loaded_by_hand = name != "__main__" and name in sys.modules and not _on_path(name)
-    if loaded_by_hand:  # as pytest loads tests
-        cloudpickle.register_pickle_by_value(sys.modules[name])
     stream = io.BytesIO()
     try:
         Pickler(stream, protocol=5).dump(value)
@@ -50,14 +43,9 @@ def pickled(value: Any) -> bytes:
 
 def own_path() -> tuple[str, ...]:
     """This program's `sys.path` with "" in place of Python's own folders, which may differ from host to host."""
-    installed = (os.path.dirname(os.__file__), *site.getsitepackages(), site.getusersitepackages())
     path = (
         folder
         for folder in map(os.path.abspath, sys.path)
         if not re.search(r"/python\d+\.zip$", folder)
     )
-    return tuple("" if folder.startswith(installed) else folder for folder in path)
-
-
-def _on_path(module: str) -> bool:
-    return len(files_of(module, sys.path)) > module.count(".")
+    return tuple("" if folder.startswith(modules.PYTHONS_FOLDERS) else folder for folder in path)

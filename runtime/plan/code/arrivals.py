@@ -1,0 +1,244 @@
+"""Rebuilds functions and classes that arrive by value, and merges their state with this process's.
+
+One rule covers globals and class attributes. If the program has changed a value since it last sent
+it, the new value is taken. Otherwise this process keeps what it has, with its own changes.
+
+A function gets globals of its own, so that the next sending does not change it while it runs. Only
+the functions that use a variable which some function assigns (`global model`) share their globals.
+"""
+
+from __future__ import annotations
+
+import functools
+import multiprocessing
+import sys
+import weakref
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from types import FunctionType
+from typing import Any, NamedTuple
+
+from runtime.plan.code.fingerprints import Fingerprint
+
+_RECORD = "__runtime_arrival__"
+"""The key, in the globals of a function that has arrived, of their origin and their hashes."""
+
+_OF_MODULE = ("__name__", "__file__", "__package__", "__path__")
+
+Origin = tuple[str, str, str | None]
+"""The sending program, and the name and file of a module in it."""
+
+Fill = Callable[[Any, Any], Any]
+"""Gives an empty function or class its state."""
+
+known = weakref.WeakSet[Any]()
+"""Classes and functions that have left or arrived by value."""
+
+class_digests = weakref.WeakKeyDictionary[type, dict[str, bytes]]()
+"""For each class that has arrived, the hash of each attribute as the program last sent it."""
+
+_own_classes = weakref.WeakSet[type]()
+"""Classes that were sent by value, but that this process has loaded from the same file."""
+
+outdated_children = weakref.WeakSet[Any]()
+"""Processes of `multiprocessing` that were started before the latest change arrived."""
+
+_function_digests = weakref.WeakKeyDictionary[FunctionType, tuple[Origin, bytes]]()
+
+
+@dataclass
+class _Module:
+    """What this process has of one module of a program."""
+
+    latest: dict[str, tuple[bytes, Any]] = field(default_factory=dict)
+    """The hash and the object of each global, from the last sending that changed it."""
+    shared_globals: dict[str, Any] = field(default_factory=dict)
+
+
+_modules = defaultdict[Origin, _Module](_Module)
+
+
+class FunctionHeader(NamedTuple):
+    """What a receiver needs to find a function's place, before its globals have arrived."""
+
+    origin: Origin
+    shares_globals: bool
+    qualname: str
+    digest: bytes | None
+    """Only for a function that the sender has under its name in `__main__`."""
+
+
+class Arrival:
+    """The unpickling of one value."""
+
+    def __init__(self, receiver: str, is_program: bool) -> None:
+        self.is_program = is_program
+        self._receiver = receiver
+        self._replaced_groups: set[int] = set()
+        self._kept = defaultdict[int, list[Callable[[], None]]](list)
+        """For each group, how to replace those of its values that were kept so far."""
+
+    def make_function(self, header: FunctionHeader, make: Any, arguments: tuple[Any, ...]) -> Any:
+        """Return an empty function, or the one that is here already if nothing has changed."""
+        code, namespace, *rest = arguments
+        if header.origin[0] == self._receiver:
+            return make(*arguments)  # The sender's own function has come back. It is only a copy.
+        if header.digest is not None:
+            existing: Any = vars(sys.modules["__main__"]).get(header.qualname)
+            is_function = type(existing) is FunctionType
+            if is_function and _function_digests.get(existing) == (header.origin, header.digest):
+                return existing
+        if header.shares_globals:
+            shared = _modules[header.origin].shared_globals
+            if not shared:
+                shared.update({name: namespace[name] for name in _OF_MODULE if name in namespace})
+            namespace = shared
+        namespace.setdefault(_RECORD, (header.origin, {}))
+        return make(code, namespace, *rest)
+
+    def fill_function(
+        self,
+        function: FunctionType,
+        header: FunctionHeader,
+        fill: Fill,
+        state: tuple[dict[str, Any], dict[str, Any]],
+        fingerprints: dict[str, Fingerprint],
+    ) -> None:
+        """Give `function` its globals by the rule, and the rest of its state."""
+        _, slots = state
+        if _RECORD in function.__globals__:
+            sent = slots["__globals__"]
+            slots["__globals__"] = {}
+            for name, value in sent.items():
+                self._merge_global(function.__globals__, name, value, fingerprints[name])
+            _point_defaults_at_kept(slots, sent, _modules[header.origin])
+        if function in known:
+            return
+        fill(function, state)
+        if header.digest is not None:
+            _function_digests[function] = (header.origin, header.digest)
+        self._admit(function, is_newest=header.digest is not None)
+
+    def fill_copy(self, function: FunctionType, fill: Fill, state: Any) -> None:
+        """Fill a function that has no globals to merge."""
+        fill(function, state)
+        self._admit(function, is_newest=False)
+
+    def fill_class(
+        self,
+        cls: type,
+        fill: Fill,
+        state: tuple[dict[str, Any], Any],
+        fingerprints: dict[str, Fingerprint] | None,
+    ) -> None:
+        """Fill a new class, or update one by the rule. Without `fingerprints` nothing is updated."""
+        attributes, _ = state
+        if cls in _own_classes:
+            return
+        if cls not in known:
+            fill(cls, state)
+            sent = fingerprints or {}
+            class_digests[cls] = {name: digest for name, (digest, _) in sent.items()}
+            self._admit(cls, is_newest=fingerprints is not None)
+            return
+        if fingerprints is None or cls not in class_digests:
+            return
+        digests = class_digests[cls]
+        for name, (digest, group) in fingerprints.items():
+            replace = functools.partial(_set_attribute, cls, name, attributes[name], digest)
+            self._merge(digests.get(name) != digest, group, replace)
+        for name in digests.keys() - fingerprints.keys():
+            del digests[name]
+            if name in vars(cls):
+                delattr(cls, name)
+
+    def _merge_global(
+        self, namespace: dict[str, Any], name: str, value: Any, fingerprint: Fingerprint
+    ) -> None:
+        digest, group = fingerprint
+        origin, digests = namespace[_RECORD]
+        latest = _modules[origin].latest
+
+        def replace() -> None:
+            latest[name] = (digest, value)
+            namespace[name] = value
+            digests[name] = digest
+
+        is_changed = name not in latest or latest[name][0] != digest
+        self._merge(is_changed, group, replace)
+        if digests.get(name) != digest:
+            namespace[name] = latest[name][1]
+            digests[name] = digest
+
+    def _merge(self, is_changed: bool, group: int | None, replace: Callable[[], None]) -> None:
+        """Call `replace` if its value has changed, or one that shares a part with it.
+
+        Otherwise a new optimizer would get parameters that the model which is kept does not have.
+        """
+        if not is_changed and group not in self._replaced_groups:
+            if group is not None:
+                self._kept[group].append(replace)
+            return
+        replace()
+        _note_change()
+        if group is not None:
+            self._replaced_groups.add(group)
+            for replace_earlier in self._kept.pop(group, ()):
+                replace_earlier()
+
+    def _admit(self, made: Any, is_newest: bool) -> None:
+        """Enter `made` in `__main__`, where `torch.save` and `multiprocessing` look for it."""
+        known.add(made)
+        main = vars(sys.modules["__main__"])
+        # A script's own globals stay as they are.
+        if made.__module__ != "__main__" or self.is_program or "__file__" in main:
+            return
+        name = made.__qualname__
+        if name.isidentifier() and (name not in main or (is_newest and _has_arrived(main[name]))):
+            main[name] = made
+            _note_change()
+
+
+def make_class_of_file(
+    module_name: str, file: str, qualname: str, make: Any, arguments: tuple[Any, ...]
+) -> Any:
+    """Return this process's own class if it has loaded the same file, or else an empty class."""
+    module = sys.modules.get(module_name)
+    own = getattr(module, qualname, None)
+    if own is None or getattr(module, "__file__", None) != file:
+        return make(*arguments)
+    _own_classes.add(own)
+    return own
+
+
+def get_record(function: FunctionType) -> tuple[Origin, dict[str, bytes]] | None:
+    """Return the origin and the hashes of the globals that `function` has arrived with."""
+    return function.__globals__.get(_RECORD)
+
+
+def shares_globals(function: FunctionType, origin: Origin) -> bool:
+    """Tell whether `function` has the globals that the functions from `origin` share."""
+    return function.__globals__ is _modules[origin].shared_globals
+
+
+def _has_arrived(value: Any) -> bool:
+    return isinstance(value, type | FunctionType) and value in known
+
+
+def _set_attribute(cls: type, name: str, value: Any, digest: bytes) -> None:
+    setattr(cls, name, value)
+    class_digests[cls][name] = digest
+
+
+def _note_change() -> None:
+    outdated_children.update(multiprocessing.active_children())
+
+
+def _point_defaults_at_kept(slots: dict[str, Any], sent: dict[str, Any], module: _Module) -> None:
+    """Keep `x is DEFAULT` true in `def f(x=DEFAULT)`, where an earlier `DEFAULT` was kept."""
+    kept = {id(value): module.latest[name][1] for name, value in sent.items()}
+    if slots["__defaults__"]:
+        slots["__defaults__"] = tuple(kept.get(id(item), item) for item in slots["__defaults__"])
+    for name, item in (slots["__kwdefaults__"] or {}).items():
+        slots["__kwdefaults__"][name] = kept.get(id(item), item)

@@ -1,0 +1,225 @@
+"""Hashes globals and class attributes, so that a receiver can tell which ones the program changed.
+
+A value's hash covers its pickle and, for each function in it, that function's code and globals.
+A class counts only by its identity, since its attributes have fingerprints of their own.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import logging
+import marshal
+import pickle
+import uuid
+import weakref
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+import cloudpickle
+
+from runtime.plan.code import modules, reducers, variables
+from runtime.wire import tensors, values
+from runtime.wire.sharded import ShardError
+
+log = logging.getLogger(__name__)
+
+Fingerprint = tuple[bytes, int | None]
+"""A value's hash, and a number that it has in common with the values that share a part with it."""
+
+_LEAVES = frozenset({type(None), bool, float, str})
+_MUTABLE = frozenset(
+    {"list", "dict", "set", "bytearray", "deque", "ndarray", "Tensor", "Parameter"}
+)
+"""The types whose sharing matters. Other objects are found by their `__dict__`."""
+
+_OF_THE_DEFINITION = frozenset(
+    {"__annotations__", "__dataclass_fields__", "__dataclass_params__", "__match_args__"}
+)
+"""Class attributes that stay as they were defined. Hashing them would slow each dataclass down."""
+
+_LARGEST_CHOSEN_SEED = 2**96
+"""NumPy draws 128 bits for a generator that is given no seed."""
+
+_class_tokens = weakref.WeakKeyDictionary[type, bytes]()
+
+
+class UnsendableError(pickle.PicklingError):
+    """A global or class attribute cannot be pickled. The message names it."""
+
+
+class _Node(NamedTuple):
+    """A value by itself, without the functions in it."""
+
+    value: Any
+    """Held so that its `id` stays its own."""
+    digest: bytes
+    children: list[tuple[str, Any]]
+    """The values that it leads to, each with the words for it in an error."""
+    group: int | None = None
+
+
+class Fingerprinter:
+    """Takes the fingerprints of one sending. It reads each value once."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[int, _Node] = {}
+        self._parts: dict[int, tuple[Any, int]] = {}
+        """Each mutable part that was seen, with its group, by `id`."""
+        self._assigned: dict[int, set[str]] = {}
+        """The globals that functions assign, by the `id` of their namespace."""
+
+    def take(self, value: Any, place: str) -> Fingerprint:
+        """Return the fingerprint of `value`. Raises `UnsendableError` that names `place`."""
+        digest = hashlib.sha256()
+        visited = set()
+        waiting = [(place, value)]
+        while waiting:
+            name, reached = waiting.pop()
+            node = self._read(reached, name)
+            digest.update(node.digest)
+            if id(reached) not in visited:
+                visited.add(id(reached))
+                waiting.extend(node.children)
+        return digest.digest()[:16], self._nodes[id(value)].group
+
+    def take_attributes(self, cls: type, attributes: dict[str, Any]) -> dict[str, Fingerprint]:
+        """Return the fingerprint of each of the `attributes` of `cls`."""
+        fingerprints: dict[str, Fingerprint] = {}
+        for name, value in attributes.items():
+            if name in _OF_THE_DEFINITION or variables.is_made_by_dataclass(value):
+                fingerprints[name] = (b"", None)
+            else:
+                place = f"the class attribute {cls.__qualname__}.{name}"
+                fingerprints[name] = self.take(value, place)
+        return fingerprints
+
+    def uses_assigned_global(self, function: FunctionType) -> bool:
+        """Tell whether `function` uses a global that any function of its module assigns."""
+        namespace = function.__globals__
+        names = variables.find_names(function.__code__)
+        if not names.used or modules.find_library(function):
+            return False
+        if id(namespace) not in self._assigned:
+            self._assigned[id(namespace)] = variables.find_assigned(namespace)
+        assigned = self._assigned[id(namespace)]
+        assigned.update(names.assigned)  # The search misses what a decorator hides.
+        return not assigned.isdisjoint(names.used)
+
+    def _read(self, value: Any, place: str) -> _Node:
+        if id(value) not in self._nodes:
+            try:
+                self._nodes[id(value)] = self._make_node(value, place)
+            except (ShardError, RecursionError):
+                raise
+            except Exception as error:
+                kind = values.class_name(type(value))
+                raise UnsendableError(f"{place} ({kind}): {error}") from error
+        return self._nodes[id(value)]
+
+    def _make_node(self, value: Any, place: str) -> _Node:
+        if type(value) in _LEAVES:
+            return _Node(value, pickle.dumps(value), [])
+        if type(value) is FunctionType and not modules.is_importable(value):
+            return self._make_function_node(value)
+        _warn_if_unseeded(value, place)
+        hasher = _Hasher()
+        digest = hasher.hash(value)
+        return _Node(value, digest, hasher.functions, self._find_group(hasher))
+
+    def _make_function_node(self, function: FunctionType) -> _Node:
+        hasher = _Hasher()
+        if reducers.is_dispatcher(function):
+            digest = hasher.hash(reducers.describe_dispatcher(function))
+            return _Node(function, digest, hasher.functions)
+        used = variables.read_globals(function)
+        definition = (
+            _hash_code(function.__code__),
+            list(used),
+            self.uses_assigned_global(function),
+            function.__defaults__,
+            function.__kwdefaults__,
+            function.__closure__,
+            vars(function),
+        )
+        digest = hasher.hash(definition)
+        children = [(name_global(function, name), value) for name, value in used.items()]
+        return _Node(function, digest, hasher.functions + children)
+
+    def _find_group(self, hasher: _Hasher) -> int | None:
+        """Return the group of the first value that shares a part with the one just hashed."""
+        pickled = hasher.memo.copy().values()
+        parts = [part for _, part in pickled if type(part).__name__ in _MUTABLE]
+        if not parts:
+            return None
+        earlier = (self._parts[id(part)][1] for part in parts if id(part) in self._parts)
+        group = next(earlier, len(self._nodes))
+        for part in parts:
+            self._parts.setdefault(id(part), (part, group))
+        return group
+
+
+class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles one value into a hash, and lists the functions in it in place of pickling them."""
+
+    def __init__(self) -> None:
+        digest = hashlib.sha256()
+        super().__init__(
+            SimpleNamespace(write=digest.update),
+            protocol=5,
+            buffer_callback=lambda buffer: digest.update(buffer.raw()),
+        )
+        values.add_tensor_reducers(self, tensors.Reading(True))
+        self._digest = digest
+        self.functions: list[tuple[str, Any]] = []
+
+    def hash(self, value: Any) -> bytes:
+        self.dump(value)
+        return self._digest.digest()
+
+    def reducer_override(self, value: Any) -> Any:
+        kind: Any = type(value)
+        if value is bytes:  # It stands in for the others below.
+            return NotImplemented
+        if issubclass(kind, type):
+            if modules.is_importable(value):
+                return NotImplemented
+            return bytes, (_class_tokens.setdefault(value, uuid.uuid4().bytes),)
+        if kind is FunctionType:
+            if modules.is_importable(value):
+                return NotImplemented
+            self.functions.append((f"the function {value.__qualname__}", value))
+            return bytes, ()
+        if kind is ModuleType and modules.is_loaded_by_hand(value):
+            content = {name: item for name, item in vars(value).items() if name[:2] != "__"}
+            return bytes, (), content
+        reducer = reducers.find_reducer(kind)
+        return NotImplemented if reducer is None else reducer(value)
+
+
+def name_global(function: FunctionType, name: str) -> str:
+    """Return the words for a global of `function` in a message."""
+    return f"the global {name} of {function.__qualname__}"
+
+
+@functools.lru_cache(maxsize=4096)
+def _hash_code(code: CodeType) -> bytes:
+    # Version 2 is the last whose bytes do not depend on reference counts.
+    return hashlib.sha256(marshal.dumps(code, 2)).digest()
+
+
+def _warn_if_unseeded(value: Any, place: str) -> None:
+    if values.class_name(type(value)) != "numpy.random._generator.Generator":
+        return
+    entropy = getattr(value.bit_generator.seed_seq, "entropy", None)
+    if isinstance(entropy, int) and entropy > _LARGEST_CHOSEN_SEED:
+        _warn_of_copied_generator(place)
+
+
+@functools.cache
+def _warn_of_copied_generator(place: str) -> None:
+    log.warning(
+        "%s is a random generator without a seed. Each worker gets a copy of it, so all draw the "
+        "same numbers: make it in the worker, or give it a seed if they should",
+        place,
+    )

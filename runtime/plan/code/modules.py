@@ -1,0 +1,229 @@
+"""Decides what a receiver has by itself: the modules that it can import, and their state."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+import site
+import sys
+import weakref
+from collections.abc import Callable
+from operator import attrgetter
+from types import FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+from runtime.plan.entries import files_of
+
+PYTHONS_FOLDERS = (
+    os.path.dirname(os.__file__),
+    *site.getsitepackages(),
+    site.getusersitepackages(),
+)
+"""Where the standard library and the installed packages are."""
+
+_LIBRARY_PREFIXES = tuple(os.path.join(folder, "") for folder in PYTHONS_FOLDERS)
+
+_FIRST_PATH = frozenset(map(os.path.abspath, sys.path))
+"""`sys.path` before this process has started any worker. Every worker gets at least these."""
+
+_PROCESS_STATE = (
+    ("os", "environ"),
+    ("os", "environb"),
+    ("sys", "path"),
+    ("sys", "modules"),
+    ("torch", "default_generator"),
+    ("loguru", "logger"),
+)
+"""Objects of which each process has its own, and which scripts import by name."""
+
+_STREAMS = ("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__stderr__")
+
+_loaded_by_hand = weakref.WeakKeyDictionary[ModuleType, bool]()
+
+LateFolders = tuple[tuple[str, bool], ...]
+"""Folders, each with whether it stands before Python's own folders in `sys.path`."""
+
+
+class Deferred:
+    """Arrives as the result of `function(*arguments)`, which the receiver calls."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._call = (function, arguments)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def has_name(value: Any) -> bool:
+    """Tell whether the module of a function or class has it under its name."""
+    try:
+        return attrgetter(value.__qualname__)(sys.modules[value.__module__]) is value
+    except (AttributeError, KeyError):
+        return False
+
+
+def is_importable(value: Any) -> bool:
+    """Tell whether a worker can import a function or class by its name."""
+    if not has_name(value) or value.__module__ == "__main__":
+        return False
+    module = sys.modules[value.__module__]
+    return not is_loaded_by_hand(module) and not _is_registered(value.__module__)
+
+
+def _is_registered(module_name: str) -> bool:
+    """Tell whether cloudpickle was asked to send a module, or its package, by value."""
+    for registered in cloudpickle.list_registry_pickle_by_value():
+        if f"{module_name}.".startswith(f"{registered}."):
+            return True
+    return False
+
+
+def is_installed(module: object) -> bool:
+    """Tell whether `module` belongs to the standard library or to an installed package."""
+    file = getattr(module, "__file__", None)
+    return isinstance(file, str) and file.startswith(_LIBRARY_PREFIXES)
+
+
+def find_library(function: FunctionType) -> str | None:
+    """Return the name of the installed module whose globals `function` uses, if there is one."""
+    name = function.__globals__.get("__name__")
+    module = sys.modules.get(name) if name and name != "__main__" else None
+    if is_installed(module) and vars(module) is function.__globals__:
+        return name
+    return None
+
+
+def is_loaded_by_hand(module: object) -> bool:
+    """Tell whether `module` is Python code that an `import` of its name would not give."""
+    if type(module) is not ModuleType:
+        return False
+    if module not in _loaded_by_hand:
+        _loaded_by_hand[module] = _is_off_the_path(module)
+    return _loaded_by_hand[module]
+
+
+def _is_off_the_path(module: ModuleType) -> bool:
+    name = module.__name__
+    has_run_python_code = "__builtins__" in vars(module)
+    if name == "__main__" or not has_run_python_code or is_installed(module):
+        return False
+    file: str | None = vars(module).get("__file__")
+    found = files_of(name, sys.path)
+    if len(found) > name.count("."):
+        # The path may lead to another file of the same name.
+        if file is None or not os.path.isfile(found[-1]):
+            return False
+        return os.path.realpath(found[-1]) != os.path.realpath(file)
+    # A package may make submodules of its own when it is imported.
+    is_made_by_package = bool(found) and file is None
+    # Workers still have a folder that has left this process's path.
+    was_on_the_path = len(files_of(name, sorted(_FIRST_PATH))) > name.count(".")
+    return not is_made_by_package and not was_on_the_path
+
+
+def find_late_folders() -> LateFolders:
+    """Return the folders that have joined `sys.path` since workers may have been started."""
+    return _find_late_folders(tuple(sys.path))
+
+
+@functools.lru_cache(maxsize=1)
+def _find_late_folders(path: tuple[str, ...]) -> LateFolders:
+    late = []
+    comes_first = True
+    for folder in map(os.path.abspath, path):
+        if folder not in _FIRST_PATH:
+            late.append((folder, comes_first))
+        elif folder.startswith(PYTHONS_FOLDERS):
+            comes_first = False
+    return tuple(late)
+
+
+def is_in_folders(module_name: str, folders: LateFolders) -> bool:
+    """Tell whether a module was imported from one of `folders`."""
+    module = sys.modules.get(module_name)
+    file = getattr(module, "__file__", None)
+    if file is None or module_name in ("__main__", __name__):
+        return False
+    file = os.path.abspath(file)
+    package = module_name.partition(".")[0]
+    return any(file.startswith(os.path.join(folder, package)) for folder, _ in folders)
+
+
+def add_folders(folders: LateFolders) -> None:
+    """Add to `sys.path` those of a sender's late folders that it lacks."""
+    missing = [(folder, comes_first) for folder, comes_first in folders if folder not in sys.path]
+    if missing:
+        sys.path[:0] = [folder for folder, comes_first in missing if comes_first]
+        sys.path.extend(folder for folder, comes_first in missing if not comes_first)
+
+
+def import_late(folders: LateFolders, module_name: str, qualname: str) -> Any:
+    """Import a module that may lie in one of `folders`. Return it, or its attribute `qualname`."""
+    module = sys.modules.get(module_name)
+    if module is None or not hasattr(module, qualname.partition(".")[0]):
+        add_folders(folders)
+        if module is None:
+            importlib.invalidate_caches()  # Its file may be newer than the listing of its folder.
+        module = _import_or_explain(folders, module_name, qualname)
+    return attrgetter(qualname)(module) if qualname else module
+
+
+def _import_or_explain(folders: LateFolders, module_name: str, qualname: str) -> ModuleType:
+    try:
+        return importlib.import_module(module_name)
+    except ModuleNotFoundError as error:
+        wanted = f"{module_name}.{qualname}".rstrip(".")
+        searched = ", ".join(folder for folder, _ in folders)
+        raise ModuleNotFoundError(
+            f"{wanted} cannot be imported on this host ({error}). The sender has added {searched} "
+            "to its sys.path: give every host these files",
+            name=error.name,
+        ) from error
+
+
+def get_attribute(module_name: str, name: str) -> Any:
+    """Return this process's own `module_name.name`."""
+    return getattr(importlib.import_module(module_name), name)
+
+
+def get_globals(module_name: str) -> dict[str, Any]:
+    """Return this process's own globals of a module."""
+    return vars(importlib.import_module(module_name))
+
+
+def refer_to_process_state(value: Any) -> Any:
+    """Return what arrives as the receiver's own `os.environ` or the like, or else `value`."""
+    for module_name, name in _PROCESS_STATE:
+        if value is not None and value is getattr(sys.modules.get(module_name), name, None):
+            return Deferred(get_attribute, module_name, name)
+    return value
+
+
+def reduce_stream(stream: Any) -> Any:
+    """Reduce `sys.stdout` and its like, whatever a notebook has put there, to the receiver's."""
+    for name in _STREAMS:
+        if stream is getattr(sys, name):
+            return get_attribute, ("sys", name)
+    return NotImplemented
+
+
+def reduce_method(method: Any) -> Any:
+    """Reduce `random.randint` and its like to the receiver's own.
+
+    Such a function is a method of a hidden object of its library, which pickle would copy.
+    """
+    owner = getattr(method, "__self__", None)
+    name = getattr(method, "__name__", None)
+    if owner is None or name is None or isinstance(owner, ModuleType | type):
+        return NotImplemented
+    reference = refer_to_process_state(owner)
+    if reference is not owner:
+        return getattr, (reference, name)
+    module_name = type(owner).__module__
+    module = sys.modules.get(module_name)
+    if is_installed(module) and getattr(vars(module).get(name), "__self__", None) is owner:
+        return get_attribute, (module_name, name)
+    return NotImplemented

@@ -1,0 +1,104 @@
+"""Pickles the objects that scripts have and that cloudpickle refuses or copies wrongly."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import io
+import uuid
+from collections.abc import Callable
+from types import BuiltinMethodType, FunctionType, MethodType
+from typing import Any
+
+from runtime.plan.code import modules
+from runtime.wire import sharded
+from runtime.wire.sharded import Reducer
+
+_DISPATCHER_CODE = functools.singledispatch(repr).__code__  # type: ignore[attr-defined]
+_DISPATCHER_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
+
+# A bare `object()` cannot be weakly referred to, so the few that travel are kept for good.
+_sentinels: dict[bytes, object] = {}
+_sentinel_tokens: dict[object, bytes] = {}
+
+
+@functools.lru_cache(maxsize=1024)
+def find_reducer(kind: type) -> Reducer | None:
+    """Return the reducer for objects of `kind`, if there is one. It may give `NotImplemented`."""
+    reducer = _REDUCERS.get(kind) or sharded.find_reducer(kind)
+    if reducer is None and issubclass(kind, io.TextIOBase):
+        return modules.reduce_stream
+    return reducer
+
+
+def _reduce_cached_property(value: functools.cached_property[Any]) -> Any:
+    """Leave out its lock, which cannot be pickled."""
+    return type(value), (value.func,), {"attrname": value.attrname}
+
+
+def _reduce_lru_cache(wrapper: Any) -> Any:
+    if modules.is_importable(wrapper):
+        return NotImplemented
+    return _make_lru_cache, (wrapper.__wrapped__, wrapper.cache_parameters())
+
+
+def _make_lru_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
+
+
+def _reduce_missing(_: object) -> Any:
+    """Keep the mark by which the fields of a dataclass say that they have no default."""
+    return modules.get_attribute, ("dataclasses", "MISSING")
+
+
+def _reduce_sentinel(sentinel: object) -> Any:
+    """Make an `object()` arrive as the same one each time, so that `is` works on it."""
+    token = _sentinel_tokens.setdefault(sentinel, uuid.uuid4().bytes)
+    _sentinels[token] = sentinel
+    return _find_sentinel, (token,)
+
+
+def _find_sentinel(token: bytes) -> object:
+    sentinel = _sentinels.setdefault(token, object())
+    _sentinel_tokens[sentinel] = token
+    return sentinel
+
+
+def is_dispatcher(function: FunctionType) -> bool:
+    """Tell whether `functools.singledispatch` has made `function`."""
+    return function.__code__ is _DISPATCHER_CODE
+
+
+def describe_dispatcher(dispatcher: Any) -> tuple[dict[type, Any], dict[str, Any]]:
+    """Return the implementations and the attributes of a `singledispatch` function."""
+    attributes = {name: getattr(dispatcher, name) for name in ("__module__", "__doc__")}
+    attributes["__name__"] = dispatcher.__name__
+    attributes["__qualname__"] = dispatcher.__qualname__
+    for name, value in vars(dispatcher).items():
+        if name not in _DISPATCHER_ATTRIBUTES:
+            attributes[name] = value
+    return dict(dispatcher.registry), attributes
+
+
+def make_dispatcher() -> Any:
+    """Make an empty `singledispatch` function. Its implementations may refer to it."""
+    return functools.singledispatch(repr)
+
+
+def fill_dispatcher(dispatcher: Any, description: tuple[dict[type, Any], dict[str, Any]]) -> None:
+    """Give `dispatcher` what `describe_dispatcher` has returned."""
+    implementations, attributes = description
+    for kind, implementation in implementations.items():
+        dispatcher.register(kind, implementation)
+    for name, value in attributes.items():
+        setattr(dispatcher, name, value)
+
+
+_REDUCERS: dict[type, Reducer] = {
+    functools.cached_property: _reduce_cached_property,
+    functools._lru_cache_wrapper: _reduce_lru_cache,
+    type(dataclasses.MISSING): _reduce_missing,
+    object: _reduce_sentinel,
+    MethodType: modules.reduce_method,
+    BuiltinMethodType: modules.reduce_method,
+}

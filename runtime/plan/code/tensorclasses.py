@@ -1,0 +1,105 @@
+"""Sends a script's `@tensorclass` as it was written, and lets the receiver decorate it again.
+
+The decorator adds hundreds of methods, and registers the class with tensordict and torch. A copy of
+the finished class would be large, and unknown to both libraries.
+"""
+
+from __future__ import annotations
+
+import abc
+import copy
+import dataclasses
+import functools
+import importlib
+import inspect
+from typing import Any, NamedTuple
+
+from runtime.plan.code import modules, variables
+
+_OPTION_ATTRIBUTES = {
+    "autocast": "_autocast",
+    "frozen": "_frozen",
+    "nocast": "_nocast",
+    "shadow": "_shadow",
+    "tensor_only": "_tensor_only",
+    "skip_post_init_on_rebuild": "_skip_post_init_on_rebuild",
+    "cast_filter": "_cast_filter",
+    "kw_only": "__tensorclass_kw_only__",
+}
+
+
+class _Definition(NamedTuple):
+    """What the decorator reads of a class, and then replaces."""
+
+    body: dict[str, Any]
+    options: dict[str, Any]
+    type_hints: Any
+
+
+def is_tensorclass(cls: type) -> bool:
+    """Tell whether `tensordict.tensorclass` has decorated `cls` itself."""
+    return "_is_tensorclass" in vars(cls) and "__expected_keys__" in vars(cls)
+
+
+def undecorate(cls: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return cloudpickle's reduction of `cls` without what the decorator has added."""
+    make, (metaclass, *arguments), (attributes, slots), _, _, fill = reduced
+    fields = {field.name: field for field in dataclasses.fields(cls)}
+    written = {
+        name: value
+        for name, value in attributes.items()
+        if name not in fields and _is_written_by_user(name, value)
+    }
+    make_class = functools.partial(_make_undecorated, metaclass)
+    fill_class = functools.partial(_fill_and_decorate, fill, _read_definition(cls))
+    return make, (make_class, *arguments), (written, slots), None, None, fill_class
+
+
+def _read_definition(cls: Any) -> _Definition:
+    annotations = inspect.get_annotations(cls)
+    body: dict[str, Any] = {"__annotations__": annotations, "__doc__": cls.__doc__}
+    for name, field in cls.__dataclass_fields__.items():
+        is_class_variable = field._field_type.name == "_FIELD_CLASSVAR"
+        if name in annotations and not is_class_variable:
+            body[name] = copy.copy(field)
+    own_init = getattr(cls.__init__, "_user_init", None)
+    if own_init is not None:
+        body["__init__"] = own_init
+    options = {
+        option: getattr(cls, attribute)
+        for option, attribute in _OPTION_ATTRIBUTES.items()
+        if getattr(cls, attribute, None)
+    }
+    return _Definition(body, options, getattr(cls, "_type_hints", None))
+
+
+def _is_written_by_user(name: str, value: Any) -> bool:
+    if name not in _list_added_names():
+        return True
+    function = next(variables.unwrap(value), None)
+    if function is None or variables.is_made_by_dataclass(value):
+        return False  # Data of the decorator's, or a method that `dataclasses` has compiled.
+    return modules.find_library(function) is None
+
+
+@functools.cache
+def _list_added_names() -> frozenset[str]:
+    tensordict = importlib.import_module("tensordict")
+    empty = tensordict.tensorclass(type("Empty", (), {"__annotations__": {}}))
+    return frozenset(vars(empty))
+
+
+def _make_undecorated(metaclass: type, *arguments: Any) -> type:
+    """Make a class without the `__new__` of `TensorClass`'s metaclass, which would decorate it."""
+    base: Any = abc.ABCMeta if issubclass(metaclass, abc.ABCMeta) else type
+    made: type = base.__new__(metaclass, *arguments)
+    return made
+
+
+def _fill_and_decorate(fill: Any, definition: _Definition, cls: Any, state: Any) -> None:
+    fill(cls, state)
+    for name, value in definition.body.items():
+        setattr(cls, name, value)
+    importlib.import_module("tensordict").tensorclass(**definition.options)(cls)
+    # Annotations that are strings name globals which only the sender has.
+    cls._type_hints = definition.type_hints

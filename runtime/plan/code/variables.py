@@ -1,0 +1,95 @@
+"""Finds the globals that a function uses, and those that the functions of its module assign."""
+
+from __future__ import annotations
+
+import dis
+import functools
+import sys
+import traceback
+from collections.abc import Iterator
+from types import CodeType, FunctionType
+from typing import Any, NamedTuple
+
+from runtime.plan.code import modules
+
+_ASSIGNING = ("STORE_GLOBAL", "DELETE_GLOBAL")
+_MOST_WRAPPERS = 16
+
+
+class Names(NamedTuple):
+    """The globals in a function's code, with that of the functions inside it."""
+
+    used: tuple[str, ...]
+    assigned: frozenset[str]
+
+
+@functools.lru_cache(maxsize=4096)
+def find_names(code: CodeType) -> Names:
+    """Return the globals that `code` uses, and those among them that it assigns or deletes."""
+    used = set()
+    assigned = set()
+    for instruction in dis.get_instructions(code):
+        if instruction.opname in _ASSIGNING:
+            assigned.add(instruction.argval)
+        elif instruction.opname == "LOAD_GLOBAL":
+            used.add(instruction.argval)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            inner = find_names(constant)
+            used.update(inner.used)
+            assigned.update(inner.assigned)
+    return Names(tuple(sorted(used | assigned)), frozenset(assigned))
+
+
+def read_globals(function: FunctionType) -> dict[str, Any]:
+    """Return the globals that travel with `function`."""
+    if modules.find_library(function):
+        return {}
+    namespace = function.__globals__
+    names = [name for name in find_names(function.__code__).used if name in namespace]
+    return {name: modules.refer_to_process_state(namespace[name]) for name in names}
+
+
+def find_assigned(namespace: dict[str, Any]) -> set[str]:
+    """Return the globals that the functions and classes in a module's `namespace` assign.
+
+    A function that is running, such as `main`, is the program's own, and does not count.
+    """
+    members = list(namespace.values())
+    for value in list(members):
+        # Not `isinstance`, which asks a lazy proxy for its class and so runs its code.
+        if issubclass(type(value), type) and value.__module__ == namespace.get("__name__"):
+            members.extend(vars(value).values())
+    functions = [function for member in members for function in unwrap(member)]
+    own_code = [function.__code__ for function in functions if function.__globals__ is namespace]
+    assigning = [code for code in own_code if find_names(code).assigned]
+    assigned: set[str] = set()
+    for code in assigning:
+        if not _is_running(code):
+            assigned.update(find_names(code).assigned)
+    return assigned
+
+
+def _is_running(code: CodeType) -> bool:
+    """Tell whether the calling thread is inside of `code`."""
+    return any(frame.f_code is code for frame, _ in traceback.walk_stack(sys._getframe()))
+
+
+def is_made_by_dataclass(member: Any) -> bool:
+    """Tell whether `member` is a method that `dataclasses` has compiled, or a wrapper of one."""
+    return any(one.__code__.co_qualname.startswith("__create_fn__") for one in unwrap(member))
+
+
+def unwrap(member: Any) -> Iterator[FunctionType]:
+    """Yield the functions that a function, property or decorated method consists of."""
+    for _ in range(_MOST_WRAPPERS):
+        kind = type(member)
+        if kind is FunctionType:
+            yield member
+            member = vars(member).get("__wrapped__")
+        elif kind in (staticmethod, classmethod, functools._lru_cache_wrapper):
+            member = member.__wrapped__
+        elif kind is property:
+            member = member.fget
+        else:
+            return

@@ -1,0 +1,219 @@
+"""Checks which globals, class attributes and module state a script's code has in its workers."""
+
+import asyncio
+import functools
+import os
+import random
+import sys
+import threading
+from dataclasses import MISSING, dataclass, fields
+from os import environ
+from random import randint
+from random import random as uniform
+from sys import path, stdout
+
+import numpy
+import pytest
+from numpy.random import normal
+
+import runtime
+from runtime import VirtualCluster, WorkerGroup
+
+KL = 0.3
+MODEL = None
+CACHE = {}
+CALLS = 0
+SEEDED = random.Random(0)
+UNSEEDED = numpy.random.default_rng()
+NOTHING = object()
+DEFAULT = ["default"]
+LOCK = threading.Lock()
+WEIGHTS = [0]
+
+
+def get_model():
+    return MODEL
+
+
+class Worker:
+    def __init__(self):
+        global MODEL
+        MODEL = "loaded"
+        CACHE["rank"] = int(environ["RANK"])
+        random.seed(CACHE["rank"])
+        numpy.random.seed(CACHE["rank"])
+        self.gate = None
+
+    def do(self, work, *args):
+        return work(*args)
+
+    def describe(self):
+        return get_model(), CACHE["rank"]
+
+    async def do_together(self, work, count):
+        self.gate = self.gate or asyncio.Barrier(count)
+        await self.gate.wait()
+        return work()
+
+
+def scaled(value):
+    return KL * value
+
+
+class Loss:
+    weight = 1
+    calls = 0
+
+    def __call__(self):
+        Loss.calls += 1
+        return scaled(self.weight), Loss.calls
+
+
+def check_module_state():
+    def draw():
+        return randint(0, 10**9), uniform(), normal()
+
+    wanted = []
+    for rank in range(2):
+        own = random.Random(rank)
+        wanted.append(
+            (own.randint(0, 10**9), own.random(), numpy.random.RandomState(rank).normal())
+        )
+    assert group.run_all_workers_single_data("do", draw) == wanted
+    assert do(random.random) != do(random.random)
+    assert do(lambda: environ is os.environ and stdout is sys.stdout and path is sys.path)
+    assert do(lambda get=environ.get, env=environ: (get("RANK"), env["RANK"])) == ("0", "0")
+    os.environ["ONLY_HERE"] = "1"
+    assert do(lambda env: env["ONLY_HERE"], os.environ) == "1", "an argument is the program's"
+    do(lambda: UNSEEDED.random())
+
+
+def check_changes_of_the_program():
+    global KL
+    assert do(Loss()) == (0.3, 1)
+    KL = 0.2
+    assert do(Loss()) == (0.2, 2)
+    Loss.weight = 2
+    assert do(Loss()) == (0.4, 3)
+    Loss.calls = 10
+    assert do(Loss()) == (0.4, 11)
+    Loss.extra = 1
+    assert do(lambda: Loss.extra) == 1
+    del Loss.extra
+    assert not do(lambda: hasattr(Loss, "extra"))
+    assert type(do(Loss)) is Loss
+    assert Loss.calls == 10, "a worker does not change the program's class"
+
+
+def count():
+    global CALLS
+    CALLS += 1
+    return CALLS
+
+
+@functools.cache
+def load():
+    return random.random()
+
+
+def check_state_of_the_worker():
+    global CALLS
+    assert do(get_model) == "loaded"
+    assert do(lambda: CACHE) == {"rank": 0}
+    assert group.run_rank_0("describe") == ("loaded", 0)
+    assert [do(count) for _ in range(3)] == [1, 2, 3]
+    CALLS = 100
+    assert do(count) == 101
+    own = random.Random(0)
+    assert [do(lambda: SEEDED.random()) for _ in range(2)] == [own.random(), own.random()]
+    assert do(lambda: load()) == do(lambda: load())
+
+
+def check_identities():
+    global OPTIMIZER
+
+    def is_default(value=DEFAULT):
+        return value is DEFAULT
+
+    def step():
+        OPTIMIZER["weights"][0] += 1
+        return WEIGHTS[0]
+
+    @dataclass
+    class Sample:
+        text: str
+
+    for _ in range(2):
+        assert do(is_default)
+        assert do(lambda value: value is NOTHING, NOTHING)
+    assert do(lambda: fields(Sample)[0].default is MISSING)
+    for rate in (0.1, 0.2):
+        OPTIMIZER = {"weights": WEIGHTS, "rate": rate}
+        assert [do(step), do(step)] == [1, 2], "values that share a part are replaced together"
+
+
+@functools.singledispatch
+def size(value):
+    return KL
+
+
+@size.register
+def _(value: list):
+    return sum(map(size, value))
+
+
+class Sizer:
+    @functools.singledispatchmethod
+    def size(self, value):
+        return "one"
+
+    @size.register
+    def _(self, value: list):
+        return "many"
+
+
+def check_dispatch():
+    global KL
+    for KL in (1, 2):
+        assert do(size, [0, [0, 0]]) == 3 * KL
+        assert do(lambda: size([0])) == KL
+    assert do(lambda: Sizer().size([])) == "many"
+
+
+def check_refusals():
+    class Guarded:
+        lock = LOCK
+
+    def guarded():
+        return LOCK
+
+    with pytest.raises(
+        runtime.MisuseError, match=r"the global LOCK of \S*guarded \(_thread.lock\)"
+    ):
+        do(lambda: guarded())
+    with pytest.raises(runtime.MisuseError, match=r"the class attribute \S*Guarded.lock"):
+        WorkerGroup(cluster, Guarded)
+
+
+def read_step():
+    return STEP
+
+
+def check_overlapping_calls():
+    global STEP
+    futures = []
+    for STEP in range(3):  # noqa: B007 - read_step uses it
+        futures.append(group.workers[0].call("do_together", lambda: read_step(), 3))
+    assert [future.result() for future in futures] == [0, 1, 2]
+
+
+with VirtualCluster([2]) as cluster:
+    group = WorkerGroup(cluster, Worker)
+    do = functools.partial(group.run_rank_0, "do")
+    check_module_state()
+    check_changes_of_the_program()
+    check_state_of_the_worker()
+    check_identities()
+    check_dispatch()
+    check_refusals()
+    check_overlapping_calls()

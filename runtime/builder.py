@@ -22,7 +22,7 @@ from runtime.job_toml import job_from_table, role_table
 from runtime.launcher.around import look_around
 from runtime.launcher.options import LaunchOptions, parse_options
 from runtime.launcher.prepare import job_from_options
-from runtime.plan import shipping
+from runtime.plan import shipping, unused
 from runtime.plan.plan import Host
 
 logger = logging.getLogger(__name__)
@@ -85,7 +85,9 @@ class JobBuilder:
         together = [names for names in together if len(names) > 1 or set(names) - set(self._roles)]
         table["collocation"] = table["collocation"] + together
         table["roles"] = {name: self._built(name, problems) for name in self._roles}
-        return replace(job_from_table(table, problems), config=config)
+        job = job_from_table(table, problems)
+        unused.warn_of_resources(job)
+        return replace(job, config=config)
 
     # -- the job ------------------------------------------------------------------------------
 
@@ -216,7 +218,9 @@ class JobBuilder:
         return self._set(env=env or {})
 
     def resource(self, amounts: Mapping[str, Any] | None = None, /, **more: Any) -> Self:
-        """What each worker needs: `cpu` (cores), `memory` and `disk` (MiB), `accelerator` (devices, also a fraction)."""
+        """Say what each worker needs: `accelerator` (devices, also a fraction).
+
+        `cpu` (cores), `memory` and `disk` (MiB) are only recorded, with a warning."""
         return self._set(resource=more)._set(resource=amounts or {})
 
     def restart(self, max: int = 3, policy: str | None = None) -> Self:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import zlib
 from collections.abc import Mapping, Sequence
@@ -20,6 +21,8 @@ from runtime.datasets.ring import checked_weight
 from runtime.datasets.shares import Changes, id_of, share_of
 from runtime.errors import MisuseError, nearest
 from runtime.given import as_json, whole
+
+log = logging.getLogger(__name__)
 
 _urls: dict[str, str | None] = {}
 """By dataset, where this process has last registered it."""
@@ -96,6 +99,10 @@ class DatasetRegistry:
         Every rank may call it. One of them reads the files, unless `total_samples` is given, and a bad row is a
         `DatasetError`. The same facts again change nothing; others make a new version, but ranks that disagree are a
         `MisuseError`. `options`: `encoding`, `delimiter`, `columns`."""
+        if dataset_id == "":
+            log.warning(
+                "a dataset is registered under an empty id: give it a name, such as 'train'"
+            )
         format = _checked(format, options)
         size = (
             config.read_config().dataset.default_shard_size
@@ -155,6 +162,11 @@ class DatasetRegistry:
 
     def add_worker(self, worker_id: str, weight: float = 1) -> None:
         """Add a member of all datasets, or change a member's weight. Only its own shards move."""
+        if not isinstance(worker_id, str):
+            raise MisuseError(
+                f"worker_id={worker_id!r}: give a name, such as 'worker-1'. A number is the rank of "
+                "a member that is there already"
+            )
         self._ask("change", worker=worker_id, weight=checked_weight(weight))
 
     def remove_worker(self, worker_id: int | str) -> None:

@@ -25,6 +25,7 @@ from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import dial_settings, hosts_from_options, prepare
 from runtime.launcher.session import Event, Listener, Session
 from runtime.launcher.ssh import DialSettings, Failure
+from runtime.plan import unused
 from runtime.plan.entries import looked_up
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
@@ -37,6 +38,7 @@ from runtime.status.report import Outcome
 def planned(options: LaunchOptions, facts: Facts) -> Plan:
     """The plan of a launch whose entries are there. Raises `ConfigError`."""
     plan = prepare(options, facts)
+    unused.warn_of_resources(plan.job)
     return replace(plan, job=looked_up(plan.job, facts.cwd))
 
 
@@ -51,6 +53,7 @@ class Run:
     ) -> None:
         self.options, self._facts = options, facts
         self.config = read_config(options.config_file).louder(options.verbosity)
+        unused.warn_of_settings(self.config)
         self._job_id = options.join or options.job_id or facts.job_id
         self._agent = agent
         self._files = ExitStack()

@@ -66,7 +66,9 @@ def divide(job: JobSpec, rooms: Sequence[Room]) -> Given:
 
 
 def masks(job: JobSpec, given: Given) -> dict[tuple[str, int], str]:
-    """By role and rank, what the workers see that were given devices."""
+    """Return, by role and rank, what the workers see that were given devices."""
+    if job.device_type == "CPU":
+        return {}  # Its devices are slots, whose numbers mean nothing to CUDA.
     found = {}
     for name, workers in given.items():
         role = job.roles[name]

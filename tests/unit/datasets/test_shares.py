@@ -3,10 +3,11 @@
 from collections import Counter
 from itertools import chain
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime import ConsistentHash, DatasetRegistry, ShardManager
+from runtime import ConsistentHash, DatasetRegistry, MisuseError, ShardManager
 from runtime.datasets.order import Order, shuffled
 from runtime.datasets.shares import share_of
 
@@ -92,3 +93,11 @@ def test_the_ring():
     assert list(moved) == ["d"]
     other.remove_node("d")
     assert [other.get_node(f"d:{n}") for n in range(4000)] == before
+
+
+def test_a_number_is_no_name_for_a_new_worker_and_an_empty_id_is_warned_of(caplog):
+    registry = DatasetRegistry()
+    with pytest.raises(MisuseError, match="worker_id=1: give a name"):
+        registry.add_worker(1)
+    registry.register("", "/nowhere", "parquet", total_samples=1)
+    assert "under an empty id" in caplog.text

@@ -138,3 +138,10 @@ def test_a_head_node_without_gpus_is_not_refused_and_gives_none():
     assert seen({"r": role(2)}, job={"device_type": "GPU", "device_per_node": 4}, **hosts) == [
         "b:0 b:1"
     ]
+
+
+def test_the_slots_of_a_job_on_cpus_are_no_gpus():
+    job = {"device_type": "CPU", "device_per_node": 2}
+    assert seen({"r": role(2)}, job=job) == ["a:all a:all"]
+    with pytest.raises(ConfigError, match="not enough devices"):
+        seen({"r": role(3)}, job=job)

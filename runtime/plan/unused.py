@@ -1,0 +1,41 @@
+"""Warns, once in a process, of the settings of a job that promise something and have no effect.
+
+Labels such as `dl_type` promise nothing, and get no warning.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+
+from runtime.config import Checkpoint, Config
+from runtime.job import JobSpec
+
+log = logging.getLogger(__name__)
+
+_ONLY_RECORDED = ("cpu", "memory", "disk")
+
+
+def warn_of_resources(job: JobSpec) -> None:
+    """Warn if a role asks for resources that are neither reserved nor limited."""
+    resources = [role.resource for role in job.roles.values()]
+    asked = [kind for kind in _ONLY_RECORDED if any(getattr(one, kind) for one in resources)]
+    if asked:
+        _warn_once(
+            f"resource {', '.join(asked)}: no effect. Workers are placed by slots and by "
+            "`accelerator`; nothing else is reserved or limited"
+        )
+
+
+def warn_of_settings(config: Config) -> None:
+    """Warn if the settings ask for saves at an interval."""
+    if config.checkpoint.interval_steps != Checkpoint().interval_steps:
+        _warn_once(
+            "[checkpoint] interval_steps: no effect. A checkpoint is saved only when your loop "
+            "calls save()"
+        )
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)

@@ -1,0 +1,31 @@
+"""Settings that promise something and have no effect are warned of once; labels are not."""
+
+import pytest
+
+from runtime.builder import JobBuilder
+from runtime.config import load_config
+from runtime.plan import unused
+
+
+@pytest.fixture(autouse=True)
+def forget_earlier_warnings():
+    unused._warn_once.cache_clear()
+
+
+def test_resources_that_are_not_reserved_are_named_once(caplog):
+    builder = JobBuilder().dl_type("RL").run("m:f").resource(accelerator=1)
+    builder.build()
+    assert caplog.messages == []
+    builder.resource(cpu=2, memory=64).build()
+    builder.build()
+    [message] = caplog.messages
+    assert message.startswith("resource cpu, memory: no effect")
+
+
+def test_an_interval_of_saves_is_named_once(caplog):
+    unused.warn_of_settings(load_config("", "", {"RUST_LOG": "info"}))
+    assert caplog.messages == []
+    for _ in range(2):
+        unused.warn_of_settings(load_config("[checkpoint]\ninterval_steps = 10", "", {}))
+    [message] = caplog.messages
+    assert "interval_steps: no effect" in message

@@ -289,13 +289,13 @@ def _maybe_finish(job: Roster) -> None:
     ]
     if not working and (drivers or job.had_drivers):
         stop_job(job, "", 0, "finishing")
-    elif (
-        0 < len(working) < len(drivers) and all(role.serves for role in working) and not job.warned
-    ):
+    elif working and all(role.serves for role in working) and not job.warned:
         names = ", ".join(role.name for role in working)
-        job.say(
-            f"the job waits for {names}, which never returns; driver = false (.not_driver()) lets it end"
-        )
+        if len(working) < len(drivers):
+            advice = "driver = false (.not_driver()) lets it end"
+        else:
+            advice = "all its drivers only serve calls, so it runs until it is stopped"
+        job.say(f"the job waits for {names}, which never returns; {advice}")
         job.warned = True
 
 

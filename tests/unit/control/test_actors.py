@@ -119,6 +119,17 @@ def test_a_driver_that_only_serves_is_named_when_the_job_waits_for_nothing_else(
     assert "waits for s, which never returns" in rig.said[0]
 
 
+def test_a_job_whose_drivers_all_only_serve_says_once_that_it_waits():
+    rig = Rig(role("a", 1), role("b", 1))
+    rig.tell(rig.peers["a-0"], op="serves")
+    assert rig.said == []
+    rig.tell(rig.peers["b-0"], op="serves")
+    rig.tell(rig.peers["b-0"], op="serves")
+    (said,) = rig.said
+    assert "waits for a, b" in said
+    assert "runs until it is stopped" in said
+
+
 def test_nodes_that_come_back_in_another_order_get_their_own_ranks():
     rig = Rig(
         spread("t", nnodes=(3, 3)), nodes=[{"order": n} for n in range(3)], join_timeout_s=600

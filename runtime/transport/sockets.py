@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 from collections.abc import Sequence
 from typing import Any
@@ -216,9 +217,14 @@ class SocketTransport:
         return TransportStatistics(links, dict(self._hub.rejected), **self._hub.counts)
 
 
+@functools.cache
 def _keep_freed_memory() -> None:
-    """glibc gives the memory of a large block back to the kernel when it is freed, unless a larger one has been
-    freed before: the page faults of each new one cost more than all the rest of receiving a piece."""
+    """Teach glibc to keep freed blocks, whose page faults cost more than all the rest of receiving.
+
+    glibc gives a large block back to the kernel when it is freed, unless a larger one has been freed
+    before. That holds for the whole process, and must be done only once: a second block would come
+    from the heap of its thread, be filled with zeros, and stay.
+    """
     bytes(_BLOCK_BYTES)
 
 

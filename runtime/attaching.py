@@ -6,7 +6,6 @@ that visit lasts: so the agent hears of its death, and it of the job's end.
 
 from __future__ import annotations
 
-import concurrent.futures
 import gc
 import os
 import pickle
@@ -15,9 +14,8 @@ import sys
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
-from runtime import worker
+from runtime import waiting, worker
 from runtime.blocking import Aside, BlockingNode
 from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.launcher.around import source_towards
@@ -43,7 +41,7 @@ class Attachment:
 
     def __init__(self, job: JobEndpoint, *, owner: bool) -> None:
         self._job, self._owner = job, owner
-        self._peer: concurrent.futures.Future[BlockingNode] = concurrent.futures.Future()
+        self._peer = waiting.SafeFuture[BlockingNode]()
         self._life = Aside(self._live(), "runtime-attachment")
 
     @property
@@ -53,8 +51,7 @@ class Attachment:
 
     def settle(self) -> None:
         """Wait until the program is a peer, or cannot be one."""
-        either: list[concurrent.futures.Future[Any]] = [self._peer, self._life.future]
-        concurrent.futures.wait(either, return_when=concurrent.futures.FIRST_COMPLETED)
+        waiting.wait_for_any([self._peer, self._life.future])
 
     def use(self) -> None:
         """Before the program calls others: `take_calls`, or raise why it is no peer."""
@@ -93,7 +90,8 @@ class Attachment:
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())  # a node changes these two
         stack.callback(gc.set_threshold, *gc.get_threshold())
         by_value.use(program=True)
-        worker.become(spec)
+        # As in a worker, `env` holds the variables of the start: later groups get what has changed.
+        worker.become(replace(spec, env=dict(os.environ)))
         stack.callback(worker.become, None)
         peer = BlockingNode(partial(Node.from_spec, spec))
         stack.callback(peer.stop, leave=False)

@@ -7,6 +7,9 @@ A `Run` composes three things: the launch, if this program owns the job (`launch
 from __future__ import annotations
 
 import asyncio
+import atexit
+import gc
+import logging
 import os
 import threading
 import time
@@ -16,9 +19,13 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
+from runtime import program
 from runtime.attaching import Attachment
 from runtime.blocking import Aside
+from runtime.control.client import ControlClient
 from runtime.control.failures import HOST_LOST, STOPPED
+from runtime.control.messages import listed
+from runtime.control.public import awaited, blocking
 from runtime.errors import (
     Closed,
     Failure,
@@ -29,16 +36,18 @@ from runtime.errors import (
     WorkerFailureError,
     nearest,
 )
-from runtime.job import JobSpec
+from runtime.job import JobSpec, OpenJob
 from runtime.launcher import queries
 from runtime.launching import STOP_REASON, Launching
-from runtime.peer import context
+from runtime.peer import context, unfinished
 from runtime.peer.group import RoleGroup
 from runtime.status import report
 from runtime.status.logfiles import Piece, Query
 from runtime.status.logprint import LogPrinter
 from runtime.status.records import Ended, JobEndpoint, JobStatus, Missing
 from runtime.status.screens import ended_status
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -71,6 +80,7 @@ def start(
         )
     with _Slot.lock:
         _refuse_second()
+        program.watch_exit()
         launch = Launching(job, name, {"hosts": hosts, **options}, driven=True)
         run = Run(launch.run.job, launch)
         try:
@@ -78,6 +88,8 @@ def start(
         except BaseException:
             run.stop(force=True)
             raise
+        atexit.unregister(_at_exit)
+        atexit.register(_at_exit)  # later than the launch's own, so it runs first
     return run
 
 
@@ -112,7 +124,15 @@ def submit(job: JobSpec, name: str | None, blocking: bool, **options: Any) -> in
     if not blocking:
         return run
     with run:
-        return run.wait()
+        code = run.wait()
+    if code and program.discards_result():
+        logger.error(
+            "job %s has failed with exit code %d, and the program goes on as if it had not: "
+            "write sys.exit(job.submit()), or check what submit() returns",
+            run.job_id,
+            code,
+        )
+    return code
 
 
 class Run:
@@ -236,8 +256,12 @@ class Run:
         if self._launch is None or self._told is not None:
             return await self._leave()
         try:
-            # A driver that leaves its block without an error has finished the job.
-            self._launch.stop(0 if self._launch.run.options.driven and error is None else STOPPED)
+            # A driver that leaves its block without an error has finished the job, once its calls are.
+            is_finished = self._launch.run.options.driven and not program.is_failure(error)
+            if is_finished and self._is_peer:
+                with suppress(Closed, MisuseError):  # the job has ended meanwhile
+                    is_finished = await awaited(self._finish_calls)
+            self._launch.stop(0 if is_finished else STOPPED)
             await self.wait_async()
         finally:
             self._launch.stop(force=True)  # a second Ctrl-C
@@ -250,6 +274,22 @@ class Run:
     @property
     def _is_peer(self) -> bool:
         return self._attachment is not None and not self._attachment.over and self.outcome is None
+
+    async def _finish_calls(self, control: ControlClient) -> bool:
+        """Wait for the program's open calls. If some are cut off, return False and fail the program."""
+        timeout_s = self._job.shutdown_timeout_s
+        endpoint = context.current().endpoint
+        cause = f"the call was cut off, since its job was ended after {timeout_s:g} s"
+        late = await unfinished.finish_calls(endpoint, control.roles(), timeout_s, cause)
+        if late:
+            calls = listed(sorted({repr(call) for call in late}), 4)
+            problem = (
+                f"the end of job {self.job_id} has cut off {calls} after {timeout_s:g} s: wait "
+                "for a call's result first, or cancel a call that never ends"
+            )
+            logger.warning("%s", problem)
+            program.fail_at_exit(problem)
+        return not late
 
     def _attach(self) -> Attachment:
         with _Slot.lock:
@@ -268,6 +308,9 @@ class Run:
         if self._attachment is not None:
             await asyncio.to_thread(self._attachment.close)
             self._attachment = None
+            # A closed node keeps two descriptors until it is collected, since other threads may
+            # still use it. It is old by now, and Python looks at old objects only rarely.
+            gc.collect()
 
     @contextmanager
     def _awaiting_end(self) -> Iterator[None]:
@@ -365,6 +408,22 @@ async def _read(job: JobEndpoint, query: Query, follow: bool, lines: deque[bytes
 
 def _blocking(work: Coroutine[Any, Any, T]) -> T:
     return Aside(work, "runtime-question").result()
+
+
+def _at_exit() -> None:
+    """Let the calls of a program that has not failed finish, before its job is stopped."""
+    run = _Slot.run
+    if run is None or run._launch is None or run._pid != os.getpid() or not run._is_peer:
+        return
+    code = program.find_exit_code()
+    if code:
+        return
+    with suppress(Closed, MisuseError):  # the job has ended meanwhile
+        blocking(run._finish_calls, "asyncio.to_thread")
+    # A job of groups or pipelines has no work but the program's. Any other is stopped unfinished.
+    is_the_programs = isinstance(run._launch.run.options.job, OpenJob)
+    if is_the_programs and code == 0 and program.get_failure() is None:
+        run._launch.stop(0)
 
 
 def _refuse_second() -> None:

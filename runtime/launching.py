@@ -8,13 +8,13 @@ import logging
 import os
 import shlex
 import sys
-import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from runtime import program, waiting
 from runtime.blocking import Aside
 from runtime.control.failures import STOPPED, USAGE
 from runtime.errors import ConfigError, MisuseError, RuntimeFault, nearest
@@ -31,6 +31,8 @@ from runtime.status.report import Outcome, failure_box
 logger = logging.getLogger(__name__)
 
 STOP_REASON = "stopped by a program"
+_UNNAMED = "job"
+"""What a builder calls its job."""
 _NOT_FROM_PYTHON = (
     "help",
     "dry_run",
@@ -60,15 +62,15 @@ class Launching:
         facts = look_around(options)
         self.run = Run(replace(options, path=shipping.own_path()), facts)
         self._pid, self._begun, self._waiting = os.getpid(), False, 0
-        self._settled = threading.Event()
+        self._settled = waiting.SafeFuture[None]()
         self._aside = Aside(self._live(), "runtime-launch")
         self.ended = self._aside.future
         """Gives the outcome, or None when the job has been detached."""
         atexit.register(self._at_exit)
         self.ended.add_done_callback(lambda _: atexit.unregister(self._at_exit))
-        self.ended.add_done_callback(lambda _: self._settled.set())
+        self.ended.add_done_callback(lambda _: self._settled.settle())
         try:
-            self._settled.wait()
+            self._settled.result()
         except BaseException:
             self.stop(force=True)
             self.ended.exception()
@@ -95,9 +97,16 @@ class Launching:
             self._aside.call(partial(count, -1))
 
     def _at_exit(self) -> None:
-        if os.getpid() == self._pid:
-            self.stop()
-            self.ended.exception()
+        if os.getpid() != self._pid:
+            return
+        if self._begun and not self.run.options.driven:
+            logger.warning(
+                "job %s is stopped unfinished, since its program ends: call wait(), or "
+                "submit(detach=True)",
+                self.run.job.job_id,
+            )
+        self.stop()
+        self.ended.exception()
 
     async def _live(self) -> Outcome | None:
         outcome = await self.run.run(self._take)
@@ -109,7 +118,7 @@ class Launching:
         if event.kind == "begun":
             self._begun = True
             if not self.run.options.detach:
-                self._settled.set()
+                self._settled.settle()
         try:
             await asyncio.to_thread(self._show, event)
         except RuntimeError:  # no new threads while the interpreter exits
@@ -146,8 +155,10 @@ def _packed(job: object, name: str | None) -> JobSpec:
             f"the worker {actor} would start a job itself; if its module does that when it is imported, put "
             'it under `if __name__ == "__main__":`. On purpose: runtime.add_roles(), or the command `peer-runtime launch`'
         )
+    if not name:
+        name = program.find_name() if job.name == _UNNAMED else job.name
     try:
-        return replace(job, name=str(name or job.name), config=shipping.pickled(job.config))
+        return replace(job, name=str(name), config=shipping.pickled(job.config))
     except ValueError as error:
         raise ConfigError(f"config: {error}") from error
 

@@ -32,6 +32,7 @@ from runtime.job import ActorInfo, JobInfo
 from runtime.peer import context, method
 from runtime.processes import spawn
 from runtime.processes.jobdir import deadline_link
+from runtime.program import get_failure, set_exit_code
 from runtime.stopping import StopRequest
 
 if TYPE_CHECKING:
@@ -510,10 +511,12 @@ class _Run:
         wrong_entry = not self._loaded and isinstance(error, MisuseError)
         code = _USAGE if wrong_entry else entrypoint.exit_code(error)
         self._report(error)
+        set_exit_code(code)
         limit = self._grace if code or self._stop.requested else None
         with entrypoint.bounded("what the program left running", limit, code):
             entrypoint.finish_program(self._stages.close)
-        if code == 0 and (failure := _failed_save()) is not None:
+        failure = (_failed_save() or get_failure()) if code == 0 else None
+        if failure is not None:
             code = 1
             self._report(failure)
         if self._peer is not None and os.getpid() == self._pid:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import re
 import sys
 import threading
 import time
+import weakref
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -16,9 +16,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from runtime import waiting
 from runtime.cluster import session
+from runtime.cluster.bundles import Bundles
 from runtime.cluster.calls import Caller, MultiWorkerFuture, Part
-from runtime.cluster.virtual import VirtualCluster
+from runtime.control.messages import listed
 from runtime.control.public import blocking
 from runtime.control.roster import TiedBundles
 from runtime.errors import (
@@ -28,8 +30,8 @@ from runtime.errors import (
     RuntimeFault,
     WorkerFailureError,
 )
-from runtime.job import IDENTITY_ENV, Entry, JobSpec, Resource, Restart, RoleSpec
-from runtime.peer import context
+from runtime.job import ENV_NAME, IDENTITY_ENV, Entry, JobSpec, Resource, Restart, RoleSpec
+from runtime.peer import context, unfinished
 from runtime.peer.group import RoleGroup
 from runtime.plan import shipping
 from runtime.plan.devices import MASK
@@ -41,6 +43,10 @@ log = logging.getLogger(__name__)
 _HOST = "runtime.cluster.hosting"
 _ANSWER_S, _RESTART_GRACE_S = 2.0, 0.5
 _GONE = ("failed", "exited")
+_CLEAN_ENDS = ("left", "exit 0", "exit 143", "SIGTERM", "stopped before it was started")
+"""The causes of a worker's end that has obeyed the request to stop."""
+_NOT_PASSED_ON = IDENTITY_ENV | {MASK, "MASTER_ADDR", "MASTER_PORT"}
+"""Variables of the program that mean something else in a worker."""
 
 
 class WorkerBuilder:
@@ -68,26 +74,43 @@ class Crew:
     def __init__(
         self,
         name: str,
-        cluster: VirtualCluster,
+        bundles: Bundles,
         tied: list[TiedBundles],
         builder: WorkerBuilder,
         settings: dict[str, Any],
         restarts: int,
     ) -> None:
-        self.name, self._cluster, self._tied, self._builder = name, cluster, tied, builder
-        self._settings, self._restarts, self._node = settings, restarts, context.current()
-        placed = self._placed = list(cluster._placed)
+        self.name = name
+        self.bundles = bundles
+        """All of the cluster's. `tied` says which of them are this crew's."""
+        self._tied = tied
+        self._builder = builder
+        self._settings = settings
+        self._restarts = restarts
+        self._node = context.current()
+        self.endpoint = self._node.endpoint
+        placed = self._placed = bundles.placed
         self.places = [
-            (placed[node].node_rank, placed[node].gpu_ids[b : b + 1])
-            for node, bundles in tied
-            for b in bundles
+            (placed[node].node_rank, placed[node].gpu_ids[number : number + 1])
+            for node, numbers in tied
+            for number in numbers
         ]
         """By rank: its node of the job, and its GPU, if it has one."""
         self._has_gpus = bool(placed[0].gpu_ids)
         self._shares_gpus = self._has_gpus and len(set(self.places)) < len(self.places)
-        self.agents = [session.agent_of(cluster._nodes[node]) for node, _ in self.places]
-        self.caller, self.methods = Caller(name, self.agents), set[str]()
-        self._lock, self._closed, self._died = threading.RLock(), False, threading.Event()
+        self.agents = [session.agent_of(bundles.job_nodes[node]) for node, _ in self.places]
+        self.caller = Caller(name, self.agents)
+        self.methods = set[str]()
+        self.group: weakref.ref[object] | None = None
+        """The user's handle, which `ending.register` sets."""
+        self.was_called = False
+        self._lock = threading.RLock()
+        self._died = threading.Event()
+        self._closed = False
+        self._news_at_close = sys.maxsize
+        """The version of the master's news when the crew was closed."""
+        self._removing = threading.RLock()
+        self._is_removed = False
         self._master = "", 0
         """`MASTER_ADDR` and `MASTER_PORT`."""
         self._broken: set[int] = set()
@@ -102,9 +125,9 @@ class Crew:
                 f"rank_based_gpu_selection needs a different GPU for each worker of {self.name}: "
                 "give the cluster communication_backend='nccl', which keeps its bundles apart"
             )
-        env = self._settings["env_vars"]
+        env = _find_changed_variables() | self._settings["env_vars"]
         resource = Resource(
-            accelerator=self._cluster.gpus_per_bundle if self._has_gpus else 0,
+            accelerator=self.bundles.gpus_per_bundle if self._has_gpus else 0,
             extra={"memory_limit": memory_limit} if memory_limit else {},
         )
         role = RoleSpec(
@@ -125,7 +148,7 @@ class Crew:
             preload=(*preload, _HOST, "runtime.plan.by_value"),
         )
         request = addition(JobSpec(self.name, {self.name: role}))
-        request["roles"][0]["reservation"] = self._cluster._key
+        request["roles"][0]["reservation"] = self.bundles.key
         session.ask(**request)
 
     def create(self, ranks: Sequence[int]) -> None:
@@ -134,7 +157,7 @@ class Crew:
         blocking(lambda client: client.refresh(), "asyncio.to_thread")
         if len(ranks) == len(self.places):
             self._release_port()
-            self._master = self._cluster.get_master_address_and_port(self._tied[0][0])
+            self._master = self.bundles.reserve_port(self._tied[0][0])
         builder = self._builder
         kind = builder.entry.code or builder.entry.target
         settings = self._settings | {"workers": self._workers()}
@@ -165,7 +188,7 @@ class Crew:
             if member["rank"] in ranks:
                 question = {"op": "fate", "peer": member["peer"], "quiet": True}
                 asking = self._node.control.ask("actors", question)
-                fate = asyncio.run_coroutine_threadsafe(asking, self._node.loop)
+                fate = waiting.submit(asking, self._node.loop)
                 fate.add_done_callback(self._on_death)
 
     def _workers(self) -> list[dict[str, Any]]:
@@ -173,7 +196,7 @@ class Crew:
         workers = []
         sizes = Counter(node for node, bundles in self._tied for _ in bundles)
         before = Counter[int]()
-        share = self._cluster.gpus_per_bundle
+        share = self.bundles.gpus_per_bundle
         for node, bundles in self._tied:
             gpus = self._placed[node].gpu_ids
             for bundle in bundles:
@@ -238,6 +261,7 @@ class Crew:
 
     def ready(self) -> None:
         """Before a call: wait for a restart."""
+        self.was_called = True
         with self._lock:
             self._refuse_closed()
             if self._restarts and (self._died.is_set() or self.caller.lost or self._is_stranded):
@@ -301,22 +325,78 @@ class Crew:
             self.create(ranks)
             return ranks
 
-    def remove(self, grace_s: float) -> bool:
-        """False if a worker fails as it exits, as for a checkpoint that was not saved."""
+    @property
+    def has_job(self) -> bool:
+        """Whether the job in which the workers were started still runs."""
+        return context.installed() is self._node
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the user's group has been collected."""
+        return self.group is not None and self.group() is None
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether workers may wait for ever for one that has raised."""
+        return self._is_stranded
+
+    def is_busy(self) -> bool:
+        """Return whether a call is on its way or runs, whoever has made it."""
+        if not self.has_job or self.is_stranded:
+            return False
+        try:
+            # First, since it passes the loop: calls that were just made are known there afterwards.
+            busy_ranks = self.busy()
+        except RuntimeFault:  # it is being shut down, or its job ends
+            return False
+        return bool(busy_ranks or unfinished.list_calls(self.endpoint, [self.name]))
+
+    def owns_queues(self) -> bool:
+        """Return whether one of the workers owns a queue."""
+
+        def ask_names(peer: str) -> list[str]:
+            question = {"op": "names", "owner": peer}
+            return blocking(lambda client: client.ask("directory", question), "asyncio.to_thread")
+
+        try:
+            return any(ask_names(member["peer"]) for member in self.members())
+        except RuntimeFault:
+            return False
+
+    def close(self) -> None:
+        """Refuse further calls and restarts. Deaths from now on count in `remove`."""
+        was_closed = self._closed
         self._closed = True
-        if context.installed() is self._node:
+        if self.has_job and not was_closed:
+            with suppress(RuntimeFault):  # the job has ended
+                self._news_at_close = session.ask("news", since=sys.maxsize)["version"]
+
+    def remove(self, grace_s: float) -> list[str]:
+        """End the workers of a closed crew, and return in sentences which did not end well.
+
+        They are killed after `grace_s` seconds.
+        """
+        # Only once: afterwards the name may be another group's.
+        with self._removing:
+            if self._is_removed or not self.has_job:
+                return []
+            ended = {}
             with suppress(RuntimeFault):  # the job has ended, or the role was never added
-                since = session.ask("news", since=sys.maxsize)["version"]
                 session.ask("remove", role=self.name, grace_s=max(0.01, grace_s))
-                session.ask("removed", role=self.name)
+                session.ask("removed", role=self.name, quiet=True)
                 self._release_port()
-                ended = session.ask("news", since=since)["ended"]
-                return all(
-                    cause != "exit 1"
-                    for peer, cause in ended.items()
-                    if peer.rpartition("-")[0] == self.name
-                )
-        return True
+                ended = session.ask("news", since=self._news_at_close)["ended"]
+            self._is_removed = True
+        # Without any grace, idle workers are killed as well.
+        expected = _CLEAN_ENDS if grace_s else (*_CLEAN_ENDS, "SIGKILL")
+        failed = [
+            f"{peer.rpartition('.')[0]} ({cause})"
+            for peer, cause in ended.items()
+            if peer.rpartition("-")[0] == self.name and cause not in expected
+        ]
+        if not failed:
+            return []
+        return [f"{listed(sorted(failed), 4)} failed or did not end in time at the shutdown"]
 
     def _release_port(self) -> None:
         if self._master[1] and session.ask("status")["nodes"][self.places[0][0]]["state"] == "up":
@@ -332,5 +412,16 @@ class Crew:
     def _refuse_closed(self) -> None:
         if self._closed:
             raise Closed(f"the group {self.name} is shut down")
-        if context.installed() is not self._node:
+        if not self.has_job:
             raise Closed(f"the group {self.name} is shut down, since its job has ended")
+
+
+def _find_changed_variables() -> dict[str, str]:
+    """Return the environment variables that this process has set since it became part of the job."""
+    spec = context.identity()
+    at_start = spec.env if spec else os.environ
+    return {
+        name: value
+        for name, value in os.environ.copy().items()
+        if value != at_start.get(name) and ENV_NAME.fullmatch(name) and name not in _NOT_PASSED_ON
+    }

@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import Any, NamedTuple, Self
 
-from runtime.cluster import session, spreading
+from runtime import program
+from runtime.cluster import ending, session, spreading
 from runtime.cluster.balancing import STRATEGIES, Balancer
 from runtime.cluster.calls import MultiWorkerFuture, Part
 from runtime.cluster.crew import Crew, WorkerBuilder
@@ -96,8 +97,9 @@ class WorkerGroup:
         cluster.get_placement_groups()  # outside of the lock, since it may wait for room
         with session.lock:
             self.name = _free_name(name_prefix or re.split(r"[.:]", builder.entry.target)[-1])
-            tied = cluster._add_group(self, workers_per_node, bundle_indices_list)
-            self._crew = Crew(self.name, cluster, tied, builder, settings, restarts)
+            bundles, tied = cluster._assign(self.name, workers_per_node, bundle_indices_list)
+            self._crew = Crew(self.name, bundles, tied, builder, settings, restarts)
+            ending.register(self, self._crew)
         self._balancer = Balancer(self._crew.caller, strategy)
         self._start(tied, limit)
 
@@ -127,8 +129,8 @@ class WorkerGroup:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: object, *_: object) -> None:
-        self.shutdown(force=kind is not None)
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        ending.shut_down_unasked([self._crew], force=program.is_failure(error))
 
     def run_all_workers_single_data(self, method_name: str, *args: Any, **kwargs: Any) -> Any:
         """The same arguments for all; results by rank. `run_rank_0_only_axes=["tp"]` calls only the first on those axes."""
@@ -244,23 +246,24 @@ class WorkerGroup:
     def shutdown(
         self, cleanup_method: str | None = None, timeout: float | None = 30, force: bool = False
     ) -> bool:
-        """End the workers; those that are busy after `timeout` seconds are killed, with `force` at once. False if
-        `cleanup_method`, which all run first, has failed, or a worker's last checkpoint."""
-        if self not in self.cluster._groups:
+        """Wait `timeout` seconds for the calls that run, then end the workers; `force` kills them at once.
+
+        Returns False if work was cut off, or if `cleanup_method`, which all run first, or a worker's last checkpoint has failed."""
+        if self._crew not in self._crew.bundles.crews:
             return True
         if cleanup_method:
             self._check(cleanup_method)
-        begun, clean = time.monotonic(), True
+        deadline = time.monotonic() + (_NO_LIMIT_S if timeout is None else timeout)
+        is_clean = True
         try:
             if cleanup_method and not force:
                 self.run_all_workers_single_data_async(cleanup_method).result(timeout)
         except RuntimeFault as error:
             log.warning("%s", error)
-            clean = False
-        left = _NO_LIMIT_S if timeout is None else timeout - (time.monotonic() - begun)
-        clean &= self._crew.remove(0 if force else left)
-        self.cluster._remove_group(self)
-        return clean
+            is_clean = False
+        left_s = 0.0 if force else max(0.0, deadline - time.monotonic())
+        problems = ending.shut_down([self._crew], left_s)
+        return is_clean and not problems
 
     def _outcome(self, future: MultiWorkerFuture | Future[Any]) -> Any:
         try:
@@ -305,8 +308,9 @@ class WorkerGroup:
 
 def _free_name(wished: str) -> str:
     """Made into a name that a role may have; numbered from the second on."""
+    ending.sweep()  # a dropped group does not keep its name
     taken = {member["role"] for member in session.ask("members")}
-    taken |= {group.name for cluster in session.clusters for group in cluster._groups}
+    taken |= {crew.name for crew in session.list_crews()}
     base = re.sub(r"[^A-Za-z0-9_.-]|^(?=[^A-Za-z_])|-(?=\d+$)", "_", wished[:50])
     names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
     return next(name for name in names if name not in taken)

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import atexit
-import os
 import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from runtime import handle
+from runtime import handle, program
 from runtime.control.public import blocking
 from runtime.errors import MisuseError
 from runtime.job import OpenJob
@@ -20,7 +18,7 @@ from runtime.plan import by_value
 lock = threading.RLock()
 """Held while the job is started or ended, and while a group gets its name."""
 clusters: list[Any] = []
-"""Those that have bundles, or wait for them."""
+"""The `Bundles` of all clusters that have them, or wait for them."""
 _started: list[handle.Run] = []
 _other_users: set[object] = set()
 _AGENT_S = 10.0
@@ -33,15 +31,17 @@ def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
             raise MisuseError(
                 "the job of this program's clusters has ended: shut them down before making a new one"
             )
-        name = os.path.basename(sys.argv[0]).removesuffix(".py").lstrip("-") or "python"
-        _started[:] = [handle.start(OpenJob(name, {}), hosts, **options)]
-        atexit.unregister(_at_exit)
-        atexit.register(_at_exit, os.getpid())  # later than the job's own, so it runs first
+        _started[:] = [handle.start(OpenJob(program.find_name(), {}), hosts, **options)]
     elif spec.entry.target.endswith(":Host") and spec.entry.target.startswith("runtime."):
         raise MisuseError(
             'a worker of a group or pipeline would start one itself; if its module does that, put it under `if __name__ == "__main__":`'
         )
     by_value.use(program=True)
+
+
+def list_crews() -> list[Any]:
+    """Return the `Crew` of each group that has not ended."""
+    return [crew for bundles in list(clusters) for crew in bundles.crews]
 
 
 def end_if_unused(error: BaseException | None = None) -> None:
@@ -58,17 +58,14 @@ def used(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Itera
         _other_users.add(user := object())
     try:
         yield
+    except Exception as error:
+        if not threading.main_thread().is_alive():  # the program has ended without waiting
+            program.fail_at_exit(str(error))
+        raise
     finally:
         with lock:
             _other_users.remove(user)
             end_if_unused(sys.exception())
-
-
-def _at_exit(pid: int) -> None:
-    """A program that ends well has finished its job."""
-    for run in _started if pid == os.getpid() and not hasattr(sys, "last_value") else ():
-        assert run._launch is not None
-        run._launch.stop(0)
 
 
 def ask(op: str, *, timeout: float | None = None, **values: Any) -> Any:

@@ -3,31 +3,27 @@
 from __future__ import annotations
 
 import logging
-import secrets
+import sys
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from dataclasses import replace
 from itertools import accumulate
 from numbers import Real
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
-from runtime.cluster import session
-from runtime.control.reservations import Assign, Release, Reserve, Vacate
-from runtime.control.roster import ReservedNode, TiedBundles
-from runtime.errors import Closed, MisuseError, RuntimeFault
-from runtime.given import whole
+from runtime import program
+from runtime.cluster import ending, session
+from runtime.cluster.bundles import Bundles, PlacementGroup
+from runtime.control.reservations import Assign, Reserve
+from runtime.control.roster import TiedBundles
+from runtime.errors import Closed, MisuseError, ResourceInsufficientError, RuntimeFault
+from runtime.given import seconds, whole
 from runtime.plan.hosts import parse_hosts
 
 log = logging.getLogger(__name__)
 
-
-class PlacementGroup(NamedTuple):
-    """One node of a cluster. `gpu_ids`: of its bundles, as `CUDA_VISIBLE_DEVICES` names them; none on CPUs."""
-
-    host: str
-    bundle_count: int
-    gpu_ids: tuple[str, ...]
-    node_rank: int
+_LOST_WORK = RuntimeFault("work was cut off")
+"""What a job is ended with, so that it is not listed as finished."""
 
 
 class VirtualCluster:
@@ -76,12 +72,9 @@ class VirtualCluster:
         self._timeout = _check_timeout(timeout, wait)
 
         self._reserving = threading.Lock()
-        self._key = ""
-        """Names the reservation in the master, from the moment that it is asked for."""
-        self._placed: list[PlacementGroup] = []
-        self._nodes: list[dict[str, Any]] = []
-        """The job's nodes, as the master's status has them."""
-        self._groups: list[Any] = []
+        self._bundles: Bundles | None = None
+        """Set from the moment that they are asked for until the cluster is shut down."""
+        ending.watch(self)
 
     def world_size(self) -> int:
         """Return the number of bundles."""
@@ -94,49 +87,58 @@ class VirtualCluster:
     def get_placement_groups(self) -> list[PlacementGroup]:
         """Reserve the bundles unless that is done, and return each node's `host`, `bundle_count` and `gpu_ids`. Raises
         `ResourceInsufficientError`."""
-        with self._reserving:
-            if not self._placed:
-                key = secrets.token_hex(8)
-                try:
-                    self._reserve(key)
-                except BaseException:
-                    # The master may have granted it just as the wait was given up, or just after
-                    # another thread has shut the cluster down.
-                    _send(Release(key))
-                    self._release(None)
-                    raise
-            return list(self._placed)
+        return list(self._get_bundles().placed)
 
     def get_master_address_and_port(self, node: int = 0) -> tuple[str, int]:
         """A new port each time. A host's last 256 stay reserved; a server can listen there with `SO_REUSEADDR`, as torch's does."""
-        number = self.get_placement_groups()[node].node_rank
-        host = self._nodes[number]
-        port = session.ask_agent(session.agent_of(host), "reserve", *self._ports)
-        return host["ip"] or "127.0.0.1", port
+        return self._get_bundles().reserve_port(node)
 
     def shutdown(self) -> bool:
-        """End its groups and give its bundles back. The program's last cluster ends the job."""
-        return self._end(None)
+        """End its groups as their `shutdown()` does, and give its bundles back. The program's last cluster ends the job."""
+        bundles = self._bundles
+        if bundles is None:
+            return True
+        problems = ending.shut_down(list(bundles.crews), ending.TIMEOUT_S)
+        # In a `finally` block, the exception that is on its way out decides how the job is listed.
+        self._release(bundles, _LOST_WORK if problems else sys.exception())
+        return not problems
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._end(error)
+        bundles = self._bundles
+        if bundles is None:
+            return
+        has_failed = program.is_failure(error)
+        is_finished = ending.shut_down_unasked(list(bundles.crews), force=has_failed)
+        self._release(bundles, error if has_failed or is_finished else _LOST_WORK)
 
-    def _end(self, error: BaseException | None) -> bool:
-        ended = [group.shutdown(force=error is not None) for group in list(self._groups)]
-        self._release(error)
-        return all(ended)
+    def _get_bundles(self) -> Bundles:
+        """Return the bundles, and reserve them first unless that is done."""
+        with self._reserving:
+            if self._bundles is not None:
+                return self._bundles
+            bundles = Bundles(self, self.gpus_per_bundle, self._ports)
+            try:
+                self._reserve(bundles)
+            except BaseException:
+                # The master may have granted them just as the wait was given up, or just after
+                # another thread has shut the cluster down.
+                self._release(bundles, None)
+                raise
+            return bundles
 
-    def _reserve(self, key: str) -> None:
+    def _reserve(self, bundles: Bundles) -> None:
         with session.lock:
+            ending.sweep()
             session.join(self._hosts, self._options)
-            session.clusters.append(self)
-            self._key = key
+            ending.end_with_program()
+            session.clusters.append(bundles)
+            self._bundles = bundles
         hosts = parse_hosts(self._hosts, "hosts") if self._hosts else []
         wish = Reserve(
-            key=key,
+            key=bundles.key,
             name=self.name,
             bundle_counts=self._counts,
             gpus_per_bundle=self.gpus_per_bundle,
@@ -144,63 +146,44 @@ class VirtualCluster:
             gpu_ids=self._gpu_ids,
             hosts=[host.name for host in hosts],
             apart=self.communication_backend == "nccl",
-            wait=self._wait,
+            wait=False,
         )
-        # The session's lock is not held here: another thread must be able to make room.
-        answer = session.ask(**wish.to_message(), timeout=self._timeout)
-        reserved = [ReservedNode(**one) for one in answer]
-        self._nodes = session.ask("status")["nodes"]
-        with session.lock:
-            if self._key != key:
-                raise Closed(f"{self.name} was shut down while it was being reserved")
-            self._placed = [self._to_placement_group(one) for one in reserved]
+        try:
+            ending.with_room(lambda: bundles.reserve(wish, None), bundles)
+        except ResourceInsufficientError:
+            if not self._wait:
+                raise
+        if not bundles.placed:
+            bundles.reserve(replace(wish, wait=True), self._timeout)
         expects_gpus = self._gpu_ids or self.communication_backend == "nccl"
-        if expects_gpus and not reserved[0].devices:
+        if expects_gpus and not bundles.placed[0].gpu_ids:
             log.warning("%s has no GPUs: its workers use the CPU, and gloo", self.name)
 
-    def _to_placement_group(self, reserved: ReservedNode) -> PlacementGroup:
-        host = self._nodes[reserved.node]["name"]
-        return PlacementGroup(host, reserved.bundle_count, tuple(reserved.devices), reserved.node)
-
-    def _release(self, error: BaseException | None) -> None:
+    def _release(self, bundles: Bundles, error: BaseException | None) -> None:
         with session.lock:
-            if not self._key:
-                return
-            _send(Release(self._key))
-            self._key = ""
-            self._placed = []
-            session.clusters.remove(self)
-            session.end_if_unused(error)
+            bundles.release()
+            if self._bundles is bundles:
+                self._bundles = None
+                ending.sweep()  # a dropped cluster does not keep the job
+                session.end_if_unused(error)
 
-    def _add_group(
-        self, group: Any, per_node: int | Sequence[int] | None, tied: Sequence[TiedBundles] | None
-    ) -> list[TiedBundles]:
-        """Have the master give a group its bundles."""
+    def _assign(
+        self, name: str, per_node: int | Sequence[int] | None, tied: Sequence[TiedBundles] | None
+    ) -> tuple[Bundles, list[TiedBundles]]:
+        """Have the master give a group its bundles. Return all of the cluster, and the group's."""
+        bundles = self._bundles
+        if bundles is None:
+            raise Closed(f"the cluster of {name} is shut down")
         sizes = [count for count in self._counts if count]
         if tied is not None:
             entry = Assign(
-                self._key, group.name, self._max_groups, tied=_check_tied(tied, sizes, per_node)
+                bundles.key, name, self._max_groups, tied=_check_tied(tied, sizes, per_node)
             )
         else:
             counts = _check_workers_per_node(per_node, sizes)
-            entry = Assign(self._key, group.name, self._max_groups, counts=counts)
-        assigned = session.ask(**entry.to_message())
-        self._groups.append(group)
-        return [(node, list(bundles)) for node, bundles in assigned]
-
-    def _remove_group(self, group: Any) -> None:
-        """Give a group's bundles back."""
-        with session.lock:
-            if group not in self._groups:
-                return
-            self._groups.remove(group)
-            _send(Vacate(self._key, group.name))
-
-
-def _send(entry: Release | Vacate) -> None:
-    """Give something back to the master, unless the job has ended."""
-    with suppress(RuntimeFault):
-        session.ask(**entry.to_message())
+            entry = Assign(bundles.key, name, self._max_groups, counts=counts)
+        assigned = ending.with_room(lambda: session.ask(**entry.to_message()), bundles)
+        return bundles, [(node, list(numbers)) for node, numbers in assigned]
 
 
 def _check_counts(counts: Sequence[int]) -> list[int]:
@@ -230,11 +213,9 @@ def _check_share(share: float) -> float:
 
 
 def _check_timeout(timeout: float | None, wait: bool) -> float | None:
-    if timeout is None:
-        return None
-    if not wait or not _is_number(timeout) or not timeout > 0:
-        raise MisuseError(f"timeout={timeout!r}: write seconds above 0, together with wait=True")
-    return float(timeout)
+    if timeout is not None and not wait:
+        raise MisuseError(f"timeout={timeout!r}: give it together with wait=True")
+    return seconds("timeout", timeout, above_0=True)
 
 
 def _check_ports(ports: tuple[int, int] | None) -> tuple[int, int]:

@@ -11,7 +11,7 @@ import time
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from runtime.job import ActorInfo
-from runtime.peer import context, gather
+from runtime.peer import context, gather, holds
 from runtime.peer.endpoint import PING, Endpoint
 from runtime.peer.feed import Feed, Source, Stream
 from runtime.peer.future import Future
@@ -32,6 +32,8 @@ class RoleActor:
         self.info = info
         self._endpoint = endpoint
         self._options = options
+        self._owner = holds.find_owner(info.role)
+        """The worker group that this keeps alive, if the role is one."""
 
     @property
     def name(self) -> str:
@@ -69,8 +71,9 @@ class RoleActor:
 
     def cast(self, method: Method, /, *args: Any, **kwargs: Any) -> None:
         """Call `method` one way: nobody hears whether it arrived or what came of it. Waits while the
-        member is behind with what it was sent; on the peer loop that is `Full`."""
+        member is behind with what it was sent; in an async handler that is `Full`."""
         name, parcel, options = self._request(method, args, kwargs)
+        self._endpoint.check_room_for_cast((self.name,), name, parcel)
         caller = self._endpoint.caller
         self._endpoint.mailbox.run(caller.cast, self.name, name, parcel, options.within)
 
@@ -99,6 +102,7 @@ class RoleActor:
 
     def __reduce__(self) -> Any:
         """Where it arrives, it is called from there."""
+        holds.pin(self.info.role)
         return RoleActor._here, (self.info, self._options)
 
     @classmethod

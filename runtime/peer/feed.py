@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout, WireError
-from runtime.peer import gather
+from runtime.peer import gather, holds
 from runtime.peer.endpoint import Endpoint
 from runtime.peer.future import Future, end_left_over
 from runtime.peer.outgoing import Outgoing, size_of
@@ -187,6 +187,7 @@ class Source:
     ) -> None:
         self._feed = feed
         self._place = place
+        self.role = ""
         self._wrap = wrap
         self._errors_too = errors_too
         self._caller = feed.endpoint.caller
@@ -201,6 +202,7 @@ class Source:
 
     def open(self, target: str, request: gather.Request) -> None:
         """Make the call. From any thread."""
+        self.role = target.rpartition("-")[0]
         self._feed.endpoint.mailbox.run(self._open, target, request)
 
     def _open(self, target: str, request: gather.Request) -> None:
@@ -316,6 +318,8 @@ class Stream(Generic[T]):
 
     def __init__(self, feed: Feed[T]) -> None:
         self._feed = feed
+        self._owners = [holds.find_owner(source.role) for source in feed.sources]
+        """The worker groups that this keeps alive."""
 
     def __iter__(self) -> Iterator[T]:
         return self

@@ -167,7 +167,7 @@ def test_clusters_and_roles_share_gpus_by_fractions_and_wait_for_room(run):
     found = []
     waiting = threading.Thread(target=lambda: found.extend(gpus(WorkerGroup(patient, Worker))))
     waiting.start()
-    while not patient._key:
+    while not patient._bundles:
         time.sleep(0.01)
     halves.shutdown()
     waiting.join()

@@ -97,7 +97,8 @@ def test_gpus_and_ports(run, how):
     with VirtualCluster([2], gpu_ids=[3, 0], name="first") as one, VirtualCluster([1, 1], max_colocated_worker_groups=2) as two:
         a, b = WorkerGroup(one, W, workers_per_node=1), WorkerGroup(one, W, name_prefix="b")
         assert env(a) + env(b) == ["7", "4"]
-        assert env(WorkerGroup(two, W)) == env(WorkerGroup(two, W)) == ["5", "6"]
+        colocated = [WorkerGroup(two, W), WorkerGroup(two, W)]
+        assert env(colocated[0]) == env(colocated[1]) == ["5", "6"]
         for cluster, words in [(one, "W, b has"), (two, "is 2"), (VirtualCluster([1]), "first holds 2")]:
             raises(ResourceInsufficientError, WorkerGroup, cluster, W).match(words)
         a.shutdown(), b.shutdown()
@@ -106,7 +107,8 @@ def test_gpus_and_ports(run, how):
         address = one.get_master_address_and_port()
         raises(OSError, socket.socket().bind, address)
         assert socket.create_server(address) and address != one.get_master_address_and_port()
-    assert env(WorkerGroup(VirtualCluster([1]), W)) == ["4"]
+    first = WorkerGroup(VirtualCluster([1]), W)
+    assert env(first) == ["4"]
     assert [node.gpu_ids for node in VirtualCluster([1, 2], gpu_ids=[[2], [3, 1]]).get_placement_groups()] == [("6",), ("7", "5")]
     """,
         f"CUDA_VISIBLE_DEVICES=4,5,6,7 {how}",

@@ -1,0 +1,219 @@
+"""Ends worker groups: when they are shut down, when nobody can reach them, and with the program."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import logging
+import os
+import time
+import weakref
+from _thread import start_new_thread
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from runtime import program
+from runtime.cluster import session
+from runtime.cluster.bundles import Bundles
+from runtime.cluster.crew import Crew
+from runtime.control.messages import listed
+from runtime.control.public import blocking
+from runtime.errors import Closed, ResourceInsufficientError
+from runtime.peer import holds, unfinished
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+TIMEOUT_S = 30.0
+"""How long running calls are waited for, unless the user has given a timeout."""
+_EXIT_S = 5.0
+"""What workers have for their exit when the calls have used up the timeout."""
+_LOOK_S = 0.2
+
+
+def shut_down(crews: Sequence[Crew], timeout_s: float) -> list[str]:
+    """Wait for the crews' calls, end their workers, and give their bundles back.
+
+    Returns what was cut off or has failed, in sentences. A timeout of 0 kills the workers at once.
+    """
+    # Another thread may have ended some, whose names may be taken again.
+    crews = [crew for crew in crews if crew in crew.bundles.crews]
+    deadline = time.monotonic() + timeout_s
+    for crew in crews:
+        crew.close()
+    # All calls come first, since one group may need another to finish its own.
+    problems = _finish_calls([crew for crew in crews if crew.has_job], timeout_s)
+    for crew in crews:
+        grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_S))
+        problems += crew.remove(grace_s)
+        crew.bundles.vacate(crew)
+    if timeout_s:  # whoever kills workers knows that their work ends
+        for problem in problems:
+            log.warning("%s", problem)
+    return problems
+
+
+def shut_down_unasked(crews: Sequence[Crew], *, force: bool = False) -> bool:
+    """Shut crews down where nobody gets a result, so that lost work fails the program instead.
+
+    Returns whether all was finished. `force` is for a program that has failed already.
+    """
+    # Ranks that wait for one that has raised never finish, and the program has had that error.
+    expects_loss = force or any(crew.is_stranded for crew in crews)
+    problems = shut_down(crews, 0 if force else TIMEOUT_S)
+    if not expects_loss:
+        for problem in problems:
+            program.fail_at_exit(problem)
+    return not problems
+
+
+def _finish_calls(crews: Sequence[Crew], timeout_s: float) -> list[str]:
+    if not crews:
+        return []
+    roles = {crew.name for crew in crews}
+    when = f"after {timeout_s:.3g} s" if timeout_s else "by force"
+    cause = f"the call was cut off, since its group was shut down {when}"
+    endpoint = crews[0].endpoint
+    try:
+        late = blocking(
+            lambda _: unfinished.finish_calls(endpoint, roles, timeout_s, cause),
+            "asyncio.to_thread",
+        )
+    except Closed:
+        return [f"the job has ended while {listed(sorted(roles))} was being shut down"]
+    if not late:
+        return []
+    calls = listed(sorted({repr(call) for call in late}), 4)
+    return [
+        f"the shutdown has cut off {calls} {when}: wait for a call's result first, or cancel "
+        "a call that never ends"
+    ]
+
+
+# -- what nobody can reach ---------------------------------------------------------------------
+
+
+def register(group: object, crew: Crew) -> None:
+    """Tie a crew to its cluster, and its life to the user's group."""
+    crew.group = weakref.ref(group)
+    crew.bundles.crews.append(crew)
+    holds.register(crew.name, group)
+    watch(group)
+
+
+def watch(handle: object) -> None:
+    """Have what belongs to a cluster or a group ended when that object is collected."""
+    finalizer = weakref.finalize(handle, _on_collected, os.getpid())
+    finalizer.atexit = False
+
+
+def sweep() -> bool:
+    """End the dropped groups that are idle, and release the dropped clusters that are empty.
+
+    Returns whether a dropped group is left that is still at work.
+    """
+    is_any_busy = False
+    with session.lock:
+        for bundles in list(session.clusters):
+            for crew in list(bundles.crews):
+                if crew.is_dropped and not _end_if_idle(crew):
+                    is_any_busy = True
+            if bundles.is_dropped and not bundles.crews:
+                bundles.release()
+    return is_any_busy
+
+
+def with_room(take: Callable[[], T], bundles: Bundles) -> T:
+    """Call `take`, which asks for GPUs. If it is refused, end what is out of use, and try again."""
+    sweep()
+    with suppress(ResourceInsufficientError):
+        return take()
+    gc.collect()  # a dropped group may be part of a cycle
+    sweep()
+    with suppress(ResourceInsufficientError):
+        return take()
+    _drop_replaced_group(bundles)
+    sweep()
+    try:
+        return take()
+    except ResourceInsufficientError as error:
+        if names := [crew.name for crew in session.list_crews()]:
+            error.add_note(
+                f"This program still uses {listed(names)}. To free a group's bundles, call its "
+                "shutdown(), or delete all that refers to it."
+            )
+        raise
+
+
+def _drop_replaced_group(bundles: Bundles) -> None:
+    """In `group = WorkerGroup(...)`, let go of the variable's old group before the assignment does.
+
+    Without this, a notebook's cell that runs again would find its GPUs taken by its last run.
+    """
+    variable = program.find_assigned_variable()
+    if variable is None:
+        return
+    namespace, name = variable
+    crew = _find_crew(namespace.get(name))
+    if crew is None or crew.is_busy() or crew.owns_queues():
+        return
+    makes_room = crew.bundles is bundles or crew.bundles.crews == [crew]
+    if not makes_room:
+        return
+    old_group = weakref.ref(namespace.pop(name))
+    gc.collect()
+    still_used = old_group()
+    if still_used is not None:
+        namespace[name] = still_used
+
+
+def _find_crew(group: object) -> Crew | None:
+    crews: list[Crew] = session.list_crews()
+    for crew in crews:
+        if group is not None and crew.group is not None and crew.group() is group:
+            return crew
+    return None
+
+
+def _end_if_idle(crew: Crew) -> bool:
+    """Return False if the crew has to be looked at again."""
+    if crew.is_busy():
+        return False
+    if crew.owns_queues():  # they are reached by name
+        return True
+    if not crew.was_called:  # it may have been meant to work in the background
+        log.warning("the group %s is ended, since nothing refers to it any more", crew.name)
+    shut_down_unasked([crew], force=crew.is_stranded)
+    return True
+
+
+def _on_collected(pid: int) -> None:
+    # The collector may have interrupted any thread, inside of any lock. So this neither waits nor
+    # uses `threading.Thread`, whose start takes locks.
+    if os.getpid() == pid and session.clusters:
+        with suppress(RuntimeError):  # the interpreter exits, and ends all groups anyway
+            start_new_thread(_sweep_until_done, ())
+
+
+def _sweep_until_done() -> None:
+    while sweep():
+        time.sleep(_LOOK_S)
+
+
+# -- the program's end -------------------------------------------------------------------------
+
+
+def end_with_program() -> None:
+    """Have all groups shut down when the program ends, before its job is."""
+    program.watch_exit()
+    atexit.unregister(_at_exit)
+    atexit.register(_at_exit, os.getpid())  # the last to be registered runs first
+
+
+def _at_exit(pid: int) -> None:
+    # The workers of a program that has failed are stopped with its job, and not waited for.
+    if os.getpid() == pid and not program.find_exit_code():
+        with session.lock:
+            shut_down_unasked(session.list_crews())

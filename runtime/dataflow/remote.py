@@ -12,7 +12,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from runtime import alarms
 from runtime.cluster import session
 from runtime.dataflow.contexts import Wiring
 from runtime.dataflow.factory import TaskFactory, make_task
@@ -36,7 +35,6 @@ class Host:
 
     def __init__(self) -> None:
         by_value.use()
-        alarms.warn_off_main_thread()
         me, (wiring, factory) = current_worker().actor_info, current_worker().job_info.user_config
         self._task = make_task(factory, wiring, me.rank, me.restart_count)
 

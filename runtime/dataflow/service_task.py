@@ -18,8 +18,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from runtime import gpu
-from runtime.blocking import Aside
+from runtime import gpu, waiting
 from runtime.dataflow.contexts import ServiceContext
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
@@ -27,6 +26,7 @@ from runtime.dataflow.service_calls import NoService, Request, settle
 from runtime.dataflow.tasks import Task
 from runtime.errors import NotExposedError, nearest
 from runtime.peer.threads import ThreadRunner
+from runtime.peer.user_loop import UserLoop
 
 OPEN = "open"
 DRAIN = "drain"
@@ -49,7 +49,7 @@ class BaseServiceTask(Task):
         self._is_serving = threading.Event()
         self._is_closed = False
 
-        self._loop = Aside(asyncio.Event().wait(), ctx.name)
+        self._loop = UserLoop()
         self._ready = asyncio.Event()
         self._turns = asyncio.Semaphore(self._node.concurrency)
         self._turn_began_at: dict[str, float] = {}
@@ -68,7 +68,7 @@ class BaseServiceTask(Task):
                 "register it before the services that call it in their close()"
             )
         self._is_wanted.set()  # An earlier service may need this one to open itself.
-        return self._loop.submit(self._call(method, arguments))
+        return waiting.submit(self._call(method, arguments), self._loop)
 
     def measure_wait(self, call_id: str) -> float:
         """Return the seconds since the call got its turn or, before that, since the last answer."""
@@ -87,13 +87,14 @@ class BaseServiceTask(Task):
         self._is_wanted.wait()
         if self.ctx.aborted.is_set():
             raise Aborted
-        super()._open()
+        with self._loop.adopt_thread():  # The constructor and `open` may start tasks.
+            super()._open()
 
     def _work(self) -> None:
         is_main_thread = threading.current_thread() is threading.main_thread()
         self._uses_main_thread = is_main_thread and self._node.concurrency == 1
         self._move_loop_to_gpu()
-        self._loop.call(self._ready.set)
+        self._loop.post(self._ready.set)
         self._is_serving.set()
 
         while (work := self._main_work.get()) is not None:
@@ -125,22 +126,24 @@ class BaseServiceTask(Task):
         result = super()._hook(name)
         if inspect.iscoroutine(result):
             self._move_loop_to_gpu()
-            self._loop.submit(_without_exit(result)).result()
+            waiting.run(_without_exit(result), self._loop)
 
     def _move_loop_to_gpu(self) -> None:
         """Put the service's loop on the GPU that its constructor has left this thread on."""
-        self._loop.call(gpu.bind_to_current(lambda: None))
+        select_gpu: Callable[[], None] = gpu.bind_to_current(lambda: None)
+        self._loop.post(select_gpu)
 
     def _close(self) -> None:
         try:
-            super()._close()
+            with self._loop.adopt_thread():
+                super()._close()
         finally:
             self._is_closed = True
 
     def _release(self) -> None:
         super()._release()
         self._threads.stop()
-        self._loop.cancel()
+        self._loop.shut_down()
 
     # -- its calls ----------------------------------------------------------------------------
 
@@ -188,12 +191,18 @@ class BaseServiceTask(Task):
 
     def _begin_on_thread(self, work: Callable[[], Any]) -> Future[Any]:
         future = Future[Any]()
+        if self._node.concurrency == 1:  # The loop can adopt only one thread at a time.
+            work = partial(self._run_adopted, work)
         if self._uses_main_thread and not self._is_main_thread_busy():
             self._main_call = future
             self._main_work.put(partial(settle, future, partial(self._run_on_main_thread, work)))
         else:
             self._threads.submit(gpu.bind_to_current(partial(settle, future, work)))
         return future
+
+    def _run_adopted(self, work: Callable[[], Any]) -> Any:
+        with self._loop.adopt_thread():
+            return work()
 
     def _is_main_thread_busy(self) -> bool:
         return self._main_call is not None and not self._main_call.done()

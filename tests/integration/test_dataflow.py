@@ -297,6 +297,42 @@ def own_parts_and_services_that_call_later_ones(kind):
     assert len(list(Path().glob("queue *"))) == (1 if env.platform == "local" else 3)
 
 
+def the_tasks_of_a_service_run(kind):
+    import asyncio
+
+    class Engine:
+        def __init__(self):
+            self.server = asyncio.create_task(self.serve())
+            self.requests = asyncio.Queue()
+            self.factor = asyncio.run(asyncio.sleep(0, 2))
+            self.resumed = asyncio.Event()
+
+        async def serve(self):
+            await self.resumed.wait()
+            while True:
+                n, answer = await self.requests.get()
+                answer.set_result(self.factor * n)
+
+        def resume(self):
+            self.resumed.set()
+
+        async def process(self, n):
+            answer = asyncio.get_running_loop().create_future()
+            self.requests.put_nowait((n, answer))
+            return await answer
+
+    class Asks:
+        def execute(self, n):
+            self.ctx.call_service("engine", method="resume", timeout=60)
+            return self.ctx.call_service("engine", n, timeout=60)
+
+    env = kind()
+    env.register_service("engine", Engine)
+    items = env.from_collection([1, 2]).map(Asks).collect()
+    env.submit()
+    assert items == [2, 4]
+
+
 def a_plain_service_has_the_main_thread(kind):
     import signal
 
@@ -387,6 +423,7 @@ CASES = [
     whatever_raises_ends_an_endless_pipeline,
     queues_push_back_and_stop_loses_nothing,
     a_stuck_replica_holds_up_no_other,
+    the_tasks_of_a_service_run,
     own_parts_and_services_that_call_later_ones,
 ]
 

@@ -12,26 +12,30 @@ import itertools
 import logging
 import signal
 import threading
+from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 logger = logging.getLogger(__name__)
 
 _set_handler = _signal.signal
-_failures = itertools.count(1)
 
 
 def warn_off_main_thread() -> None:
-    """From now on, warn when a thread of this process fails to set a handler for SIGALRM."""
+    """From now on, warn when a thread of this process fails to set a handler for SIGALRM.
+
+    Each call counts the failures anew, so that each run of a pipeline has its warning.
+    """
     # `signal.signal` looks this name up at each call, so `from signal import signal` is seen, too.
-    _signal.signal = _set_handler_or_warn
+    _signal.signal = partial(_set_handler_or_warn, itertools.count(1))
 
 
-def _set_handler_or_warn(number: int, handler: Any, /) -> Any:
+def _set_handler_or_warn(failures: Iterator[int], number: int, handler: Any, /) -> Any:
     try:
         return _set_handler(number, handler)
     except ValueError:
         if number == signal.SIGALRM:
-            _warn(next(_failures))
+            _warn(next(failures))
         raise
 
 

@@ -1,6 +1,5 @@
 """The warning for `signal.alarm` off the main thread."""
 
-import itertools
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from signal import signal as set_handler
@@ -11,8 +10,7 @@ from runtime import alarms
 
 
 @pytest.fixture(autouse=True)
-def _watched(monkeypatch):
-    monkeypatch.setattr(alarms, "_failures", itertools.count(1))
+def _watched():
     alarms.warn_off_main_thread()
 
 

@@ -1,7 +1,6 @@
 """`self.ctx`: what an operator knows of its place, the items that it sends, and its services."""
 
 import asyncio
-import itertools
 import signal
 import sys
 import threading
@@ -9,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from runtime import DataflowError, MisuseError, Packet, Timeout, alarms
+from runtime import DataflowError, MisuseError, Packet, Timeout
 from runtime.errors import NotExposedError
 from tests.unit.dataflow.support import PATIENCE_S
 
@@ -185,12 +184,11 @@ def test_asynchronous_calls_to_a_service_that_hangs_time_out(env):
     run_in_operator(env, work)
 
 
-def test_a_grader_that_swallows_the_error_of_signal_alarm_is_warned_of(env, caplog, monkeypatch):
+def test_a_grader_that_swallows_the_error_of_signal_alarm_is_warned_of(env, caplog):
     def grade(ctx):
         with suppress(Exception):
             signal.signal(signal.SIGALRM, signal.SIG_IGN)
 
-    monkeypatch.setattr(alarms, "_failures", itertools.count(1))
     run_in_operator(env, grade)
     assert "signal.alarm cannot be used on the thread 'caller-0'" in caplog.text
 

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from concurrent import futures
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
+from runtime import waiting
 from runtime.aio import first_done
+from runtime.cluster import lockstep
+from runtime.cluster.guard import TICKET
+from runtime.cluster.lockstep import Lockstep, Step
 from runtime.errors import Failure, PeerLostError, RemoteError, Timeout, WorkerFailureError
 from runtime.job import actor_name
 from runtime.peer import context, gather
 from runtime.peer.future import Future
-from runtime.peer.outgoing import DEFAULT, Outgoing
+from runtime.peer.outgoing import DEFAULT, CallOptions, Outgoing
 
-_LAST_LINES_S, _AFTER_DEATH_S, _AFTER_ERROR_S = 0.3, 0.5, 5.0
+_LAST_LINES_S = 0.3
+_AFTER_DEATH_S = 0.5
 _SHOWN = 4
 _STEPS_OF_THE_START = {
     "group.load": "loading the class",
@@ -34,32 +39,90 @@ class Part(NamedTuple):
     kwargs: Mapping[str, Any]
 
 
+class _Call(NamedTuple):
+    """The call of one rank. `step` is None for the runtime's own methods."""
+
+    rank: int
+    step: Step | None
+    future: Future[Any]
+    outgoing: list[Outgoing]
+
+
 class Caller:
     """Calls the ranks of one role; `agents` are theirs. `open`: by rank, when each unanswered call was sent. `lost`: the
     ranks that a call has found dead."""
 
     def __init__(self, role: str, agents: Sequence[context.PeerAddress]) -> None:
-        self._role, self._agents, self._endpoint = role, agents, context.current().endpoint
+        self._role = role
+        self._agents = agents
+        self._endpoint = context.current().endpoint
+        self._names = [actor_name(role, rank) for rank in range(len(agents))]
         self.open: list[dict[Future[Any], float]] = [{} for _ in agents]
         self.lost: set[int] = set()
+        self.lockstep = Lockstep(role, self._endpoint, self.open)
 
-    def send(self, method: str, parts: Sequence[Part]) -> list[tuple[int, Future[Any]]]:
-        """Nothing leaves unless all can be serialized."""
-        endpoint, requests, sent, starts = self._endpoint, [], [], []
-        for ranks, args, kwargs in parts:
-            names = tuple(actor_name(self._role, rank) for rank in ranks)
-            request = gather.request(endpoint, names, method, tuple(args), dict(kwargs), DEFAULT)
-            requests += [(rank, name, request) for rank, name in zip(ranks, names, strict=True)]
-        for rank, name, request in requests:
-            calls: list[Outgoing] = []
-            future = gather.future_of(endpoint, method, name, calls)
-            self.open[rank][future] = time.monotonic()
-            future.add_done_callback(partial(self._forget, rank))
-            sent.append((rank, future))
-            waiter = partial(self._answered, method, rank, future)
-            starts.append(partial(gather.start, endpoint, name, request, waiter, calls))
-        endpoint.mailbox.run(_run_all, starts)
+    def send(
+        self, method: str, parts: Sequence[Part], options: CallOptions = DEFAULT
+    ) -> list[tuple[int, Future[Any]]]:
+        """Call the ranks of `parts`. Nothing leaves unless all can be serialized."""
+        steps = self._divide_into_steps(method, parts)
+        tickets = {step: self.lockstep.write_ticket(step) for step in set(steps) if step}
+        calls = []
+        for part, step in zip(parts, steps, strict=True):
+            kwargs = dict(part.kwargs)
+            if step is not None:
+                kwargs[TICKET] = tickets[step]
+            names = [self._names[rank] for rank in part.ranks]
+            args = tuple(part.args)
+            request = gather.request(self._endpoint, names, method, args, kwargs, options)
+            calls += [(self._prepare_call(method, rank, step), request) for rank in part.ranks]
+
+        sent = [(call.rank, call.future) for call, _ in calls]
+        try:
+            now = time.monotonic()
+            for rank, future in sent:
+                self.open[rank][future] = now
+            self._endpoint.mailbox.run(self._start, calls)
+        except BaseException:  # After a signal nobody has the futures, though they may be sent.
+            waiting.cancel_all([future for _, future in sent])
+            raise
+        for step in tickets:
+            self.lockstep.note_sent(step)
         return sent
+
+    def _divide_into_steps(self, method: str, parts: Sequence[Part]) -> list[Step | None]:
+        """Return the step of each part. A rank that gets several parts has each in another step."""
+        if len(parts) == 1:
+            return [self.lockstep.begin(method, parts[0].ranks)]
+        ranks_by_turn: dict[int, list[int]] = {}
+        turns = []
+        next_turn = Counter[int]()
+        for part in parts:
+            turn = max((next_turn[rank] for rank in part.ranks), default=0)
+            for rank in part.ranks:
+                next_turn[rank] = turn + 1
+            ranks_by_turn.setdefault(turn, []).extend(part.ranks)
+            turns.append(turn)
+        steps = {turn: self.lockstep.begin(method, ranks) for turn, ranks in ranks_by_turn.items()}
+        return [steps[turn] for turn in turns]
+
+    def _prepare_call(self, method: str, rank: int, step: Step | None) -> _Call:
+        caller = self._endpoint.caller
+        outgoing: list[Outgoing] = []
+        describe = partial(gather.waits_for, caller, method, self._names[rank], outgoing)
+        abandon = caller.abandon_all if step is None else partial(self.lockstep.cancel, step, rank)
+        future: Future[Any] = Future(self._endpoint.mailbox, outgoing, describe, abandon)
+        future.add_done_callback(partial(self._forget, rank))
+        return _Call(rank, step, future, outgoing)
+
+    def _start(self, calls: list[tuple[_Call, gather.Request]]) -> None:
+        """On the loop: make the calls, all in one turn of it."""
+        for call, request in calls:
+            if call.step is not None and self.lockstep.fault:
+                call.future.settle(error=self.lockstep.build_refusal())
+                continue
+            waiter = partial(self._answered, request.method, call)
+            gather.start(self._endpoint, self._names[call.rank], request, waiter, call.outgoing)
 
     def joined(self, method: str, some: list[Future[Any]]) -> Future[Any]:
         """The first one's result when all have answered, or the first error."""
@@ -67,8 +130,7 @@ class Caller:
 
         def one_done(future: Future[Any]) -> None:
             if whole.cancelled() or future.cancelled():
-                for other in (whole, *some):
-                    other.cancel()
+                waiting.cancel_all([whole, *some])
             elif future is not whole and (error := future.exception()):
                 whole.settle(error=error)
             elif all(other.done() for other in some) and not whole.done():
@@ -85,8 +147,7 @@ class Caller:
     def _answered(
         self,
         method: str,
-        rank: int,
-        future: Future[Any],
+        call: _Call,
         _: object,
         value: Any,
         error: Exception | None,
@@ -101,24 +162,26 @@ class Caller:
             lines = () if asked.cancelled() or asked.exception() else asked.result()
             fail(getattr(error, "cause", "") or str(error), lines)
 
+        rank, step, future, _ = call
         agent = self._agents[rank]
         self._forget(rank, future)  # before anybody sees the answer
+        if step is not None:
+            self.lockstep.note_answer(step, rank, None if error is None else _describe(error))
         if error is None:
             future.settle(value)
-        elif isinstance(error, RemoteError):
-            fail(f"{error.type_name}: {error.message}")
         elif is_death(error) and self._endpoint.running:
             self.lost.add(rank)
-            name = actor_name(self._role, rank)
+            name = self._names[rank]
             asked = self._endpoint.call(agent, "agent.last_lines", (name,), timeout=_LAST_LINES_S)
             asked.add_done_callback(fail_with_lines)
         else:
-            fail(str(error))
+            fail(_describe(error))
 
 
-def _run_all(starts: list[partial[None]]) -> None:
-    for start in starts:
-        start()
+def _describe(error: Exception) -> str:
+    if isinstance(error, RemoteError):
+        return f"{error.type_name}: {error.message}"
+    return str(error)
 
 
 def is_death(error: Exception | None) -> bool:
@@ -168,32 +231,37 @@ class MultiWorkerFuture(list[Future[Any]]):
 
     def done(self) -> bool:
         """Whether all have answered."""
-        return all(future.done() for future in self.futures)
+        return all(map(Future.done, self.futures))
 
     def cancel(self) -> bool:
-        """Withdraw the calls; a plain method that runs is not interrupted."""
-        return any([future.cancel() for future in self.futures])  # noqa: C419 - all of them
+        """Withdraw the calls; a plain method that runs is not interrupted. If a rank of a process
+        group has begun it, all ranks run it."""
+        return waiting.cancel_all(self.futures)
 
     def result(self, timeout: float | None = None) -> list[Any]:
         """Raises `Timeout` after so many seconds, and the calls go on."""
         until = inf if timeout is None else time.monotonic() + timeout
-        while pending := [future for future in self.futures if not future.done()]:
-            failures, left = self._failures(), max(0.0, until - time.monotonic())
-            if any(is_death(failure.error) for failure in failures):
-                futures.wait(pending, min(left, _AFTER_DEATH_S))
-                break
-            if futures.wait(pending, min(left, _AFTER_ERROR_S), futures.FIRST_EXCEPTION).done:
-                continue
-            if failures and (not left or self._give_up(self._silent())):
-                break
-            if not left:
-                raise Timeout(
-                    f"{self._method}(): rank {self._silent()} has not answered within {timeout:g} s",
-                    timeout or 0.0,
-                )
-        if failures := self._failures():
-            raise self._error(failures)
+        waiting.wait_for_all(self.futures, timeout, or_until=_has_failed)
+        is_done = self.done()  # Read first: an error may come at any moment.
+        if self._errors():
+            self._wait_after_failure(until)
+            raise self._error()
+        if not is_done:
+            text = f"{self._method}(): rank {self._silent()} has not answered within {timeout:g} s"
+            raise Timeout(text, timeout or 0.0)
         return [future.result() for future in self]
+
+    def _wait_after_failure(self, until: float) -> None:
+        """Wait for the other ranks, unless they may be waiting for the one that has failed."""
+        while pending := [future for future in self.futures if not future.done()]:
+            left = max(0.0, until - time.monotonic())
+            if any(is_death(failure.error) for failure in self._failures()):
+                waiting.wait_for_all(pending, min(left, _AFTER_DEATH_S))
+                return
+            if waiting.wait_for_any(pending, min(left, lockstep.AFTER_ERROR_S)):
+                continue
+            if not left or self._give_up(self._silent()):
+                return
 
     def get_results(self, worker_group: object = None) -> list[Any]:
         """As `result()`."""
@@ -203,12 +271,13 @@ class MultiWorkerFuture(list[Future[Any]]):
         return self._awaited().__await__()
 
     async def _awaited(self) -> list[Any]:
-        decided, left = futures.Future[None](), set(self.futures)
+        decided: waiting.SafeFuture[None] = waiting.SafeFuture()
+        left = set(self.futures)
 
         def one_done(future: Future[Any]) -> None:
             left.discard(future)
             if not left or future.cancelled() or future.exception():
-                decided.cancel()  # which may be said twice
+                decided.settle()  # which may be said twice
 
         for future in self.futures:
             future.add_done_callback(one_done)
@@ -223,22 +292,37 @@ class MultiWorkerFuture(list[Future[Any]]):
     def _silent(self) -> list[int]:
         return sorted({rank for rank, future in self._sent if not future.done()})
 
+    def _errors(self) -> list[BaseException]:
+        """Return the errors so far. Raises `CancelledError` if a call was cancelled."""
+        errors = [future.exception() for future in self.futures if future.done()]
+        return [error for error in errors if error is not None]
+
     def _failures(self) -> list[Failure]:
-        errors = (future.exception() for future in self.futures if future.done())
         return [
             failure
-            for error in errors
+            for error in self._errors()
             if isinstance(error, WorkerFailureError)
             for failure in error.failures
         ]
 
-    def _error(self, failures: list[Failure]) -> WorkerFailureError:
+    def _error(self) -> BaseException:
+        # Ranks that were refused, since the group is out of step, have not failed themselves.
+        refusals = [error for error in self._errors() if not getattr(error, "failures", None)]
+        failures = self._failures()
+        if not failures:
+            return refusals[0]
         silent = self._silent()
         more = f"; rank {silent} is still in the call" if silent else ""
         error = failed(self._method, failures, more)
+        if refusals:
+            error.args = (f"{error}\n{refusals[0]}",)
         for key, future in enumerate(self) if self._by_item else self._sent:
             future.add_done_callback(partial(_keep, error.partial, key))
         return error
+
+
+def _has_failed(future: waiting.SafeFuture[Any]) -> bool:
+    return future.cancelled() or future.exception() is not None
 
 
 def _keep(results: dict[int, Any], key: int, future: Future[Any]) -> None:

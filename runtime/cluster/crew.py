@@ -169,6 +169,7 @@ class Crew:
         if settings["backend"]:
             # All constructors have returned, so a slow one does not use up the limit of this step.
             self._run_step(ranks, "group.join")
+        self.caller.lockstep.open(ranks)
         self._broken.clear()
         self.caller.lost.difference_update(ranks)
         if self._restarts:
@@ -276,6 +277,8 @@ class Crew:
                     )
                 else:
                     self._restarts += 1
+            if self.caller.lockstep.fault and not self._broken:
+                raise self.caller.lockstep.build_refusal()
             if self._is_stranded or self._broken:
                 why = (
                     "a constructor has failed"
@@ -288,7 +291,9 @@ class Crew:
 
     @property
     def _is_stranded(self) -> bool:
-        return not all(future.done() for future in self._stranded)
+        """Tell whether ranks may wait in a collective for good."""
+        is_out_of_step = bool(self.caller.lockstep.fault)
+        return is_out_of_step or any(not future.done() for future in self._stranded)
 
     def _on_death(self, fate: Future[Any]) -> None:
         def restart() -> None:
@@ -309,6 +314,9 @@ class Crew:
             members = self.members()
             failed = {member["rank"] for member in members if member["state"] in _GONE}
             failed |= self._broken
+            if not failed and not self._is_stranded:
+                # A step may have failed just now, or without anybody waiting for it.
+                self.caller.lockstep.decide_now()
             together = len(self._broken) == len(members) or self._is_stranded
             if not failed and not together:
                 return []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import logging
 import re
@@ -18,9 +19,10 @@ from runtime.cluster.crew import Crew, WorkerBuilder
 from runtime.cluster.sharding import NamedSharding
 from runtime.cluster.spreading import Axes
 from runtime.cluster.virtual import VirtualCluster
+from runtime.cluster.workers import WorkersInStep
 from runtime.control.messages import listed
 from runtime.control.roster import TiedBundles
-from runtime.errors import MisuseError, NotExposedError, RuntimeFault, nearest
+from runtime.errors import MisuseError, NotExposedError, RuntimeFault, WorkerFailureError, nearest
 from runtime.given import whole
 from runtime.peer import context
 from runtime.peer.future import Future
@@ -31,7 +33,13 @@ from runtime.status.records import WorkerStatus
 log = logging.getLogger(__name__)
 
 _COMPRESSIONS = (False, True, "bf16", "fp16", "powersgd")
+_NEEDS_ARGUMENTS = (
+    "To give the constructor arguments, write WorkerGroup(cluster, WorkerBuilder(Class, arguments))"
+)
 _NO_LIMIT_S = 1e6
+_USUAL_RESTARTS = 3
+_UNREAD_S = 1.0
+"""With `async_communication`, an error is logged if nobody has asked for it in this time."""
 
 
 class ResourceUsage(NamedTuple):
@@ -69,9 +77,9 @@ class WorkerGroup:
         name_prefix: str = "",
         memory_limit: str | int | None = None,
         restart_on_failure: bool = False,
-        max_restarts: int = 3,
+        max_restarts: int = _USUAL_RESTARTS,
         enable_load_balancing: bool = False,
-        load_balancing_strategy: str = "round_robin",
+        load_balancing_strategy: str | None = None,
         enable_gradient_compression: bool | str = False,
         async_communication: bool = False,
         rank_based_gpu_selection: bool = False,
@@ -83,9 +91,9 @@ class WorkerGroup:
         builder = (
             worker_class if isinstance(worker_class, WorkerBuilder) else WorkerBuilder(worker_class)
         )
-        strategy = _one_of("load_balancing_strategy", load_balancing_strategy, STRATEGIES)
+        strategy = _choose_strategy(load_balancing_strategy, enable_load_balancing)
         kind = _one_of("enable_gradient_compression", enable_gradient_compression, _COMPRESSIONS)
-        restarts = whole("max_restarts", max_restarts, 0) if restart_on_failure else 0
+        restarts = _count_restarts(max_restarts, restart_on_failure)
         limit = _bytes(memory_limit)
         settings = {
             "backend": cluster.communication_backend,
@@ -101,7 +109,12 @@ class WorkerGroup:
             self._crew = Crew(self.name, bundles, tied, builder, settings, restarts)
             ending.register(self, self._crew)
         self._balancer = Balancer(self._crew.caller, strategy)
-        self._start(tied, limit)
+        try:
+            self._start(tied, limit)
+        except WorkerFailureError as error:
+            if isinstance(error.__cause__, TypeError) and _may_need_arguments(worker_class):
+                error.args = (f"{error}\n{_NEEDS_ARGUMENTS}",)
+            raise
 
     def _start(self, tied: list[TiedBundles], memory_limit: int) -> None:
         ranks, sharding = itertools.count(), self.sharding_annotations
@@ -121,6 +134,9 @@ class WorkerGroup:
     @property
     def workers(self) -> RoleGroup:
         """For streams, timeouts and `broadcast`."""
+        caller = self._crew.caller
+        if caller.lockstep.began_with_process_group:
+            return WorkersInStep(self.name, caller)
         return RoleGroup(self.name)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -208,7 +224,7 @@ class WorkerGroup:
         return self.run_single_worker_single_data_async(method_name, 0, *args, **kwargs)
 
     def submit(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call the worker, or the tied group, that `load_balancing_strategy` chooses: "round_robin", "least_loaded", "random"."""
+        """Call the worker, or the tied group, that `load_balancing_strategy` chooses: "round_robin" (the default), "least_loaded", "random"."""
         parts = self._balancer.spread([Part((), args, kwargs)], self._tied)
         sent = self._send(method_name, parts, ()).futures
         return self._crew.caller.joined(method_name, sent) if len(sent) > 1 else sent[0]
@@ -240,7 +256,8 @@ class WorkerGroup:
         }
 
     def restart_failed_workers(self) -> list[int]:
-        """Construct dead workers anew, and gives their ranks. Workers that share a process group all restart."""
+        """Construct dead workers anew, and return their ranks. Workers that share a process group
+        all restart, also if they are out of step."""
         return self._crew.restart()
 
     def shutdown(
@@ -266,8 +283,15 @@ class WorkerGroup:
         return is_clean and not problems
 
     def _outcome(self, future: MultiWorkerFuture | Future[Any]) -> Any:
+        """Return the result of a call, or with `async_communication` its future."""
+        if self._async:
+            # Code that was written for blocking calls would never see an error.
+            parts = future.futures if isinstance(future, MultiWorkerFuture) else [future]
+            for part in parts:
+                part._report_unseen_error_after(_UNREAD_S)
+            return future
         try:
-            return future if self._async else future.result()
+            return future.result()
         except KeyboardInterrupt:
             future.cancel()
             raise
@@ -314,6 +338,40 @@ def _free_name(wished: str) -> str:
     base = re.sub(r"[^A-Za-z0-9_.-]|^(?=[^A-Za-z_])|-(?=\d+$)", "_", wished[:50])
     names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
     return next(name for name in names if name not in taken)
+
+
+def _choose_strategy(given: str | None, balances: bool) -> str:
+    """Return the strategy of load balancing. Warn if most calls will not use it."""
+    if given is None:
+        return "round_robin"
+    strategy: str = _one_of("load_balancing_strategy", given, STRATEGIES)
+    if not balances:
+        log.warning(
+            "load_balancing_strategy=%r acts only on submit(). For run_all_workers_multiple_data, "
+            "add enable_load_balancing=True",
+            given,
+        )
+    return strategy
+
+
+def _count_restarts(max_restarts: int, restart_on_failure: bool) -> int:
+    """Return how often the group restarts by itself. Warn if `max_restarts` has no effect."""
+    if restart_on_failure:
+        return whole("max_restarts", max_restarts, 0)
+    if max_restarts not in (0, _USUAL_RESTARTS):
+        log.warning("max_restarts=%r has no effect without restart_on_failure=True", max_restarts)
+    return 0
+
+
+def _may_need_arguments(worker_class: Any) -> bool:
+    """Tell whether a constructor, for which no arguments are given, may need some."""
+    if isinstance(worker_class, WorkerBuilder):
+        return False
+    try:
+        inspect.signature(worker_class).bind()
+    except (TypeError, ValueError):  # It does, or only the workers know the class.
+        return True
+    return False
 
 
 def _one_of(name: str, given: Any, allowed: Sequence[Any]) -> Any:

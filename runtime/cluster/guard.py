@@ -192,12 +192,15 @@ class StepGuard:
 
     # -- for the program ----------------------------------------------------------------------
 
-    async def open(self, rank: int, workers: int, last_step: int) -> dict[str, bool]:
-        """Begin after `last_step`. Return for each guarded method whether it is a plain one."""
+    async def open(self, rank: int, workers: int, last_step: int) -> tuple[dict[str, bool], bool]:
+        """Begin after `last_step`.
+
+        Return for each method whether it is a plain one, and whether there is a process group.
+        """
         self._rank = rank
         self._workers = workers
         self._reached = self._passed = last_step
-        return self._is_plain
+        return self._is_plain, self._count(workers) is not None
 
     async def report(self, number: int) -> tuple[bool, Counts] | None:
         """Return whether that step runs, and its collectives so far. None: no process group."""

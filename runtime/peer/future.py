@@ -12,6 +12,7 @@ import contextlib
 import logging
 import threading
 import time
+import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import partial
@@ -164,10 +165,23 @@ class Future(SafeFuture[T], Pending[T]):
             unseen.error = None
         return is_settled
 
-    def _report_unseen_error(self) -> None:
-        """Log now what would be logged when the future goes away."""
-        if self._unseen is not None:
-            self._unseen.report()
+    def _abort(self, error: BaseException) -> None:
+        """Fail it with `error`, and give up its calls."""
+        if self.settle(error=error):
+            self._withdraw()
+
+    def _report_unseen_error_after(self, seconds: float) -> None:
+        """Log an error that nobody has asked for so long after it came, not only at its end."""
+
+        def start_clock(done: Future[T]) -> None:
+            if done._unseen is not None:
+                report = weakref.WeakMethod(done._unseen.report)
+                with contextlib.suppress(Closed):
+                    done._mailbox.post(
+                        done._mailbox.loop.call_later, seconds, _call_if_alive, report
+                    )
+
+        self.add_done_callback(start_clock)
 
     def _hand_to_loop(self, work: Callable[[], None]) -> bool:
         if self._mailbox.on_loop_thread():
@@ -280,6 +294,12 @@ def end_left_over() -> None:
     """End this thread without a word if it is one that the program has left behind: there is nobody to be told."""
     if threading.current_thread().daemon and not threading.main_thread().is_alive():
         raise SystemExit from None
+
+
+def _call_if_alive(reference: weakref.WeakMethod[Callable[[], None]]) -> None:
+    method = reference()
+    if method is not None:
+        method()
 
 
 def _call_on_own_gpu(callback: Callable[[Future[T]], object], done: Future[T]) -> None:

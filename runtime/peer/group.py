@@ -104,7 +104,7 @@ class RoleGroup(Sequence[RoleActor]):
         return f"RoleGroup({self.name!r}, {len(self)} members)"
 
     def __copy__(self) -> RoleGroup:
-        group = RoleGroup.__new__(RoleGroup)
+        group = RoleGroup.__new__(type(self))
         vars(group).update(vars(self))
         return group
 

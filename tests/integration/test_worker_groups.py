@@ -147,8 +147,7 @@ def test_deaths(run):
 
 def test_a_process_group_compresses_gradients_and_restarts_as_one(run):
     run("""
-    import torch, runtime.cluster.calls
-    runtime.cluster.calls._AFTER_ERROR_S = 0.2
+    import torch
     def gradient(w):
         model = runtime.cluster.ddp(torch.nn.Linear(1, 1))
         model(torch.tensor([1.001])).backward()

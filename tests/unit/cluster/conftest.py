@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.cluster import calls
+from runtime.cluster import calls, lockstep
 from tests.unit.cluster.support import PATIENCE_S, Ranks
 
 
@@ -10,7 +10,7 @@ from tests.unit.cluster.support import PATIENCE_S, Ranks
 def ranks(monkeypatch):
     """Start four workers. The pauses in which a failed call waits for other ranks are short."""
     monkeypatch.setattr(calls, "_AFTER_DEATH_S", 0.01)
-    monkeypatch.setattr(calls, "_AFTER_ERROR_S", 0.01)
+    monkeypatch.setattr(lockstep, "AFTER_ERROR_S", 0.01)
     monkeypatch.setattr(calls, "_LAST_LINES_S", PATIENCE_S)
     started = Ranks(4)
     yield started

@@ -174,12 +174,12 @@ class Future(SafeFuture[T], Pending[T]):
         """Log an error that nobody has asked for so long after it came, not only at its end."""
 
         def start_clock(done: Future[T]) -> None:
-            if done._unseen is not None:
-                report = weakref.WeakMethod(done._unseen.report)
-                with contextlib.suppress(Closed):
-                    done._mailbox.post(
-                        done._mailbox.loop.call_later, seconds, _call_if_alive, report
-                    )
+            if done._unseen is None:
+                return
+            report = weakref.WeakMethod(done._unseen.report)
+            loop = done._mailbox.loop
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(loop.call_later, seconds, _call_if_alive, report)
 
         self.add_done_callback(start_clock)
 

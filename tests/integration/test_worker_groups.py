@@ -103,6 +103,7 @@ def test_gpus_and_ports(run, how):
             raises(ResourceInsufficientError, WorkerGroup, cluster, W).match(words)
         a.shutdown(), b.shutdown()
         raises(WorkerFailureError, WorkerGroup, one, WorkerBuilder(W, 1, 2)).match("constructor")
+        raises(WorkerFailureError, WorkerGroup, one, "fractions:Fraction.from_float").match("WorkerBuilder")
         assert env(WorkerGroup(one, W, bundle_indices_list=[(0, [0, 1])])) == ["7,4", "4,7"]
         address = one.get_master_address_and_port()
         raises(OSError, socket.socket().bind, address)

@@ -71,6 +71,15 @@ class Ranks:
         for rank in ranks:
             self._aside.call(lambda rank=rank: self.workers[rank].gates[gate].set())
 
+    def export(self, rank, methods):
+        """Give a rank more methods, by name."""
+
+        async def export():
+            for name, method in methods.items():
+                self._endpoints[rank].export(name, method)
+
+        self._run(export())
+
     def kill(self, rank):
         self._run(self._world.kill(self._endpoints[rank], for_good=True))
 

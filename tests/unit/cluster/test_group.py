@@ -3,6 +3,8 @@
 The group is the real one. Only its processes are replaced, by workers on a memory network.
 """
 
+import queue
+
 import pytest
 
 from runtime import MisuseError, NamedSharding, VirtualCluster, WorkerGroup
@@ -179,6 +181,31 @@ def test_a_future_cannot_be_an_argument(ranks):
 def test_a_wrong_option_is_refused_before_a_job_is_started(options, words):
     with pytest.raises(MisuseError, match=words):
         WorkerGroup(VirtualCluster([1]), "models:Policy", **options)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"load_balancing_strategy": "round_robin"}, ["add enable_load_balancing=True"]),
+        ({"max_restarts": 5}, ["without restart_on_failure=True"]),
+        ({"load_balancing_strategy": "random", "enable_load_balancing": True}, []),
+        ({"max_restarts": 5, "restart_on_failure": True}, []),
+    ],
+)
+def test_an_option_without_effect_warns_once(options, words, caplog):
+    with pytest.raises(MisuseError, match="memory_limit"):  # It is checked last.
+        WorkerGroup(VirtualCluster([1]), "models:Policy", memory_limit="much", **options)
+    assert len(caplog.messages) == len(words)
+    assert all(word in caplog.text for word in words)
+
+
+def test_with_async_communication_an_error_that_nobody_reads_is_logged(ranks, monkeypatch, caplog):
+    logged = queue.SimpleQueue()
+    monkeypatch.setattr("runtime.cluster.group._UNREAD_S", 0)
+    monkeypatch.setattr(caplog.handler, "emit", logged.put)
+    future = group_of(ranks, gives_futures=True).run_rank_0("divide", 0)
+    assert "ZeroDivisionError" in logged.get(timeout=PATIENCE_S).getMessage()
+    assert isinstance(future.exception(), WorkerFailureError)
 
 
 def test_the_cluster_comes_first_and_then_a_class():

@@ -1,0 +1,121 @@
+"""The program's `Lockstep` with the workers' guards, for what a real process group cannot show.
+
+The workers only count collectives. Real ones are in `tests/integration/test_lockstep.py`.
+"""
+
+import threading
+
+import pytest
+
+from runtime.cluster.calls import MultiWorkerFuture, Part
+from runtime.cluster.guard import StepGuard
+from runtime.cluster.lockstep import find_ranks_ahead
+from runtime.errors import WorkerFailureError
+from tests.unit.cluster.support import PATIENCE_S
+
+ALL = [0, 1, 2, 3]
+
+
+class Member:
+    """A guarded worker. `counts` is None if it has no process group."""
+
+    def __init__(self, rank, counts):
+        self.rank = rank
+        self.counts = counts
+        self.steps = []
+        self.is_waiting = threading.Event()
+        self.gate = threading.Event()
+
+    def step(self, name, fails=(), waits=()):
+        self.steps.append(name)
+        if self.rank in fails:
+            raise ValueError(name)
+        if self.rank in waits:
+            self.is_waiting.set()
+            self.gate.wait(PATIENCE_S)
+        return name
+
+
+@pytest.fixture
+def start(ranks):
+    members = []
+
+    def start(counts):
+        for rank in ALL:
+            member = Member(rank, counts)
+            guard = StepGuard(lambda _, member=member: member.counts)
+            ranks.export(rank, {"step": guard.wrap("step", member.step), **guard.exports()})
+            members.append(member)
+        ranks.caller.lockstep.open(ALL)
+        return members
+
+    yield start
+    for member in members:
+        member.gate.set()
+
+
+def send(ranks, name, to=ALL, **options):
+    sent = ranks.caller.send("step", [Part(to, [name], options)])
+    return MultiWorkerFuture("step", sent, to, give_up=lambda _: False)
+
+
+def test_without_a_process_group_an_error_holds_nothing(ranks, start):
+    start(counts=None)
+    failing = send(ranks, "first", fails=[0], waits=[1])
+    assert send(ranks, "second")[0].result(PATIENCE_S) == "second"
+    ranks.caller.lockstep.decide_now()
+    assert not ranks.caller.lockstep.fault
+    assert isinstance(failing[0].exception(), WorkerFailureError)
+
+
+def test_without_a_process_group_a_call_is_withdrawn_from_each_rank_that_has_it_queued(
+    ranks, start
+):
+    members = start(counts=None)
+    send(ranks, "first", waits=[1])
+    second = send(ranks, "second")
+    second[0].result(PATIENCE_S)
+    assert second.cancel()
+    ranks.count_calls()  # The workers have heard of it.
+    members[1].gate.set()
+    send(ranks, "third").result(PATIENCE_S)
+    assert members[0].steps == ["first", "second", "third"]
+    assert members[1].steps == ["first", "third"]
+
+
+def test_a_failed_rank_holds_its_calls_until_a_slow_one_has_finished(ranks, start):
+    members = start(counts={})
+    failing = send(ranks, "first", fails=[0], waits=[1])
+    second = send(ranks, "second")
+    failing[0].exception(PATIENCE_S)
+    second[2].result(PATIENCE_S)
+    ranks.count_calls()
+    assert members[0].steps == ["first"]
+    members[1].gate.set()
+    assert second.result(PATIENCE_S) == ["second"] * 4
+
+
+def test_an_error_in_a_call_to_one_rank_holds_nothing(ranks, start):
+    start(counts={})
+    send(ranks, "slow", to=[1, 2], waits=[1])
+    assert send(ranks, "alone", to=[0], fails=[0])[0].exception(PATIENCE_S)
+    assert send(ranks, "next", to=[0, 2]).result(PATIENCE_S) == ["next"] * 2
+
+
+def test_a_rank_that_never_finishes_counts_as_stuck_when_a_restart_is_asked_for(ranks, start):
+    start(counts={})
+    failing = send(ranks, "first", fails=[0], waits=[1])
+    second = send(ranks, "second")
+    failing[0].exception(PATIENCE_S)
+    while not ranks.caller.lockstep.fault:  # In these tests it gives the ranks only a moment.
+        ranks.caller.lockstep.decide_now()
+    with pytest.raises(WorkerFailureError, match=r"failed in rank 0 .* has not finished"):
+        second.result(PATIENCE_S)
+
+
+def test_only_ranks_of_the_same_process_group_are_compared():
+    counts = {0: {"tp0": 1, "all": 2}, 1: {"tp0": 1, "all": 2}, 2: {"tp1": 5, "all": 2}}
+    assert find_ranks_ahead(counts, failed=[0]) == []
+    counts[1]["tp0"] = 2
+    assert find_ranks_ahead(counts, failed=[0]) == [1]
+    assert find_ranks_ahead(counts, failed=[1]) == []

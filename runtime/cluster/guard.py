@@ -15,6 +15,7 @@ import functools
 import inspect
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -49,8 +50,9 @@ class _Run:
 
     number: float
     is_step: bool
+    is_plain: bool
     counts_before: Counts | None
-    """None if another call has run beside it, so that the counts are not its own."""
+    """None if it is async and another call has run beside it: the counts are not its own."""
 
 
 class StepGuard:
@@ -78,6 +80,7 @@ class StepGuard:
         self._running: set[_Run] = set()
         self._collectives: dict[float, Counts | None] = {}
         """How many collectives each of the latest steps has begun."""
+        self._remembered: deque[float] = deque()
 
     def exports(self) -> dict[str, Callable[..., Any]]:
         """Return the methods that the program calls, by name."""
@@ -94,7 +97,7 @@ class StepGuard:
         def plain(*args: Any, **kwargs: Any) -> Any:
             ticket = Ticket(*kwargs.pop(TICKET, _NO_TICKET))
             self._wait_for_turn(ticket)
-            run = self._begin(ticket)
+            run = self._begin(ticket, is_plain=True)
             try:
                 return method(*args, **kwargs)
             except BaseException:
@@ -108,7 +111,7 @@ class StepGuard:
             async with self._async_turn:  # Calls that were held begin in their order.
                 while self._is_held(ticket):  # noqa: ASYNC110 - another thread ends the hold
                     await asyncio.sleep(_LOOK_AGAIN_S)
-            run = self._begin(ticket)
+            run = self._begin(ticket, is_plain=False)
             try:
                 return await method(*args, **kwargs)
             except BaseException:
@@ -159,15 +162,19 @@ class StepGuard:
                 self._skipped.pop(old, None)
                 self._dropped.discard(old)
 
-    def _begin(self, ticket: Ticket) -> _Run | None:
+    def _begin(self, ticket: Ticket, is_plain: bool) -> _Run | None:
         counts = self._count(self._workers)
         if counts is None:
             return None
-        run = _Run(ticket.number, ticket.is_step, counts)
+        run = _Run(ticket.number, ticket.is_step, is_plain, counts)
         self._running.add(run)
+        if ticket.number in self._collectives:  # The program has been told that it never ran.
+            self._running.discard(run)
+            raise WorkerFailureError("the call was given up")
         if len(self._running) > 1:
             for other in self._running.copy():
-                other.counts_before = None
+                if not other.is_plain:
+                    other.counts_before = None
         return run
 
     def _note_failure(self, ticket: Ticket, holds_above: float) -> None:
@@ -180,8 +187,9 @@ class StepGuard:
             return
         if run.is_step:
             self._collectives[run.number] = self._count_since(run.counts_before)
-            if len(self._collectives) > _REMEMBERED_STEPS:
-                self._collectives.pop(next(iter(self._collectives)), None)
+            self._remembered.append(run.number)
+            while len(self._remembered) > _REMEMBERED_STEPS:
+                self._collectives.pop(self._remembered.popleft(), None)
         self._running.discard(run)
 
     def _count_since(self, before: Counts | None) -> Counts | None:
@@ -202,17 +210,22 @@ class StepGuard:
         self._reached = self._passed = last_step
         return self._is_plain, self._count(workers) is not None
 
-    async def report(self, number: int) -> tuple[bool, Counts] | None:
-        """Return whether that step runs, and its collectives so far. None: no process group."""
+    async def report(self, number: int, has_failed: bool) -> tuple[bool, Counts] | None:
+        """Return whether that step runs, and its collectives so far. None: no process group.
+
+        A step that `has_failed` here, as by a deadline, does not begin after this.
+        """
         now = self._count(self._workers)
         if now is None:
             return None
+        none_begun = dict.fromkeys(now, 0)
+        if has_failed and self._collectives.setdefault(number, none_begun) is none_begun:
+            self._remembered.append(number)
         for run in self._running.copy():
             if run.number == number:
                 counts = self._count_since(run.counts_before)
                 if run in self._running:  # Else the next call's collectives may be among them.
                     return True, counts or {}
-        none_begun = dict.fromkeys(now, 0)
         return False, self._collectives.get(number, none_begun) or {}
 
     async def clear(self, number: int, previous: int | None) -> None:

@@ -220,7 +220,10 @@ class Lockstep:
         # Read before the reports are made, which are then final for the other ranks.
         unfinished = set(step.open)
         failed = set(step.failed)
-        questions = [self._ask(rank, "report", step.number, how=_BRIEFLY) for rank in step.ranks]
+        questions = [
+            self._ask(rank, "report", step.number, rank in failed, how=_BRIEFLY)
+            for rank in step.ranks
+        ]
         answers = await asyncio.gather(*questions)
 
         counts: dict[int, Counts] = {}

@@ -5,7 +5,7 @@ from textwrap import dedent
 import pytest
 
 HEAD = """
-import asyncio, concurrent.futures, os, pickle, signal, time
+import concurrent.futures, os, pickle, signal, time
 import torch
 from pytest import raises
 from runtime import RoleGroup, VirtualCluster, WorkerFailureError, WorkerGroup
@@ -36,7 +36,7 @@ class Trainer:
         return total.item() / 2
 
     async def async_step(self, *args):
-        return await asyncio.to_thread(self.step, *args)
+        return self.step(*args)
 
     def evaluate(self, path):
         if self.rank == 1:
@@ -101,20 +101,15 @@ def test_ranks_that_are_out_of_step_refuse_calls_until_a_restart(run):
         def __reduce__(self):
             return int, ("no number",)
 
-    def fail_in_async_method():
-        failing = send("async_step", 10, [1])
-        failing[1].exception()  # Before that, a plain call could begin beside it.
-        return failing
-
-    for fail in [
-        lambda: send("step", 10, [1]),
-        fail_in_async_method,
-        lambda: send("step", 10, [1], waits=False),
-        lambda: group.run_all_workers_multiple_data_async("step", [10, Unreadable()]),
+    for method, fail in [
+        ("step", lambda: send("step", 10, [1])),
+        ("async_step", lambda: send("async_step", 10, [1])),
+        ("step", lambda: send("step", 10, [1], waits=False)),
+        ("step", lambda: group.run_all_workers_multiple_data_async("step", [10, Unreadable()])),
     ]:
         failing = fail()
         try:
-            ahead = send("step", 20)
+            ahead = send(method, 20)
         except WorkerFailureError:
             ahead = []
         for future in concurrent.futures.as_completed(ahead):

@@ -111,6 +111,8 @@ def test_a_rank_that_never_finishes_counts_as_stuck_when_a_restart_is_asked_for(
         ranks.caller.lockstep.decide_now()
     with pytest.raises(WorkerFailureError, match=r"failed in rank 0 .* has not finished"):
         second.result(PATIENCE_S)
+    with pytest.raises(WorkerFailureError, match="out of step"):
+        failing.result(PATIENCE_S)
 
 
 def test_only_ranks_of_the_same_process_group_are_compared():

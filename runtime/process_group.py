@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -22,6 +21,7 @@ from typing import TypeVar
 from runtime import gpu
 from runtime.config import GROUP_LIMIT_VARIABLE, read_config
 from runtime.errors import RendezvousError, RuntimeFault
+from runtime.imports import get_imported
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ def connect(who: str) -> None:
 
 def is_member() -> bool:
     """Tell whether this process is in a default group, or on its way into one."""
-    is_initialized = getattr(sys.modules.get("torch.distributed"), "is_initialized", None)
+    is_initialized = getattr(get_imported("torch.distributed"), "is_initialized", None)
     return _has_begun.is_set() or (is_initialized is not None and bool(is_initialized()))
 
 

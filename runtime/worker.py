@@ -260,6 +260,13 @@ class _Stages:
         if inspect.iscoroutine(result):
             self._loop.run_stage(result)
 
+    def run_main(self, stage: Callable[..., Any], *args: Any) -> None:
+        """Run the entry's function, or its `run` method."""
+        from runtime.peer import user_loop
+
+        with user_loop.refusing_tasks():
+            self.run(stage, *args)
+
     def go_on(self) -> None:
         """Let the tasks run that the main thread has created, on the GPU that it has chosen."""
         assert self._loop is not None
@@ -422,7 +429,7 @@ class _Run:
             self._handlers.use_thread()
             peer.run(peer.node.join())
             with self._ending_with_job():
-                self._stages.run(loaded.callable, *arguments)
+                self._stages.run_main(loaded.callable, *arguments)
             self._serve_on(peer)
 
     def _run_instance(self, instance: Any, peer: BlockingNode) -> None:
@@ -447,7 +454,7 @@ class _Run:
                 self._serve(peer)
             else:
                 with self._ending_with_job():
-                    self._stages.run(instance.run)
+                    self._stages.run_main(instance.run)
                 self._serve_on(peer)
         except BaseException as error:
             self._report(error)  # before a teardown that may hang

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import gc
 import inspect
 import logging
 import os
@@ -45,6 +44,7 @@ _END = object()
 
 _settings: dict[str, Any] = {}
 """Of this process's group."""
+_destroyed: list[Any] = []
 
 
 class _Busy(NamedTuple):
@@ -69,10 +69,13 @@ class Host:
         """Let the async calls that run come to their end, then free the user's object."""
         while any(not busy.is_stream for busy in self._busy.copy().values()):
             time.sleep(_POLL_S)
-        has_destructor = hasattr(type(self._worker), "__del__")
+        worker = self._worker
         self._worker = None
-        if has_destructor:
-            gc.collect()  # The object may be part of a cycle.
+        if hasattr(type(worker), "__del__"):
+            # A stream, a task or a global may still refer to the object, and the process ends
+            # without collecting it. It is kept, so that Python does not call this a second time.
+            _destroyed.append(worker)
+            worker.__del__()
 
     @rpc("group.load")
     def load(self, kind: str | bytes, settings: Mapping[str, Any]) -> None:

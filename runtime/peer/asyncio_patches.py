@@ -31,6 +31,7 @@ class SharedLoop(Protocol):
 class _Thread(threading.local):
     loop: SharedLoop | None = None
     """The loop that plain code on this thread creates its tasks on."""
+    may_create_tasks = True
 
 
 this_thread = _Thread()
@@ -56,7 +57,12 @@ def _replace(owner: object, name: str, wrap: Callable[[Any], Callable[..., Any]]
 
 def _wrap_get_running_loop(original: Callable[[], Any]) -> Callable[[], Any]:
     def get_running_loop() -> Any:
-        return asyncio._get_running_loop() or this_thread.loop or original()
+        running = asyncio._get_running_loop()
+        if running is not None:
+            return running
+        if this_thread.loop is not None and this_thread.may_create_tasks:
+            return this_thread.loop
+        return original()
 
     return get_running_loop
 

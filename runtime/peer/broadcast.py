@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from runtime.errors import Closed, PeerLostError, RemoteError, RuntimeFault
@@ -94,7 +95,8 @@ class Broadcast:
         def told(call: Outgoing, value: Any, error: Exception | None) -> None:
             again = {}
             if error is None:
-                self._share_out(members, value)
+                for place, (result, failure) in zip(members, value, strict=True):
+                    self._together.take(place, result, failure)
             elif isinstance(error, PeerLostError) and not isinstance(error, RemoteError):
                 others = list(members.items())
                 if not options.retry:
@@ -108,20 +110,24 @@ class Broadcast:
             self._lift(held, again)
 
         head = [method, names, options.retry, options.idempotent]
-        request = gather.Request(
-            RELAY, codec.join(head, [parcel]), options._replace(retry=0, raw=True)
-        )
+        relay_options = options._replace(retry=0, unpack=partial(_unpack_answers, members))
+        request = gather.Request(RELAY, codec.join(head, [parcel]), relay_options)
         gather.start(self._endpoint, names[0], request, told, self._calls)
 
-    def _share_out(self, members: dict[int, ActorInfo], gathered: Encoded) -> None:
-        outcomes, items = codec.part(gathered)
-        for (place, info), failed, item in zip(members.items(), outcomes, items, strict=True):
-            value, error = None, None
-            try:
-                if failed:
-                    error = codec.decode_error(*item, peer=failed, role=info.role, rank=info.rank)
-                else:
-                    value = codec.decode(*item)
-            except RuntimeFault as unreadable:
-                error = unreadable
-            self._together.take(place, value, error)
+
+def _unpack_answers(
+    members: dict[int, ActorInfo], gathered: Encoded
+) -> list[tuple[Any, Exception | None]]:
+    """Return the result and the error of each member, from the answer of their relay."""
+    failed_peers, items = codec.part(gathered)
+    answers: list[tuple[Any, Exception | None]] = []
+    for info, failed_peer, item in zip(members.values(), failed_peers, items, strict=True):
+        try:
+            if failed_peer:
+                error = codec.decode_error(*item, peer=failed_peer, role=info.role, rank=info.rank)
+                answers.append((None, error))
+            else:
+                answers.append((codec.decode(*item), None))
+        except RuntimeFault as unreadable:
+            answers.append((None, unreadable))
+    return answers

@@ -292,10 +292,11 @@ class Caller:
         """Decode an answer here if that is quick, else on a thread."""
         route = call.route
         decoder = self.decoder
-        if decoder is None or is_internal(call.method):
+        has_parts = call.options.unpack is not None
+        if decoder is None or (is_internal(call.method) and not has_parts):
             self._deliver(call, _decode_answer(call, message, peer, route.address))
             return
-        if type(message) is messages.Result and not decoder.is_busy(route):
+        if type(message) is messages.Result and not has_parts and not decoder.is_busy(route):
             outcome = _decode_answer(call, message, peer, route.address, may_import=False)
             if outcome is not None:
                 self._deliver(call, outcome)
@@ -419,6 +420,8 @@ def _decode_answer(
                 body, buffers, peer=peer, role=address.role, rank=address.rank
             )
             return error, None
+        if call.options.unpack is not None:
+            return None, call.options.unpack(Encoded(body, buffers))
         if call.options.raw:
             return None, Encoded(body, buffers)
         return None, codec.decode(body, buffers, pickle=may_import)

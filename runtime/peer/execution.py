@@ -22,6 +22,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
+from runtime import gpu
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
 from runtime.peer import pending, user_loop
 from runtime.peer.incoming import OVER, QUEUED, RUNNING, Incoming, Lane
@@ -270,6 +271,9 @@ class Execution:
     def _start_on_user_loop(self, call: Incoming) -> None:
         assert self._user_loop is not None
         del self._handed_over[call]
+        if self._user_loop.is_lent and gpu.get_selected() is None:
+            # An async `run` may have set a device, and the handler's `to_thread` has to follow.
+            gpu.adopt_main_threads_choice()
         if call.state == OVER:
             self._ended(call)
         else:

@@ -50,7 +50,8 @@ class UserLoop(_Base):
         self._runner_id: int | None = None
         """The thread whose turn it is to run the loop."""
         self._turn = threading.Lock()
-        self._is_lent = False
+        self.is_lent = False
+        """Whether another thread has borrowed the loop, or is about to."""
         self._given_back = threading.Event()
         self._given_back.set()
         self._has_given_way = False
@@ -121,6 +122,7 @@ class UserLoop(_Base):
 
     def run_stage(self, stage: Coroutine[Any, Any, T]) -> T:
         """Run `stage` to its end on the main thread. All stages share one context."""
+        asyncio.set_event_loop(self)  # An earlier `asyncio.run` may have removed it.
         with self.borrow():
             try:
                 return self._stages.run(stage)
@@ -204,13 +206,13 @@ class UserLoop(_Base):
             return
         try:
             self._given_back.clear()
-            self._is_lent = True
+            self.is_lent = True
             _Base.call_soon_threadsafe(self, self._give_way)
             with self._take_turn():
                 yield
         finally:
             self._was_borrowed = True
-            self._is_lent = False
+            self.is_lent = False
             self._given_back.set()
 
     @contextmanager
@@ -223,7 +225,7 @@ class UserLoop(_Base):
                 self._runner_id = None
 
     def _give_way(self) -> None:
-        if self._is_lent and threading.current_thread() is self._own_thread:
+        if self.is_lent and threading.current_thread() is self._own_thread:
             self._has_given_way = True
             self.stop()
 
@@ -239,7 +241,7 @@ class UserLoop(_Base):
         while not self._is_shut_down:
             self._given_back.wait()
             with self._take_turn():
-                if not self._is_lent and not self._is_shut_down:
+                if not self.is_lent and not self._is_shut_down:
                     self._run_one_turn()
 
     def _run_one_turn(self) -> None:
@@ -292,7 +294,8 @@ class UserLoop(_Base):
         As on any other loop, it begins only when that code has returned or runs the loop. A
         constructor may so set attributes after it has created the task that reads them.
         """
-        if self.is_current() or not self._is_adopted_thread():
+        is_held = not self.is_current() and self._is_adopted_thread()
+        if not is_held:
             task = super().create_task(coro, **options)
         else:
             self._is_creating_task = True
@@ -300,7 +303,8 @@ class UserLoop(_Base):
                 task = super().create_task(coro, **options)
             finally:
                 self._is_creating_task = False
-        if current_handler.get() is None:
+        # A group's constructor runs in a handler.
+        if is_held or current_handler.get() is None:
             self._program_tasks.add(task)
         return task
 
@@ -334,7 +338,7 @@ class UserLoop(_Base):
         if self._held_starts and self._is_adopted_thread():
             self._release_held_starts()  # The caller may be about to wait for these tasks.
         handle = _Base.call_soon_threadsafe(self, callback, *args, context=context)
-        if self._own_thread is None and not self._is_lent:
+        if self._own_thread is None and not self.is_lent:
             self._start_thread()
         return handle
 
@@ -422,6 +426,16 @@ def adopt_main_thread() -> UserLoop:
     asyncio.set_event_loop(loop)
     asyncio_patches.this_thread.loop = loop
     return loop
+
+
+@contextmanager
+def refusing_tasks() -> Iterator[None]:
+    """Let `asyncio.create_task` raise in plain code that lasts, where the task would never begin."""
+    asyncio_patches.this_thread.may_create_tasks = False
+    try:
+        yield
+    finally:
+        asyncio_patches.this_thread.may_create_tasks = True
 
 
 def _after_fork() -> None:

@@ -227,3 +227,19 @@ async def test_windows_by_the_control_lane_have_no_limit() -> None:
             assert agent.statistics().running == 10
             slow.gate.set()
             await asyncio.gather(*calls)
+
+
+async def test_the_calls_of_a_handler_keep_their_order_while_the_callee_starts() -> None:
+    async with world(a=1, b=1) as job:
+        a = await job.start("a-0")
+        slow = Slow()
+
+        async def feed() -> None:
+            large = [a.call("b-0", "plain", [number, bytes(8 * MIB)]) for number in range(6)]
+            await job.start("b-0", runner=InlineRunner(), plain=slow.plain)
+            await large[0]
+            await asyncio.gather(*large, a.call("b-0", "plain", [6, b""]))
+
+        a.export("feed", feed)
+        await a.call("a-0", "feed")
+        assert slow.seen == list(range(7))

@@ -424,7 +424,7 @@ def _decode_answer(
             return None, call.options.unpack(Encoded(body, buffers))
         if call.options.raw:
             return None, Encoded(body, buffers)
-        return None, codec.decode(body, buffers, pickle=may_import)
+        return None, codec.decode(body, buffers, may_import=may_import)
     except BaseException as error:  # noqa: BLE001 - what users' classes raise while they are made concerns this call only
         if not may_import and isinstance(error, WireError):
             return None

@@ -270,7 +270,6 @@ class Execution:
 
     def _start_on_user_loop(self, call: Incoming) -> None:
         assert self._user_loop is not None
-        del self._handed_over[call]
         if self._user_loop.is_lent and gpu.get_selected() is None:
             # An async `run` may have set a device, and the handler's `to_thread` has to follow.
             gpu.adopt_main_threads_choice()
@@ -285,8 +284,6 @@ class Execution:
         loop: asyncio.AbstractEventLoop,
         tasks: dict[asyncio.Task[None], None],
     ) -> None:
-        if call.tells:
-            self._on_io_loop(self._callers.begun, call)
         # Each has a context of its own: what a handler sets must not leak into the next.
         context = copy_context()
         if not call.exported.is_async and call.stream is None:
@@ -298,10 +295,16 @@ class Execution:
         tasks[task] = None
         task.add_done_callback(partial(self._task_ended, call, tasks))
 
+    def _begin(self, call: Incoming) -> None:
+        self._handed_over.pop(call, None)
+        current_handler.set(call)
+        if call.tells:
+            self._on_io_loop(self._callers.begun, call)
+
     async def _run(self, call: Incoming) -> None:
         value: Any = None
         error: BaseException | None = None
-        current_handler.set(call)
+        self._begin(call)
         try:
             self._prepare_thread(call)
             work = self._enter(call)
@@ -318,7 +321,7 @@ class Execution:
 
     def _run_here(self, call: Incoming) -> None:
         """Run a plain handler on an event loop."""
-        current_handler.set(call)
+        self._begin(call)
         value: Any = None
         error: BaseException | None = None
         try:
@@ -353,6 +356,7 @@ class Execution:
     def _ended(self, call: Incoming) -> None:
         """Let the next call in the lane of `call` begin."""
         call.task = None
+        self._handed_over.pop(call, None)  # It may have been given up before it began.
         if call.lane is not None:
             self._on_io_loop(self._free_place, call, call.lane)
 

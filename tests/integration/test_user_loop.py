@@ -134,8 +134,9 @@ def test_a_role_has_one_loop_and_answers_are_unpickled_beside_the_connections(ru
         sys.importing = threading.Barrier(2, timeout=60)
         for fails in (False, True):
             sys.modules.pop("slow_import", None)
-            slow, later = first.call("give", fails), first.call("resume")
+            slow = first.call("give", fails)
             sys.importing.wait()
+            later = first.call("resume")
             first.ping().result(60)
             assert second.call("resume").result(60) == "MainThread"
             raises(runtime.NotExposedError, second.call("missing").result, 60)

@@ -27,6 +27,7 @@ from runtime.checkpoint.memory import Memory
 from runtime.control.commits import EVERY_RANK
 from runtime.errors import CheckpointError, MisuseError, Timeout
 from runtime.peer import context
+from runtime.processes import descriptors
 from runtime.processes.jobdir import saves_socket
 from runtime.processes.writers import has_orphan, start_writer
 
@@ -37,7 +38,9 @@ log = logging.getLogger(__name__)
 
 _SLACK = 1 << 20
 """Spare bytes, so that a state which grows a little does not need new memory."""
-_SAY_EVERY_S, _SETTLE_S = 30.0, 1800.0
+_SAY_EVERY_S = 30.0
+_SETTLE_S = 1800.0
+_SEND_PATIENCE_S = 60.0
 
 
 class Stage:
@@ -98,6 +101,15 @@ def own_place() -> Place:
     return Place(me.name, me.role, me.rank, me.world_size, saves_socket(job_dir))
 
 
+def _count_local_ranks() -> int:
+    """Return how many ranks of this host may be saving at this moment."""
+    spec = context.identity()
+    if spec is not None:
+        return int(spec.info.local_world_size)
+    from_torchrun = os.environ.get("LOCAL_WORLD_SIZE", "")
+    return int(from_torchrun) if from_torchrun.isdecimal() else 1
+
+
 def wait_for_earlier_saves(path: str) -> None:
     """Wait for saves that trainers began before they died: else ranks could go on from different steps."""
     me = own_place()
@@ -105,7 +117,8 @@ def wait_for_earlier_saves(path: str) -> None:
         # The agent answers by closing the link. One that has ended has no saves.
         with socket.socket(socket.AF_UNIX) as link, suppress(ConnectionError, FileNotFoundError):
             link.connect(me.agent)
-            link.sendall(json.dumps({"settled": {"path": path, "role": me.role}}).encode() + b"\n")
+            question = json.dumps({"settled": {"path": path, "role": me.role}})
+            link.sendall(descriptors.NO_DESCRIPTOR + question.encode() + b"\n")
             closed = select.poll()
             closed.register(link, select.POLLIN)
             _wait_while(lambda: not closed.poll(1000), path)
@@ -215,7 +228,7 @@ class Handing:
         if memory is not None and len(memory.view) >= size:
             return memory
         del memory  # or the old and the new would have to fit side by side
-        return Memory(size + _SLACK)
+        return Memory(size + _SLACK, _count_local_ranks())
 
     def _hand_over(
         self, request: dict[str, Any], me: Place, memory: Memory, held: ExitStack
@@ -223,18 +236,19 @@ class Handing:
         """Gives what reads the writer's next message."""
         if me.agent:
             link = held.enter_context(socket.socket(socket.AF_UNIX))
+            link.settimeout(None)  # whatever default the program has set
             link.connect(me.agent)
+            descriptors.send(link, memory.fd, _SEND_PATIENCE_S)
         else:
             pid, link = start_writer(memory.fd, self._path, os.getpid())
             held.callback(_reap, pid)
             held.enter_context(link)
+            link.settimeout(None)
         request |= {
             "by_agent": bool(me.agent),
             "name": me.name,
             "pid": os.getpid(),
-            "memory": f"/proc/{os.getpid()}/fd/{memory.fd}",
         }
-        link.settimeout(None)  # whatever default the program has set
         link.sendall(json.dumps(request).encode() + b"\n")
         lines = held.enter_context(link.makefile("rb"))
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from runtime import syscalls
 from runtime.checkpoint.lane import Lane
+from runtime.checkpoint.room import reserve
 
 if TYPE_CHECKING:
     from runtime.checkpoint.snapshot import Snapshot
@@ -28,18 +29,16 @@ _PORTABLE = 1
 class Memory:
     """A file in memory, `fd`, and its mapping, `view`. Raises `OSError` if there is no room."""
 
-    def __init__(self, size: int) -> None:
-        import psutil
-
-        free = psutil.virtual_memory().available
-        if size > free:
-            raise OSError(
-                f"a copy of the state needs {size / 2**30:.1f} GiB of memory, "
-                f"and {free / 2**30:.1f} are free"
-            )
+    def __init__(self, size: int, local_ranks: int = 1) -> None:
         self.fd = syscalls.memfd_create("checkpoint")
-        weakref.finalize(self, os.close, self.fd).atexit = False
-        os.ftruncate(self.fd, size)
+        close = weakref.finalize(self, os.close, self.fd)
+        close.atexit = False
+        try:
+            reserve(self.fd, size, local_ranks)
+        except BaseException:
+            # The error's traceback holds this object, and other ranks may need the pages.
+            close()
+            raise
         self.view = memoryview(mmap.mmap(self.fd, size))
         self._has_pages = False
         self._has_tried_to_pin = False

@@ -1,15 +1,20 @@
-"""The process that writes one rank's part of one save, from the shared memory that it inherits. It imports no torch.
+"""The process that writes a rank's part of a save, from shared memory. It imports no torch.
 
-It talks in lines of JSON on its standard input, a socket. It gets the request (`handing.py`), and says:
+It inherits the memory, and talks in lines of JSON on its standard input, a socket. It gets the
+request (`handing.py`), and says:
 
-    {"ask": message}    for the machine "commits"; the agent answers. Outside of a job it has a machine of its own
+    {"ask": message}    for the machine "commits"; the agent answers. Outside of a job it has a
+                        machine of its own
     {"log": text}       a warning
     {"durable": bytes}  its part is written
-    {"error": text}     the end; "" when the step counts
+    {"error": text, "stays": bool}  the end; "" when the step counts
+
+A writer that stays gets the descriptor of the next save's memory, and then the next request.
 """
 
 from __future__ import annotations
 
+import gc
 import json
 import logging
 import mmap
@@ -28,37 +33,78 @@ from runtime.checkpoint.store import Address, Store, put
 from runtime.control.commits import Commits
 from runtime.errors import CheckpointError
 from runtime.machine import Call, Reply
+from runtime.processes import descriptors
 
 Ask = Callable[..., dict[str, Any]]
 
 
 def main() -> None:
-    link = socket.socket(fileno=0)
-    lines = link.makefile("rb")
-
-    def say(**message: Any) -> None:
-        with suppress(OSError):  # the trainer may have died
-            link.sendall(json.dumps(message).encode() + b"\n")
-
-    def ask_agent(op: str, **values: Any) -> dict[str, Any]:
-        say(ask={"op": op, **values})
-        with suppress(OSError, ValueError):
-            return dict(json.loads(lines.readline()))
-        return {"error": "its agent has ended", "discard": op in ("offer", "share")}
-
-    class Warnings(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            say(log=record.getMessage())
-
-    logging.getLogger("runtime").addHandler(Warnings())
-    if (line := lines.readline()).endswith(b"\n"):
-        request = json.loads(line)
-        os.environ.clear()
-        os.environ.update(request["env"])  # for boto3
-        memory = memoryview(mmap.mmap(int(sys.argv[1]), 0))
-        ask = ask_agent if request["by_agent"] else by_itself(request["begin"])
-        say(**Writing(request, memory, ask, store_at(Address(*request["address"]))).run(say))
+    link = _Link(socket.socket(fileno=0))
+    logging.getLogger("runtime").addHandler(_Warnings(link))
+    memory: int | None = int(sys.argv[1])
+    while memory is not None and (request := link.hear()) is not None:
+        outcome = _save(request, memory, link)
+        # Importing boto3 takes longer than a small upload. After a failure, a new process may help.
+        is_on_s3 = Address(*request["address"]).path.startswith("s3://")
+        stays = request["by_agent"] and is_on_s3 and not outcome["error"]
+        if stays:
+            gc.collect()  # No cycle may keep the trainer's memory mapped.
+        link.say(**outcome, stays=stays)
+        memory = link.receive_memory() if stays else None
     os._exit(0)
+
+
+def _save(request: Mapping[str, Any], memory_fd: int, link: _Link) -> dict[str, Any]:
+    """Write one save and return its outcome. This closes `memory_fd`."""
+    os.environ.clear()
+    os.environ.update(request["env"])  # for boto3
+    memory = memoryview(mmap.mmap(memory_fd, 0))
+    os.close(memory_fd)
+    ask = link.ask_agent if request["by_agent"] else by_itself(request["begin"])
+    store = store_at(Address(*request["address"]))
+    return Writing(request, memory, ask, store).run(link.say)
+
+
+class _Link:
+    """The link to the agent, or to the trainer outside of a job. Either may die at any time."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._lines = connection.makefile("rb")
+
+    def say(self, **message: Any) -> None:
+        with suppress(OSError):
+            self._connection.sendall(json.dumps(message).encode() + b"\n")
+
+    def hear(self) -> dict[str, Any] | None:
+        """Return the next message, or None if no whole one will come."""
+        with suppress(OSError, ValueError):
+            return dict(json.loads(self._lines.readline()))
+        return None
+
+    def receive_memory(self) -> int | None:
+        """Wait for the next save's memory. Return None if there will be no other save."""
+        with suppress(OSError):
+            return descriptors.receive(self._connection)
+        return None
+
+    def ask_agent(self, op: str, **values: Any) -> dict[str, Any]:
+        self.say(ask={"op": op, **values})
+        answer = self.hear()
+        if answer is None:
+            return {"error": "its agent has ended", "discard": op in ("offer", "share")}
+        return answer
+
+
+class _Warnings(logging.Handler):
+    """Sends the log to the trainer."""
+
+    def __init__(self, link: _Link) -> None:
+        super().__init__()
+        self._link = link
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._link.say(log=record.getMessage())
 
 
 def by_itself(begin: Mapping[str, Any]) -> Ask:

@@ -33,8 +33,9 @@ from runtime.peer.endpoint import Endpoint
 from runtime.plan.assignment import Assignment
 from runtime.plan.plan import WorkerSpec
 from runtime.processes import spawn
-from runtime.processes.jobdir import spec_file
+from runtime.processes.jobdir import arena_socket, spec_file
 from runtime.transport.allowance import Allowances
+from runtime.transport.listener import Listener
 
 logger = logging.getLogger(__name__)
 
@@ -108,6 +109,7 @@ class Adopted(aio.Service):
         self._mine = sorted(mine, key=lambda info: info.local_rank)
         shared = assignment.arena if assignment.transport == "auto" else 0
         self._arena = Allowances.make(shared, len(mine))
+        self._arena_listener: Listener | None = None
         self._ranks: dict[str, _Rank] = {}
         self.ended: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
 
@@ -171,7 +173,13 @@ class Adopted(aio.Service):
         if not self._ranks and not self.ended.done():
             self.ended.set_result({})
 
+    async def _on_start(self) -> None:
+        if self._arena is not None:
+            self._arena_listener = self._arena.serve(arena_socket(self._assignment.job_dir))
+
     async def _on_close(self) -> None:
+        if self._arena_listener is not None:
+            self._arena_listener.close()
         loop = asyncio.get_running_loop()
         for rank in self._ranks.values():
             if rank.pidfd >= 0 and loop.remove_reader(rank.pidfd):

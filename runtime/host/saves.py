@@ -1,7 +1,7 @@
-"""An agent's part in saving states: it starts a writer for each save, and asks the control plane for it.
+"""An agent's part in saving states: it runs their writers, and asks the control plane for them.
 
-A worker connects once for each save (`checkpoint/handing.py`). From the agent's first answer on, the save does not need
-the worker any more.
+A worker connects once for each save, and sends the descriptor of its memory and then its request
+(`checkpoint/handing.py`). From the agent's first answer on, the save does not need the worker.
 """
 
 from __future__ import annotations
@@ -11,14 +11,17 @@ import json
 import os
 import socket
 from collections.abc import Callable, Mapping
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 from runtime import aio
 from runtime.errors import RuntimeFault
+from runtime.host.idle_writers import IdleWriters, Writer
 from runtime.host.starting import Ask
+from runtime.processes import descriptors
 from runtime.processes.jobdir import saves_socket
 from runtime.processes.writers import start_writer
+from runtime.transport.listener import Listener, wait_until_readable
 
 _LONGEST_LINE = 64 << 20
 _QUIET_S = 1.0
@@ -29,8 +32,10 @@ class Saves(aio.Service):
 
     def __init__(self, job_dir: str, ask: Ask, notify: Callable[[dict[str, Any]], None]) -> None:
         super().__init__("saves")
-        self._path, self._ask, self._notify = saves_socket(job_dir), ask, notify
-        self._server: asyncio.Server | None = None
+        self._ask = ask
+        self._notify = notify
+        self._listener = Listener(saves_socket(job_dir), self._on_connection)
+        self._idle_writers = IdleWriters()
         self._abandoned = asyncio.Event()
 
     async def drain(self, limit_s: float, *, of_all: bool) -> None:
@@ -63,52 +68,84 @@ class Saves(aio.Service):
         self._abandoned.set()
 
     async def _on_start(self) -> None:
-        def connected(reader: asyncio.StreamReader, worker: asyncio.StreamWriter) -> None:
-            if self.running:
-                self.spawn(self._serve(reader, worker), "save")
-
-        self._server = await asyncio.start_unix_server(connected, self._path, limit=_LONGEST_LINE)
+        await self._idle_writers.start()
+        self._listener.open()
 
     async def _on_close(self) -> None:
-        if self._server is not None:
-            self._server.close()
+        self._listener.close()
+        await self._idle_writers.close()
 
-    async def _serve(self, reader: asyncio.StreamReader, worker: asyncio.StreamWriter) -> None:
-        with closing(worker):
+    def _on_connection(self, connection: socket.socket) -> None:
+        if not self.running:
+            connection.close()
+            return
+        task = self.spawn(self._serve(connection), "save")
+        task.add_done_callback(lambda _: connection.close())
+
+    async def _serve(self, connection: socket.socket) -> None:
+        # An error of the connection means that the worker has died before its save began.
+        with suppress(OSError), ExitStack() as held:
+            # A stream would drop the descriptor, so that is received first.
+            await wait_until_readable(connection)
+            memory = descriptors.receive(connection)
+            if memory is not None:
+                held.callback(os.close, memory)
+            reader, worker = await asyncio.open_unix_connection(
+                sock=connection.dup(), limit=_LONGEST_LINE
+            )
+            held.callback(worker.close)
             try:
-                request = json.loads(await reader.readline())
-                if "settled" in request:
-                    await self._commits({"op": "settled", **request["settled"]})
-                    return
-                _say(worker, outcome := await self._save(request, worker))
-                if outcome["error"] and reader.at_eof():  # nobody else will tell
-                    step = request["begin"]["step"]
-                    text = f"step {step} of {request['name']} is not saved: {outcome['error']}"
-                    self._notify({"event": "message", "text": text})
+                await self._answer(reader, worker, memory)
             except (OSError, ValueError, RuntimeFault) as error:
                 _say(worker, {"error": str(error)})
 
+    async def _answer(
+        self, reader: asyncio.StreamReader, worker: asyncio.StreamWriter, memory: int | None
+    ) -> None:
+        request = json.loads(await reader.readline())
+        if "settled" in request:
+            await self._commits({"op": "settled", **request["settled"]})
+            return
+        outcome = await self._save(request, self._get_writer(request, memory), worker)
+        _say(worker, outcome)
+        if outcome["error"] and reader.at_eof():  # nobody else will tell
+            step = request["begin"]["step"]
+            text = f"step {step} of {request['name']} is not saved: {outcome['error']}"
+            self._notify({"event": "message", "text": text})
+
+    def _get_writer(self, request: Mapping[str, Any], memory: int | None) -> Writer:
+        """Hand the memory to the writer of the trainer's last save, or to a new one."""
+        if memory is None:
+            raise OSError("its agent has too many open files: raise `ulimit -n`")
+        path = request["begin"]["path"]
+        trainer = request["pid"]
+        writer = self._idle_writers.take(memory, path, trainer)
+        if writer is None:
+            pid, link = start_writer(memory, path, trainer)
+            writer = Writer(pid, link, path, trainer)
+        return writer
+
     async def _save(
-        self, request: dict[str, Any], worker: asyncio.StreamWriter
+        self, request: dict[str, Any], writer: Writer, worker: asyncio.StreamWriter
     ) -> Mapping[str, Any]:
-        begin, memory = request["begin"], os.open(request["memory"], os.O_RDWR)
-        try:
-            pid, link = start_writer(memory, begin["path"], request["pid"])
-        finally:
-            os.close(memory)
-        with link:
-            # The control plane hears of the save before it can hear of the worker's death: both go the same way.
+        begin = request["begin"]
+        with ExitStack() as held:
+            held.enter_context(writer.link)
+            # The control plane hears of the save before it can hear of the worker's death: both go
+            # the same way.
             asyncio.get_running_loop().call_soon(_say, worker, {})
             begin["token"] = await self._commits({"op": "begin", **begin})
             who = {"token": begin["token"], "rank": begin["rank"]}
-            outcome = await self._relay(request, who, link, worker)
+            outcome = await self._relay(request, who, writer.link, worker)
+            if outcome is not None and outcome.pop("stays") and self._idle_writers.running:
+                held.pop_all()
+                self._idle_writers.keep(writer)
+                return dict(outcome)
         if outcome is None:
-            error = f"the writer of {request['name']} (process {pid}) has died"
+            error = f"the writer of {request['name']} (process {writer.pid}) has died"
             await self._commits({"op": "failed", **who, "error": error})
             outcome = await self._commits({"op": "outcome", **who})
-        with suppress(ChildProcessError):
-            while not os.waitpid(pid, os.WNOHANG)[0]:  # noqa: ASYNC110, ASYNC222 - it has closed its files
-                await asyncio.sleep(0.005)
+        await writer.wait()
         return dict(outcome)
 
     async def _relay(

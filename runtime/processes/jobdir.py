@@ -63,6 +63,11 @@ def saves_socket(job_dir: str) -> str:
     return f"{job_dir}/saves"
 
 
+def arena_socket(job_dir: str) -> str:
+    """Return where adopted ranks get the table of their host's shared memory."""
+    return f"{job_dir}/arena"
+
+
 def deadline_link(address: str) -> str:
     """Of the worker that listens at `address`: a link whose target is the `time.monotonic()` at which it is killed, and
     the exit code of the job (0: none yet)."""

@@ -1,7 +1,8 @@
 """How much shared memory the workers of a host may have together: a bound, and what each of them uses.
 
-The agent makes the table, eight bytes a worker, and clears the cell of a worker that has died: what that one had, the
-kernel has freed. Workers open it by the agent's entry in /proc.
+The agent makes the table, eight bytes a worker, and clears the cell of a worker that has died: what
+that one had, the kernel has freed. The agent's own workers open it by the agent's entry in /proc.
+Ranks that somebody else has started may be in other user namespaces, and get it over a socket.
 """
 
 from __future__ import annotations
@@ -9,13 +10,18 @@ from __future__ import annotations
 import logging
 import mmap
 import os
-from pathlib import PurePosixPath
+import socket
+import stat
+from contextlib import suppress
 from typing import NamedTuple
 
 from runtime import syscalls
+from runtime.processes import cgroups, descriptors
+from runtime.transport.listener import Listener
 
 logger = logging.getLogger(__name__)
 
+_ANSWER_S = 10.0
 _CELL_BYTES = 8
 _PART = 4
 """By default it is this part of the memory that the host's processes may use."""
@@ -34,9 +40,11 @@ class Allowances:
 
     def __init__(self, size: int, members: int) -> None:
         """Raises `OSError`."""
-        self._size, self._free = size, list(range(members))
+        self._size = size
+        self._free = list(range(members))
         self._fd = syscalls.memfd_create("allowances")
         os.posix_fallocate(self._fd, 0, _CELL_BYTES * members)
+        self._path = f"/proc/{os.getpid()}/fd/{self._fd}"
 
     @classmethod
     def make(cls, size: int | None, members: int) -> Allowances | None:
@@ -49,9 +57,21 @@ class Allowances:
             logger.warning("no shared memory for large buffers between workers: %s", error)
             return None
 
+    def serve(self, path: str) -> Listener:
+        """Hand the table out at a socket, which later specs name. The caller closes the listener."""
+        listener = Listener(path, self._send_table)
+        listener.open()
+        self._path = path
+        return listener
+
+    def _send_table(self, connection: socket.socket) -> None:
+        # A worker that gets no table does without shared memory.
+        with connection, suppress(OSError):
+            descriptors.send(connection, self._fd)
+
     def spec(self, place: int) -> AllowanceSpec:
         """For the worker of that place."""
-        return AllowanceSpec(f"/proc/{os.getpid()}/fd/{self._fd}", place, self._size)
+        return AllowanceSpec(self._path, place, self._size)
 
     def take(self) -> AllowanceSpec | None:
         """For a new worker; None when all places are taken."""
@@ -68,7 +88,7 @@ class Allowance:
 
     def __init__(self, spec: AllowanceSpec) -> None:
         """Raises `OSError` where the agent is gone."""
-        fd = os.open(spec.path, os.O_RDWR | os.O_CLOEXEC)
+        fd = _open_table(spec.path)
         try:
             self._cells = memoryview(mmap.mmap(fd, 0)).cast("Q")
         finally:
@@ -94,26 +114,18 @@ def default_size() -> int:
 
 def memory_limit() -> int:
     """Return the memory that this host's processes may use: our cgroups' least limit, or all."""
-    limits: list[int | None] = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    try:
-        with open("/proc/self/cgroup") as file:
-            groups = [line.rstrip().split(":", 2) for line in file]
-    except (OSError, ValueError):
-        groups = []
-    for _, controllers, path in groups:
-        root, name = "/sys/fs/cgroup", "memory.max"
-        if controllers == "memory":  # version 1
-            root, name = "/sys/fs/cgroup/memory", "memory.limit_in_bytes"
-        elif controllers:
-            continue
-        inside = PurePosixPath(path.lstrip("/"))
-        limits += [_number(f"{root}/{above}/{name}") for above in (inside, *inside.parents)]
-    return min(limit for limit in limits if limit is not None)
+    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return min([physical, *(limit.size for limit in cgroups.find_memory_limits())])
 
 
-def _number(path: str) -> int | None:
-    try:
-        with open(path) as file:
-            return int(file.read())
-    except (OSError, ValueError):  # no such file, or "max"
-        return None
+def _open_table(path: str) -> int:
+    """Return a descriptor of the table, from the agent's entry in /proc or from its socket."""
+    if not stat.S_ISSOCK(os.stat(path).st_mode):
+        return os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    with socket.socket(socket.AF_UNIX) as link:
+        link.settimeout(_ANSWER_S)
+        link.connect(path)
+        fd = descriptors.receive(link)
+    if fd is None:
+        raise ConnectionError("the agent did not send its table")
+    return fd

@@ -1,0 +1,78 @@
+"""Takes memory for the copy of a state, or refuses where the kernel would kill a process for it.
+
+The ranks of a host save at the same moment, and share the room. A fixed share for each would refuse
+a rank that comes last, or whose state is the largest. So each takes its pages piece by piece, which
+the others see, and leaves room for the pieces that they may be taking.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+from runtime.processes import cgroups
+
+_PIECE = 16 << 20
+_WRITER = 16 << 20
+"""About what the process takes that writes a rank's part."""
+
+
+def reserve(fd: int, size: int, local_ranks: int) -> None:
+    """Give an empty file in memory `size` bytes of pages. Raises `OSError` if they do not fit."""
+    limits = cgroups.find_memory_limits()
+    spare = (local_ranks - 1) * min(size, _PIECE) + local_ranks * _WRITER
+    os.ftruncate(fd, size)
+    for taken in range(0, size, _PIECE):
+        room, limit = _measure_room(limits)
+        if taken + room < size + spare:
+            free = max(0, taken + room - spare)
+            raise OSError(_explain(size, free, limit, local_ranks))
+        _allocate(fd, taken, min(_PIECE, size - taken))
+
+
+def _measure_room(limits: list[cgroups.MemoryLimit]) -> tuple[int, cgroups.MemoryLimit | None]:
+    """Return the bytes that still fit, and the limit that decides it. None: the host's memory."""
+    import psutil
+
+    room = psutil.virtual_memory().available
+    tightest = None
+    free_swap = _measure_free_swap() if limits else 0
+    for limit in limits:
+        room_in_cgroup = limit.measure_room(free_swap)
+        if room_in_cgroup < room:
+            room = room_in_cgroup
+            tightest = limit
+    return room, tightest
+
+
+def _measure_free_swap() -> int:
+    # psutil's `swap_memory` also reads /proc/vmstat, and warns in containers that lack it.
+    for line in Path("/proc/meminfo").read_text().splitlines():
+        if line.startswith("SwapFree:"):
+            return int(line.split()[1]) << 10
+    return 0
+
+
+def _allocate(fd: int, start: int, size: int) -> None:
+    try:
+        os.posix_fallocate(fd, start, size)
+    except OSError as error:
+        # A sandbox may lack the call. The pages then come with the copy.
+        if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
+            raise
+
+
+def _explain(size: int, free: int, limit: cgroups.MemoryLimit | None, local_ranks: int) -> str:
+    text = f"a copy of the state needs {_in_units(size)} of memory, and {_in_units(free)} are free"
+    if limit is not None:
+        text += f" within the limit of {_in_units(limit.size)} (cgroup {limit.folder})"
+    if local_ranks > 1:
+        text += f"; each of the {local_ranks} ranks on this host keeps a copy of its own"
+    return f"{text}. Give the job more memory, or save less"
+
+
+def _in_units(size: int) -> str:
+    if size < 1 << 30:
+        return f"{size >> 20} MiB"
+    return f"{size / 2**30:.1f} GiB"

@@ -1,0 +1,122 @@
+"""Reads the memory limits that containers and schedulers set: cgroups of version 1 and 2.
+
+The host's free memory says nothing about them, and the kernel kills a process that goes above one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+_OWN_PROCESS = Path("/proc/self")
+_NO_LIMIT = 1 << 62
+"""Version 1 shows a number above this where there is no limit."""
+
+
+class MemoryLimit(NamedTuple):
+    """A cgroup that may use at most `size` bytes."""
+
+    folder: Path
+    version: int
+    size: int
+
+    def measure_room(self, free_swap: int = 0) -> int:
+        """Return how many more bytes fit, once the kernel has dropped caches and has swapped."""
+        if self.version == 1:
+            return self._measure_room_v1(free_swap)
+        return self._measure_room_v2(free_swap)
+
+    def _measure_room_v1(self, free_swap: int) -> int:
+        # The counter "cache" would include shared memory, which cannot be dropped.
+        counters = _read_counters(self.folder)
+        caches = counters.get("total_active_file", 0) + counters.get("total_inactive_file", 0)
+        room = self.size - self._read("memory.usage_in_bytes", 0)
+        if self._read("memory.swappiness", 0) > 0:
+            room += free_swap
+        limit_with_swap = self._read("memory.memsw.limit_in_bytes", _NO_LIMIT)
+        room_with_swap = limit_with_swap - self._read("memory.memsw.usage_in_bytes", 0)
+        return max(0, min(room, room_with_swap) + caches)
+
+    def _measure_room_v2(self, free_swap: int) -> int:
+        # The counter "file" would include shared memory, which cannot be dropped.
+        counters = _read_counters(self.folder)
+        names = ("active_file", "inactive_file", "slab_reclaimable")
+        caches = sum(counters.get(name, 0) for name in names)
+        room = self.size - self._read("memory.current", 0)
+        swap_room = self._read("memory.swap.max", _NO_LIMIT) - self._read("memory.swap.current", 0)
+        return max(0, room + caches + min(swap_room, free_swap))
+
+    def _read(self, name: str, default: int) -> int:
+        return _read_number(self.folder / name, default)
+
+
+def find_memory_limits(process: Path = _OWN_PROCESS) -> list[MemoryLimit]:
+    """Return the limits of a process's cgroup and of those above it. Each of them holds."""
+    limits = []
+    for version, mount_point, inside in _find_cgroups(process):
+        for level in (inside, *inside.parents):
+            folder = mount_point / level
+            size = _read_limit(folder, version)
+            if size < _NO_LIMIT:
+                limits.append(MemoryLimit(folder, version, size))
+    return limits
+
+
+def _read_limit(folder: Path, version: int) -> int:
+    if version == 2:
+        return _read_number(folder / "memory.max", _NO_LIMIT)
+    own = _read_number(folder / "memory.limit_in_bytes", _NO_LIMIT)
+    # This one also knows the cgroups above, which a container does not see.
+    inherited = _read_counters(folder).get("hierarchical_memory_limit", _NO_LIMIT)
+    return min(own, inherited)
+
+
+def _find_cgroups(process: Path) -> Iterator[tuple[int, Path, PurePosixPath]]:
+    """Yield version, mount point and the path below it, for the cgroups that may limit memory."""
+    paths = {}
+    for line in _read_lines(process / "cgroup"):
+        _, controllers, path = line.split(":", 2)
+        if not controllers:
+            paths[2] = PurePosixPath(path)
+        elif "memory" in controllers.split(","):
+            paths[1] = PurePosixPath(path)
+
+    for version, root, mount_point in _find_mounts(process):
+        # A container often has only its own part of the tree mounted.
+        if version in paths and paths[version].is_relative_to(root):
+            yield version, mount_point, paths[version].relative_to(root)
+
+
+def _find_mounts(process: Path) -> Iterator[tuple[int, str, Path]]:
+    """Yield the version, the cgroup that is mounted, and the mount point. See proc(5)."""
+    for line in _read_lines(process / "mountinfo"):
+        about_mount, _, about_file_system = line.partition(" - ")
+        root, mount_point = about_mount.split(" ")[3:5]
+        file_system, *_, options = about_file_system.split(" ")
+        # systemd has backslashes in names, which this file escapes.
+        root = root.replace("\\040", " ").replace("\\134", "\\")
+        if file_system == "cgroup2":
+            yield 2, root, Path(mount_point)
+        elif file_system == "cgroup" and "memory" in options.split(","):
+            yield 1, root, Path(mount_point)
+
+
+def _read_counters(folder: Path) -> dict[str, int]:
+    rows = (line.split() for line in _read_lines(folder / "memory.stat"))
+    return {row[0]: int(row[1]) for row in rows if len(row) == 2}
+
+
+def _read_number(file: Path, default: int) -> int:
+    try:
+        return int(file.read_text())
+    except (OSError, ValueError):  # no such file, or "max"
+        return default
+
+
+def _read_lines(file: Path) -> list[str]:
+    try:
+        text = file.read_text(errors="surrogateescape")
+    except OSError:
+        return []
+    return [line for line in text.split("\n") if line]

@@ -1,0 +1,48 @@
+"""Passes one file descriptor over a unix stream socket, attached to a byte of its own.
+
+Opening another process's `/proc/PID/fd/N` would be simpler, but Linux refuses that between user
+namespaces, and rootless containers give each rank its own.
+"""
+
+from __future__ import annotations
+
+import array
+import errno
+import socket
+import time
+
+NO_DESCRIPTOR = b"."
+"""What to send where the receiver expects a descriptor and there is none."""
+
+_RETRY_S = 0.05
+
+
+def send(link: socket.socket, fd: int, patience_s: float = 0.0) -> None:
+    """Send a descriptor. Raises `OSError`.
+
+    A user may have only `ulimit -n` descriptors on their way, over all processes. This waits up to
+    `patience_s` for others to arrive.
+    """
+    give_up = time.monotonic() + patience_s
+    rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [fd]))
+    while True:
+        try:
+            link.sendmsg([NO_DESCRIPTOR], [rights], socket.MSG_NOSIGNAL)
+            return
+        except OSError as error:
+            if error.errno != errno.ETOOMANYREFS or time.monotonic() >= give_up:
+                raise
+        time.sleep(_RETRY_S)
+
+
+def receive(link: socket.socket) -> int | None:
+    """Receive a descriptor, which the caller must close. Raises `OSError`.
+
+    Return None if none was sent, the link is closed, or this process has too many open files.
+    """
+    fds = array.array("i")
+    # In Python 3.11, `socket.recv_fds` ignores its flags.
+    _, attached, _, _ = link.recvmsg(1, socket.CMSG_LEN(fds.itemsize), socket.MSG_CMSG_CLOEXEC)
+    for _, _, data in attached:
+        fds.frombytes(data)
+    return fds[0] if fds else None

@@ -1,14 +1,17 @@
-"""How long a trainer waits for a save, and how much its Python slows down while that is written.
+"""Saving and restoring a state, beside `torch.distributed.checkpoint` with its defaults.
 
-    python -m bench.checkpoint [--mib 1024] [--turns 5] [--dir FOLDER]
+    python -m bench.checkpoint [--mib 1024] [--tensors 128] [--turns 5] [--device cpu] [--dir FOLDER]
+                               [--only MEASUREMENT ...]
 
-One worker of a job does in turn: a memcpy of the same tensors, our `save`, and `torch.distributed.checkpoint.async_save`.
+One worker of a job runs both sides of each measurement in turn, and the side that begins changes.
+The first turn is not counted. Both sides sync their files, and neither deletes any while timed.
 """
 
 from __future__ import annotations
 
 import argparse
-import ctypes
+import itertools
+import mmap
 import os
 import shutil
 import statistics
@@ -17,83 +20,220 @@ import tempfile
 import time
 import warnings
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+MEASUREMENTS = {
+    "first_wait": "wait for the first save, s (async_save)",
+    "later_wait": "wait for a later save, s (DefaultStager)",
+    "durable": "save until it is durable, s (dcp.save)",
+    "restore": "restore from the page cache, s (dcp.load)",
+    "restore_cold": "restore from the disk, s (dcp.load)",
+    "loop_speed": "loop's speed during a save (async_save)",
+}
+"""By the name of the method that both sides have: what it gives, and what torch's side uses."""
 
-def loop_rate(done: Callable[[], bool]) -> float:
-    rounds, begun = 0, time.perf_counter()
+
+class Side:
+    """One way to save and restore `state` below `folder`."""
+
+    def __init__(self, state: dict[str, Any], folder: Path) -> None:
+        self.state = state
+        self.folder = folder
+        self._steps = itertools.count()
+
+    def start_save(self, *, reuse_memory: bool) -> Any:
+        """Return when the state may be changed, with a future of the durable save."""
+        raise NotImplementedError
+
+    def save(self) -> None:
+        """Return when the state is durable."""
+        raise NotImplementedError
+
+    def load(self) -> None:
+        """Fill the state's tensors in place."""
+        raise NotImplementedError
+
+    def first_wait(self) -> float:
+        return self._time_wait(reuse_memory=False)
+
+    def later_wait(self) -> float:
+        return self._time_wait(reuse_memory=True)
+
+    def durable(self) -> float:
+        self._prepare()
+        return time_call(self.save)
+
+    def restore(self) -> float:
+        return self._time_load(from_disk=False)
+
+    def restore_cold(self) -> float:
+        return self._time_load(from_disk=True)
+
+    def loop_speed(self) -> float:
+        """Return the speed of a Python loop during a save, as a share of its speed without."""
+        self._prepare()
+        before = measure_idle_rate()
+        written = self.start_save(reuse_memory=False)
+        during = measure_loop_rate(written.done)
+        written.result()
+        return during / statistics.mean([before, measure_idle_rate()])
+
+    def _time_wait(self, *, reuse_memory: bool) -> float:
+        self._prepare()
+        begun = time.perf_counter()
+        written = self.start_save(reuse_memory=reuse_memory)
+        waited = time.perf_counter() - begun
+        written.result()
+        return waited
+
+    def _time_load(self, *, from_disk: bool) -> float:
+        self._prepare()
+        self.save()
+        sums = [tensor.sum().item() for tensor in self.state.values()]
+        for tensor in self.state.values():
+            tensor.zero_()
+        if from_disk:
+            drop_from_page_cache(self.folder)
+        took = time_call(self.load)
+        if sums != [tensor.sum().item() for tensor in self.state.values()]:
+            raise AssertionError("the restored state differs from the saved one")
+        return took
+
+    def _prepare(self) -> None:
+        """Remove earlier saves, and warm the memory that the next one will take.
+
+        A virtual machine gets its pages at first use, and may give free ones back to its host.
+        Whoever met those would pay several times the price of the copy.
+        """
+        shutil.rmtree(self.folder, ignore_errors=True)
+        size = 3 * sum(tensor.nbytes for tensor in self.state.values())
+        mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
+
+
+class Ours(Side):
+    def __init__(self, state: dict[str, Any], folder: Path) -> None:
+        from runtime import CheckpointManager
+
+        super().__init__(state, folder)
+        self._kept = CheckpointManager(folder / "kept", keep_last_n=None)
+
+    def start_save(self, *, reuse_memory: bool) -> Any:
+        from runtime import CheckpointManager
+
+        step = next(self._steps)
+        if reuse_memory:
+            return self._kept.save(self.state, step).committed
+        # Managers of one path share their memory, so a first save needs a new path.
+        return CheckpointManager(self.folder / str(step)).save(self.state, step).committed
+
+    def save(self) -> None:
+        self.start_save(reuse_memory=True).result()
+
+    def load(self) -> None:
+        self._kept.restore(self.state)
+
+
+class Torch(Side):
+    def __init__(self, state: dict[str, Any], folder: Path) -> None:
+        import torch.distributed.checkpoint as dcp
+        from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
+
+        super().__init__(state, folder)
+        self._dcp = dcp
+        # The stager keeps its memory, and can pin it only where there is a GPU. With a staging
+        # thread, the trainer would wait for the same copy before it changes the state.
+        is_on_gpu = any(tensor.is_cuda for tensor in state.values())
+        options = StagingOptions(
+            use_pinned_memory=is_on_gpu,
+            use_shared_memory=False,
+            use_async_staging=False,
+            use_non_blocking_copy=is_on_gpu,
+        )
+        self._stager = DefaultStager(options)
+
+    def start_save(self, *, reuse_memory: bool) -> Any:
+        stager = self._stager if reuse_memory else None
+        return self._dcp.async_save(
+            self.state, checkpoint_id=self.folder, no_dist=True, async_stager=stager
+        )
+
+    def save(self) -> None:
+        self._dcp.save(self.state, checkpoint_id=self.folder, no_dist=True)
+
+    def load(self) -> None:
+        self._dcp.load(self.state, checkpoint_id=self.folder, no_dist=True)
+
+
+def time_call(call: Callable[[], object]) -> float:
+    begun = time.perf_counter()
+    call()
+    return time.perf_counter() - begun
+
+
+def measure_loop_rate(done: Callable[[], bool]) -> float:
+    """Return the rounds per second of a Python loop that runs until `done`."""
+    rounds = 0
+    begun = time.perf_counter()
     while not rounds or not done():
         for _ in range(100_000):
             rounds += 1
     return rounds / (time.perf_counter() - begun)
 
 
-def idle_rate() -> float:
+def measure_idle_rate() -> float:
     until = time.perf_counter() + 0.5
-    return loop_rate(lambda: time.perf_counter() > until)
+    return measure_loop_rate(lambda: time.perf_counter() > until)
 
 
-def timed(save: Callable[[int], Any], step: int) -> tuple[float, float, float]:
-    """Seconds of waiting, the loop's speed meanwhile beside that before and after, and seconds until it is written."""
-    before, begun = idle_rate(), time.perf_counter()
-    written = save(step)
-    waited = time.perf_counter() - begun
-    rate = loop_rate(written.done)
-    written.result()
-    took = time.perf_counter() - begun
-    return waited, 2 * rate / (before + idle_rate()), took
+def drop_from_page_cache(folder: Path) -> None:
+    for path in filter(Path.is_file, folder.rglob("*")):
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def measure(mib: int, turns: int, folder: str) -> None:
+def compare(name: str, ours: Side, theirs: Side, turns: int) -> None:
+    """Print both medians, and the median, least and most of the turns' ratios."""
+    figures: dict[Side, list[float]] = {ours: [], theirs: []}
+    for turn in range(turns + 1):
+        for side in (ours, theirs) if turn % 2 else (theirs, ours):
+            figure = getattr(side, name)()
+            if turn > 0:
+                figures[side].append(figure)
+    ratios = [own / other for own, other in zip(figures[ours], figures[theirs], strict=True)]
+    medians = [statistics.median(column) for column in (figures[ours], figures[theirs], ratios)]
+    columns = "".join(f"{median:8.3f}" for median in medians)
+    print(f"{MEASUREMENTS[name]:<44}{columns}  {min(ratios):.2f} to {max(ratios):.2f}", flush=True)
+
+
+def measure(options: argparse.Namespace, folder: Path) -> None:
     import torch
-    import torch.distributed.checkpoint as dcp
-
-    from runtime import CheckpointManager
 
     warnings.filterwarnings("ignore", "torch.distributed is disabled")
     torch.set_num_threads(1)
-    state = {f"layer{n}": torch.rand(mib << 11) for n in range(128)}
-    copies, manager = (
-        [tensor.clone() for tensor in state.values()],
-        CheckpointManager(f"{folder}/ours", keep_last_n=1),
-    )
-    torch.ones(
-        mib << 20
-    )  # a virtual machine gets its memory at first use: whoever came first would pay for that
-    rows = []
-    print("save    wait/memcpy  wait/torch's  loop speed  with torch's  written/torch's")
-    for turn in range(turns + 1):
-        begun = time.perf_counter()
-        for copy, tensor in zip(copies, state.values(), strict=True):
-            ctypes.memmove(copy.data_ptr(), tensor.data_ptr(), tensor.nbytes)
-        memcpy = time.perf_counter() - begun
-        ours = timed(lambda step: manager.save(state, step).committed, turn)
-        theirs = timed(
-            lambda _: dcp.async_save(state, checkpoint_id=f"{folder}/torch", no_dist=True), turn
-        )
-        shutil.rmtree(f"{folder}/torch")
-        rows.append(
-            (ours[0] / memcpy, ours[0] / theirs[0], ours[1], theirs[1], ours[2] / theirs[2])
-        )
-        print(f"{turn + 1:<6}", *(f"{figure:12.2f}" for figure in rows[-1]))
-    print(
-        "later ", *(f"{statistics.median(column):12.2f}" for column in zip(*rows[1:], strict=True))
-    )
+    floats = (options.mib << 20) // 4 // options.tensors
+    state = {f"layer{n}": torch.rand(floats).to(options.device) for n in range(options.tensors)}
+    ours = Ours(state, folder / "ours")
+    theirs = Torch(state, folder / "torch")
+    print(f"{'':<44}{'ours':>8}{'torch':>8}{'ratio':>8}")
+    for name in options.only:
+        compare(name, ours, theirs, options.turns)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=1024)
+    parser.add_argument("--tensors", type=int, default=128)
     parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--device", default="cpu")
     parser.add_argument("--dir")
+    parser.add_argument("--only", nargs="+", choices=MEASUREMENTS, default=list(MEASUREMENTS))
     options = parser.parse_args()
     if "RUNTIME_ROLE" not in os.environ:
-        os.execv(
-            sys.executable,
-            [sys.executable, "-m", "runtime.launch", "-q", "-m", "bench.checkpoint", *sys.argv[1:]],
-        )
+        launch = [sys.executable, "-m", "runtime.launch", "-q", "-m", "bench.checkpoint"]
+        os.execv(sys.executable, [*launch, *sys.argv[1:]])
     with tempfile.TemporaryDirectory(dir=options.dir) as folder:
-        measure(options.mib, options.turns, folder)
+        measure(options, Path(folder))
 
 
 if __name__ == "__main__":

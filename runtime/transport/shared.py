@@ -38,6 +38,7 @@ LEAST_BYTES = 128 * 1024
 
 _MOST_MAPPINGS = 16_384
 """Of received memory; what comes after that is copied. A process may have 65,530 (`vm.max_map_count`)."""
+_LOCK_PATIENCE_S = 0.05
 _IDLE_S = 5.0
 """Memory that nobody has used for so long goes back to the system."""
 _ALIGNED = 64
@@ -211,6 +212,9 @@ class Pool:
         # In steps, so that somewhat different sizes can use the same memory: an eighth, or whole huge pages.
         step = max(1 << size.bit_length() - 4, _HUGE_BYTES if 2 * size >= _HUGE_BYTES else 1 << 16)
         size = -(-size // step) * step
+        # A signal handler that sends may have interrupted the very thread that holds the lock.
+        if not self._wait_until_unlocked():
+            return None
         with self._lock:
             self._tidy(_IDLE_S)
             fitting = [memory for memory in self._free if size <= memory.size <= 2 * size]
@@ -234,6 +238,15 @@ class Pool:
         except OSError:  # no descriptor is left, or no memory
             self._allowance.give_back(size)
             return None
+
+    def _wait_until_unlocked(self) -> bool:
+        """Wait briefly for the lock to be free, and return whether it was."""
+        give_up = time.monotonic() + _LOCK_PATIENCE_S
+        while self._lock.locked():
+            if time.monotonic() > give_up:
+                return False
+            time.sleep(0.001)
+        return True
 
     def _unused(self, memory: Memory) -> None:
         """Wherever the collector runs, under our own lock, too."""

@@ -16,7 +16,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping
-from concurrent import futures
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -30,6 +30,7 @@ from runtime.peer import context
 from runtime.processes import descriptors
 from runtime.processes.jobdir import saves_socket
 from runtime.processes.writers import has_orphan, start_writer
+from runtime.waiting import SafeFuture, wait_for_any
 
 if TYPE_CHECKING:
     from runtime.checkpoint.snapshot import Snapshot
@@ -46,14 +47,14 @@ _SEND_PATIENCE_S = 60.0
 class Stage:
     """A point that a save reaches. `await` it, or call `result`; an error that is raised here is not raised by `wait`."""
 
-    def __init__(self, reached: futures.Future[None], save: futures.Future[None]) -> None:
+    def __init__(self, reached: SafeFuture[None], save: SafeFuture[None]) -> None:
         self._reached, self._save = reached, save
 
     def done(self) -> bool:
         return self._reached.done() or self._save.done()
 
     def result(self, timeout: float | None = None) -> None:
-        futures.wait([self._reached, self._save], timeout, futures.FIRST_COMPLETED)
+        wait_for_any([self._reached, self._save], timeout)
         if not self.done():
             raise Timeout(
                 f"after {timeout:g} s the checkpoint is still being written",
@@ -145,7 +146,7 @@ class Handing:
         self._path = path
         self._memory: Memory | None = None
         """None while a writer may read it."""
-        self._last: tuple[int, futures.Future[None]] | None = None
+        self._last: tuple[int, SafeFuture[None]] | None = None
         """The step of the last save, and the future that is done when that is over."""
         self._lock = threading.RLock()
 
@@ -155,7 +156,7 @@ class Handing:
 
     def wait(self) -> None:
         """Until the last save is over, well or not."""
-        while self._last and not futures.wait([self._last[1]], _SAY_EVERY_S).done:
+        while self._last and not wait_for_any([self._last[1]], _SAY_EVERY_S):
             advice = ""
             if own_place().world > 1:
                 advice = f": the storage is slow, or a rank is missing ({EVERY_RANK})"
@@ -169,14 +170,17 @@ class Handing:
         step: int,
         settings: Mapping[str, Any],
         alone: bool,
-        in_background: Callable[[Callable[[], tuple[int, int]]], futures.Future[None]],
+        in_background: Callable[[Callable[[], tuple[int, int]]], Future[None]],
     ) -> SaveHandle:
         """`settings` go to the writer. `in_background` gets what waits for it, and gives bytes written and steps expired."""
         me = own_place()._replace(rank=0, world=1) if alone else own_place()
-        if me.world > 1 and not me.agent:
+        if me.world == 1:
+            snapshot.refuse_parts()
+        elif not me.agent:
             raise MisuseError(
-                f"{me.world} ranks can save together only in a job: call runtime.init() first, or start them with "
-                "peer-runtime launch. One rank that has the whole state can save(..., alone=True)"
+                f"{me.world} ranks can save together only in a job: call runtime.init() first, or "
+                "start them with peer-runtime launch. One rank that has the whole state (no shards "
+                "of FSDP2 or tensor parallelism) can save(..., alone=True)"
             )
         begin = {
             "token": secrets.token_hex(6),
@@ -192,7 +196,8 @@ class Handing:
             "blobs": snapshot.blobs,
             "env": dict(os.environ),
         }
-        staged, durable = futures.Future[None](), futures.Future[None]()
+        staged = SafeFuture[None]()
+        durable = SafeFuture[None]()
         with self._lock, ExitStack() as held:
             self.wait()
             request["under_way"] = under_way(self._path)
@@ -204,9 +209,10 @@ class Handing:
                 raise self._failure(step, str(error)) from error
             link = held.pop_all()
             save = in_background(lambda: self._follow(step, heard, link, memory, durable))
+            assert isinstance(save, SafeFuture)  # as all futures of a `Lane`
             self._last = step, save
         staged.set_result(None)
-        committed = Stage(futures.Future(), save)  # only the end of the save reaches it
+        committed = Stage(SafeFuture(), save)  # only the end of the save reaches it
         return SaveHandle(step, Stage(staged, save), Stage(durable, save), committed)
 
     @contextmanager
@@ -267,7 +273,7 @@ class Handing:
         heard: Callable[[], dict[str, Any]],
         link: ExitStack,
         memory: Memory,
-        durable: futures.Future[None],
+        durable: SafeFuture[None],
     ) -> tuple[int, int]:
         """Listen to the writer up to its last message, whose "error" is "" when the step counts."""
         written = 0

@@ -11,10 +11,11 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, wait
 from functools import partial
 from itertools import cycle
 from typing import Any, ParamSpec, TypeVar
+
+from runtime.waiting import SafeFuture, wait_for_all
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -30,14 +31,14 @@ class Lane:
     def _begin(self) -> None:
         self._pid = os.getpid()
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._waiting: deque[tuple[SafeFuture[Any], Callable[[], Any]]] = deque()
         self._thread: threading.Thread | None = None
 
-    def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> SafeFuture[T]:
         """The future of `function(…)`. Cancelled before its turn, it is never called."""
         if self._pid != os.getpid():
             self._begin()
-        future: Future[T] = Future()
+        future: SafeFuture[T] = SafeFuture()
         if not threading.main_thread().is_alive():
             # In an exit function: a thread that begins now would not be waited for.
             _settle(future, partial(function, *args, **kwargs))
@@ -64,7 +65,8 @@ class Lane:
 
 def side_by_side(function: Callable[[Any], T], items: Iterable[Any], threads: int) -> Iterator[T]:
     """As `map`, with so many calls under way. Unlike an executor it works while the interpreter exits."""
-    lanes, running = [Lane("checkpoint") for _ in range(threads)], deque[Future[T]]()
+    lanes = [Lane("checkpoint") for _ in range(threads)]
+    running: deque[SafeFuture[T]] = deque()
     try:
         for lane, item in zip(cycle(lanes), items):
             running.append(lane.submit(function, item))
@@ -73,10 +75,10 @@ def side_by_side(function: Callable[[Any], T], items: Iterable[Any], threads: in
         while running:
             yield running.popleft().result()
     finally:
-        wait(running)
+        wait_for_all(running)
 
 
-def _settle(future: Future[Any], call: Callable[[], Any]) -> None:
+def _settle(future: SafeFuture[Any], call: Callable[[], Any]) -> None:
     try:
         result = call()
     except BaseException as error:  # noqa: BLE001 - it is raised where the future is asked

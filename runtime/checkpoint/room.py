@@ -1,8 +1,8 @@
 """Takes memory for the copy of a state, or refuses where the kernel would kill a process for it.
 
-The ranks of a host save at the same moment, and share the room. A fixed share for each would refuse
-a rank that comes last, or whose state is the largest. So each takes its pages piece by piece, which
-the others see, and leaves room for the pieces that they may be taking.
+The ranks of a host save at the same moment, so the room is divided among them. But a rank whose
+copy exceeds its share may just be the last, or have the largest state. It takes its pages piece by
+piece, which the others see, and gives up only when the rest no longer fits.
 """
 
 from __future__ import annotations
@@ -19,10 +19,15 @@ _WRITER = 16 << 20
 
 
 def reserve(fd: int, size: int, local_ranks: int) -> None:
-    """Give an empty file in memory `size` bytes of pages. Raises `OSError` if they do not fit."""
+    """Make an empty file in memory `size` bytes long. Raises `OSError` if they do not fit."""
     limits = cgroups.find_memory_limits()
+    # The other ranks may be taking a piece just now, and each will need a writer.
     spare = (local_ranks - 1) * min(size, _PIECE) + local_ranks * _WRITER
     os.ftruncate(fd, size)
+    room, _ = _measure_room(limits)
+    share = (room - spare) // local_ranks
+    if size <= share // 2:
+        return  # The pages come with the copy, which is faster.
     for taken in range(0, size, _PIECE):
         room, limit = _measure_room(limits)
         if taken + room < size + spare:

@@ -44,9 +44,9 @@ def main() -> None:
     memory: int | None = int(sys.argv[1])
     while memory is not None and (request := link.hear()) is not None:
         outcome = _save(request, memory, link)
-        # Importing boto3 takes longer than a small upload. After a failure, a new process may help.
-        is_on_s3 = Address(*request["address"]).path.startswith("s3://")
-        stays = request["by_agent"] and is_on_s3 and not outcome["error"]
+        # Starting Python and importing boto3 take longer than a small save. Only an agent can end
+        # a writer whose trainer has died. After a failure, a new process may help.
+        stays = request["by_agent"] and not outcome["error"]
         if stays:
             gc.collect()  # No cycle may keep the trainer's memory mapped.
         link.say(**outcome, stays=stays)

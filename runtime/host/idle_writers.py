@@ -1,4 +1,4 @@
-"""Keeps a trainer's checkpoint writer for its next save, which spares the import of boto3."""
+"""Keeps a trainer's checkpoint writer for its next save, which spares the start of a process."""
 
 from __future__ import annotations
 

@@ -112,6 +112,36 @@ def test_a_save_clears_away_after_the_one_that_it_had_to_wait_for(write, shell, 
     assert {path.name.partition(".")[0] for path in tmp_path.glob("c/*")} == {"checkpoint-2"}
 
 
+def test_a_writer_stays_without_the_memory_is_replaced_and_ends_with_its_trainer(write, launch):
+    script = """
+    import numpy
+    if runtime.current_worker().actor_info.restart_count:
+        # This would wait for a writer of the dead trainer.
+        assert manager.restore().sum() == 4 << 20
+        raise SystemExit
+
+    def save(step):
+        manager.save(numpy.ones(step << 20), step).committed.result()
+        ours = [path, str(os.getpid())]
+        (writer,) = (p for p in psutil.process_iter(["cmdline"]) if (p.info["cmdline"] or [])[-2:] == ours)
+        assert not [mapped for mapped in writer.memory_maps() if "checkpoint (deleted)" in mapped.path]
+        return writer
+
+    first = save(1)
+    assert save(2) == first
+    assert manager.restore().sum() == 2 << 20
+    first.kill()
+    while first.status() != "zombie" or first.num_threads() > 1:
+        time.sleep(0.01)
+    assert save(3) != first
+    save(4)
+    os._exit(7)
+    """
+    job = launch("--max-restarts=1", write("t.py", HEAD + dedent(script)))
+    assert job.wait() == 0, job.describe()
+    job.assert_nothing_left()
+
+
 def test_a_writer_that_hangs_keeps_the_job_for_the_drain_timeout_only(write, launch):
     job = launch("--drain-timeout=1.1", write("t.py", HEAD + "save_held(1)\nos._exit(3)"))
     assert job.wait() == 3

@@ -113,6 +113,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             state = reducers.describe_dispatcher(function)
         elif library is not None:
             # A library's closure, such as a decorator's wrapper, uses the receiver's own library.
+            slots["_cloudpickle_submodules"] = []
             arguments = (arguments[0], Deferred(modules.get_globals, library), *arguments[2:])
         elif (description := self._describe_function(function, slots["__globals__"])) is not None:
             header, fingerprints = description

@@ -6,6 +6,7 @@ A class counts only by its identity, since its attributes have fingerprints of t
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import hashlib
 import logging
@@ -27,13 +28,13 @@ log = logging.getLogger(__name__)
 Fingerprint = tuple[bytes, int | None]
 """A value's hash, and a number that it has in common with the values that share a part with it."""
 
-_LEAVES = frozenset({type(None), bool, float, str})
+_LEAVES = frozenset({type(None), bool, int, float, str})
 _MUTABLE = frozenset(
     {"list", "dict", "set", "bytearray", "deque", "ndarray", "Tensor", "Parameter"}
 )
 """The types whose sharing matters. Other objects are found by their `__dict__`."""
 
-_OF_THE_DEFINITION = frozenset(
+_OF_A_DATACLASS = frozenset(
     {"__annotations__", "__dataclass_fields__", "__dataclass_params__", "__match_args__"}
 )
 """Class attributes that stay as they were defined. Hashing them would slow each dataclass down."""
@@ -86,8 +87,9 @@ class Fingerprinter:
     def take_attributes(self, cls: type, attributes: dict[str, Any]) -> dict[str, Fingerprint]:
         """Return the fingerprint of each of the `attributes` of `cls`."""
         fingerprints: dict[str, Fingerprint] = {}
+        is_simple = _is_simple_dataclass(cls)
         for name, value in attributes.items():
-            if name in _OF_THE_DEFINITION or variables.is_made_by_dataclass(value):
+            if is_simple and (name in _OF_A_DATACLASS or variables.is_made_by_dataclass(value)):
                 fingerprints[name] = (b"", None)
             else:
                 place = f"the class attribute {cls.__qualname__}.{name}"
@@ -195,6 +197,19 @@ class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
             return bytes, (), content
         reducer = reducers.find_reducer(kind)
         return NotImplemented if reducer is None else reducer(value)
+
+
+def _is_simple_dataclass(cls: type) -> bool:
+    """Tell whether `cls` is a dataclass whose defaults hold nothing that the program can change."""
+    fields = vars(cls).get("__dataclass_fields__")
+    if fields is None:
+        return False
+    for field in fields.values():
+        has_factory = field.default_factory not in (dataclasses.MISSING, list, dict, set)
+        has_default = field.default is not dataclasses.MISSING
+        if has_factory or (has_default and type(field.default) not in _LEAVES):
+            return False
+    return True
 
 
 def name_global(function: FunctionType, name: str) -> str:

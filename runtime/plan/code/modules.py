@@ -39,6 +39,9 @@ _PROCESS_STATE = (
 )
 """Objects of which each process has its own, and which scripts import by name."""
 
+_OF_PICKLING = ("builtins", "cloudpickle.", "runtime.plan.")
+"""Modules that every pickle of code names many times, and that need no closer look."""
+
 _STREAMS = ("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__stderr__")
 
 _loaded_by_hand = weakref.WeakKeyDictionary[ModuleType, bool]()
@@ -69,6 +72,8 @@ def is_importable(value: Any) -> bool:
     """Tell whether a worker can import a function or class by its name."""
     if not has_name(value) or value.__module__ == "__main__":
         return False
+    if value.__module__.startswith(_OF_PICKLING):
+        return True
     module = sys.modules[value.__module__]
     return not is_loaded_by_hand(module) and not _is_registered(value.__module__)
 
@@ -196,10 +201,19 @@ def get_globals(module_name: str) -> dict[str, Any]:
 
 def refer_to_process_state(value: Any) -> Any:
     """Return what arrives as the receiver's own `os.environ` or the like, or else `value`."""
+    if value is None or type(value) in (FunctionType, str, int, float):
+        return value
     for module_name, name in _PROCESS_STATE:
-        if value is not None and value is getattr(sys.modules.get(module_name), name, None):
+        if value is getattr(sys.modules.get(module_name), name, None):
             return Deferred(get_attribute, module_name, name)
     return value
+
+
+def reduce_module_subclass(module: Any) -> Any:
+    """Reduce a module of a class of its own, such as `torch._dynamo.config`, to the receiver's."""
+    if sys.modules.get(module.__name__) is not module:
+        return NotImplemented
+    return importlib.import_module, (module.__name__,)
 
 
 def reduce_stream(stream: Any) -> Any:

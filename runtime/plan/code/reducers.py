@@ -7,7 +7,7 @@ import functools
 import io
 import uuid
 from collections.abc import Callable
-from types import BuiltinMethodType, FunctionType, MethodType
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from runtime.plan.code import modules
@@ -28,6 +28,8 @@ def find_reducer(kind: type) -> Reducer | None:
     reducer = _REDUCERS.get(kind) or sharded.find_reducer(kind)
     if reducer is None and issubclass(kind, io.TextIOBase):
         return modules.reduce_stream
+    if reducer is None and issubclass(kind, ModuleType) and kind is not ModuleType:
+        return modules.reduce_module_subclass
     return reducer
 
 

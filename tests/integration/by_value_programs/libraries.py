@@ -67,6 +67,7 @@ def check_torch():
     OFFSET.add_(1)
     assert do(shifted) == (1024, False)
     assert do(lambda: default_generator is torch.default_generator)
+    assert do(lambda: torch._dynamo.config.cache_size_limit) > 0
 
 
 def check_resolvers():

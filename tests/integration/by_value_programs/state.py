@@ -6,7 +6,7 @@ import os
 import random
 import sys
 import threading
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import MISSING, dataclass, field, fields
 from os import environ
 from random import randint
 from random import random as uniform
@@ -88,10 +88,17 @@ def check_module_state():
     do(lambda: UNSEEDED.random())
 
 
+@dataclass
+class Settings:
+    kl: float = field(default_factory=lambda: KL)
+
+
 def check_changes_of_the_program():
     global KL
     assert do(Loss()) == (0.3, 1)
+    assert do(lambda: Settings().kl) == 0.3
     KL = 0.2
+    assert do(lambda: Settings().kl) == 0.2
     assert do(Loss()) == (0.2, 2)
     Loss.weight = 2
     assert do(Loss()) == (0.4, 3)

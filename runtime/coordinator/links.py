@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from runtime import config
+from runtime import config, waiting
 from runtime.aio import background
 from runtime.blocking import Aside
 from runtime.control.client import ControlClient
@@ -90,9 +90,7 @@ class JobLink(Link):
 
     def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
         node = context.current()
-        return asyncio.run_coroutine_threadsafe(
-            node.control.ask(machine, message, timeout), node.loop
-        )
+        return waiting.submit(node.control.ask(machine, message, timeout), node.loop)
 
     def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
         roles, role = context.current().directory.roles(), str(worker).rpartition("-")[0]

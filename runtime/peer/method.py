@@ -15,6 +15,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, overload
 
 from runtime.errors import ArgumentError, MisuseError, NotExposedError, nearest
+from runtime.peer import plain_stubs
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -69,6 +70,7 @@ def listen(listener: Callable[[Callable[..., Any]], None] | None) -> None:
     """Tell `listener` of every function that is exported by itself (declared with `export=True`, or
     at the top level of the script that runs), past and future; None: nobody."""
     _declared.listener = listener
+    plain_stubs.watch(listener is not None)
     if listener is not None:
         for function in _declared.functions:
             made = _defined(function)  # with the decorators that stand above `@rpc`
@@ -129,6 +131,7 @@ def rpc(
     def decorate(function: F) -> F:
         if stub is not None:
             _check_like(stub, function)
+        plain_stubs.guard(name)
         if not thread:
             _check_quick(function, concurrency)
         called = _own_name(function) if name is None else rpc_name(name)

@@ -211,9 +211,10 @@ def refer_to_process_state(value: Any) -> Any:
 
 def reduce_module_subclass(module: Any) -> Any:
     """Reduce a module of a class of its own, such as `torch._dynamo.config`, to the receiver's."""
-    if sys.modules.get(module.__name__) is not module:
+    name = module.__name__
+    if sys.modules.get(name) is not module:
         return NotImplemented
-    return importlib.import_module, (module.__name__,)
+    return importlib.import_module, (name,)
 
 
 def reduce_stream(stream: Any) -> Any:

@@ -13,6 +13,8 @@ import logging
 import os
 import sys
 import threading
+import traceback
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from types import FrameType
@@ -23,6 +25,7 @@ from runtime.errors import RuntimeFault
 logger = logging.getLogger(__name__)
 
 _PACKAGE_FOLDER = os.path.dirname(os.path.abspath(__file__)) + os.sep
+_SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 def find_name() -> str:
@@ -62,6 +65,29 @@ def find_assigned_variable() -> Variable | None:
     if frame is None or following is None or following.opname != "STORE_NAME":
         return None
     return Variable(frame.f_locals, following.argval)
+
+
+def clear_last_traceback() -> None:
+    """Free the local variables that a notebook or the REPL keeps of its last uncaught error."""
+    errors = [getattr(sys, "last_value", None)]
+    seen: set[int] = set()
+    while errors:
+        error = errors.pop()
+        if error is None or id(error) in seen:
+            continue
+        seen.add(id(error))
+        errors += [error.__cause__, error.__context__]
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            _clear_if_finished(frame)
+
+
+def _clear_if_finished(frame: FrameType) -> None:
+    # Clearing the frame of a generator or coroutine that is only suspended would close it.
+    if frame.f_code.co_flags & _SUSPENDABLE:
+        return
+    with suppress(RuntimeError):  # it still runs
+        frame.clear()
+        _ = frame.f_locals  # before Python 3.13 a copy, which only reading brings up to date
 
 
 def _find_next_instruction(frame: FrameType | None) -> dis.Instruction | None:

@@ -265,7 +265,7 @@ class Crew:
         self.was_called = True
         with self._lock:
             self._refuse_closed()
-            if self._restarts and (self._died.is_set() or self.caller.lost or self._is_stranded):
+            if self._restarts and (self._died.is_set() or self.caller.lost or self.is_stranded):
                 self._died.clear()
                 self._restarts -= 1
                 if ranks := self.restart():
@@ -279,7 +279,7 @@ class Crew:
                     self._restarts += 1
             if self.caller.lockstep.fault and not self._broken:
                 raise self.caller.lockstep.build_refusal()
-            if self._is_stranded or self._broken:
+            if self.is_stranded or self._broken:
                 why = (
                     "a constructor has failed"
                     if self._broken
@@ -290,7 +290,7 @@ class Crew:
                 )
 
     @property
-    def _is_stranded(self) -> bool:
+    def is_stranded(self) -> bool:
         """Tell whether ranks may wait in a collective for good."""
         is_out_of_step = bool(self.caller.lockstep.fault)
         return is_out_of_step or any(not future.done() for future in self._stranded)
@@ -314,10 +314,10 @@ class Crew:
             members = self.members()
             failed = {member["rank"] for member in members if member["state"] in _GONE}
             failed |= self._broken
-            if not failed and not self._is_stranded:
+            if not failed and not self.is_stranded:
                 # A step may have failed just now, or without anybody waiting for it.
                 self.caller.lockstep.decide_now()
-            together = len(self._broken) == len(members) or self._is_stranded
+            together = len(self._broken) == len(members) or self.is_stranded
             if not failed and not together:
                 return []
             self._refuse_lost_hosts()
@@ -343,21 +343,15 @@ class Crew:
         """Whether the user's group has been collected."""
         return self.group is not None and self.group() is None
 
-    @property
-    def is_stranded(self) -> bool:
-        """Whether workers may wait for ever for one that has raised."""
-        return self._is_stranded
-
     def is_busy(self) -> bool:
         """Return whether a call is on its way or runs, whoever has made it."""
         if not self.has_job or self.is_stranded:
             return False
-        try:
-            # First, since it passes the loop: calls that were just made are known there afterwards.
-            busy_ranks = self.busy()
-        except RuntimeFault:  # it is being shut down, or its job ends
-            return False
-        return bool(busy_ranks or unfinished.list_calls(self.endpoint, [self.name]))
+        # The workers are asked first: that passes the loop, which then knows the latest calls.
+        with suppress(RuntimeFault):  # it is being shut down, or its job ends
+            if self.busy():
+                return True
+        return bool(unfinished.list_calls(self.endpoint, [self.name]))
 
     def owns_queues(self) -> bool:
         """Return whether one of the workers owns a queue."""

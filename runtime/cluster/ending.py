@@ -163,6 +163,7 @@ def _drop_replaced_group(bundles: Bundles) -> None:
     if not makes_room:
         return
     old_group = weakref.ref(namespace.pop(name))
+    program.clear_last_traceback()  # a cell is mostly run again because a call has failed
     gc.collect()
     still_used = old_group()
     if still_used is not None:

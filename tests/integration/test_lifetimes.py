@@ -136,6 +136,10 @@ def test_a_cell_that_runs_again_gets_its_gpus_and_the_variables_set_since(run):
         cluster = VirtualCluster([2], wait=turn == "1")
         group = WorkerGroup(cluster, W)
         assert (group.name, env(group), env(group, "TURN")) == ("W", ["4", "5"], [turn] * 2)
+    try:
+        each(group, lambda _: 1 / 0)
+    except WorkerFailureError as error:
+        sys.last_value = error  # as a notebook keeps it, with the frames that refer to the group
     group = WorkerGroup(cluster, W, env_vars={"TURN": "own"})
     assert env(group, "TURN") == ["own"] * 2
 
@@ -162,11 +166,11 @@ def test_shutdown_waits_for_calls_or_says_what_it_has_cut_off(run, outcomes):
     group = WorkerGroup(cluster, Tidy)
     saved = group.run_rank_0_async("save", "called")
     group.run_rank_0_async("wait_for", "never").cancel()
+    unread = group.workers.stream("count")
     assert group.shutdown()
     assert saved.result() is None and os.path.exists("called") and os.path.exists("deleted")
 
     group = WorkerGroup(cluster, Saver)
-    unread = group.workers.stream("count")
     group.workers.cast("save", "cast")
     until(lambda: group.detect_stuck_workers(0) or os.path.exists("cast"))
     assert group.shutdown() and os.path.exists("cast")

@@ -248,6 +248,13 @@ class _Stages:
 
         self._loop = user_loop.adopt_main_thread()
 
+    def construct(self, cls: Callable[[], Any]) -> Any:
+        """Make the instance of a class entry."""
+        from runtime.peer import user_loop
+
+        user_loop.restore_on_main_thread()
+        return cls()
+
     def run(self, stage: Callable[..., Any], *args: Any) -> None:
         """Run a plain or async stage to its end."""
         assert self._loop is not None
@@ -424,7 +431,7 @@ class _Run:
             endpoint.export_function(function)
         with rank_setup.prepare_rank(spec):
             if is_class:
-                self._run_instance(loaded.callable(), peer)
+                self._run_instance(self._stages.construct(loaded.callable), peer)
                 return
             self._handlers.use_thread()
             peer.run(peer.node.join())

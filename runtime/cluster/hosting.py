@@ -94,6 +94,7 @@ class Host:
     def create(self, args: Any, kwargs: Any) -> list[str]:
         """Run the constructor, expose the object's methods, and return their names."""
         own_gpu = gpu.get_selected()
+        user_loop.restore_on_main_thread()
         with _warning_of_late_variables():
             self._worker = worker = self._class(*args, **kwargs | self._configured_kwargs)
         gpu.adopt_main_threads_choice()

@@ -48,6 +48,8 @@ def install() -> None:
     # `asyncio.create_task` looks this name up at each call. `asyncio.get_running_loop` is left as
     # it is: libraries ask it whether they may block, and `asyncio.run` has to keep working.
     _replace(asyncio.events, "get_running_loop", _wrap_get_running_loop)
+    if hasattr(asyncio.events, "get_child_watcher"):  # until Python 3.13
+        _replace(asyncio.events, "get_child_watcher", _wrap_get_child_watcher)
 
 
 def _replace(owner: object, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
@@ -65,6 +67,18 @@ def _wrap_get_running_loop(original: Callable[[], Any]) -> Callable[[], Any]:
         return original()
 
     return get_running_loop
+
+
+def _wrap_get_child_watcher(original: Callable[[], Any]) -> Callable[[], Any]:
+    def get_child_watcher() -> Any:
+        try:
+            return original()
+        except NotImplementedError:
+            # The user has installed uvloop's policy, which has none. A user loop needs one to
+            # start subprocesses, since it is a standard loop whatever the policy is.
+            return vars(asyncio)["ThreadedChildWatcher"]()
+
+    return get_child_watcher
 
 
 def _wrap_gather(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -44,7 +44,8 @@ class CycleWatch:
 
     def blocked(self, call: Incoming) -> None:
         """From any thread: the handler of `call` has begun to wait."""
-        self._mailbox.run(self._blocked, call)
+        if call.lane is self._plain:
+            self._mailbox.run(self._blocked, call)
 
     def _blocked(self, call: Incoming) -> None:
         if self._plain.holder is call and self._timer is None:

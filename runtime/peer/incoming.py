@@ -18,8 +18,8 @@ class Incoming:
     handler waits for, by wait (each a sequence that fills as the calls are made)."""
 
     __slots__ = (
-        "blocked", "deadline", "exported", "how", "id", "lane", "link", "parcel", "state", "stream",
-        "task", "tells", "timed", "waits",
+        "_waits", "blocked", "deadline", "exported", "how", "id", "lane", "link", "parcel", "state", "stream",
+        "task", "tells", "timed",
     )  # fmt: skip
 
     def __init__(
@@ -40,25 +40,30 @@ class Incoming:
         self.lane: Lane | None = None
         self.stream: Any = None
         self.task: Any = None
-        self.waits: tuple[Sequence[Outgoing], ...] = ()
+        self._waits: dict[int, list[Sequence[Outgoing]]] = {}
+        """By `id`, since a handler may await thousands at once. Each has one entry for each waiter."""
 
     @property
     def peer(self) -> str:
         """The calling process."""
         return self.link.peer
 
+    @property
+    def waits(self) -> tuple[Sequence[Outgoing], ...]:
+        """The calls that its handler waits for, by wait."""
+        return tuple(calls for entries in self._waits.copy().values() for calls in entries.copy())
+
     def wait_begins(self, calls: Sequence[Outgoing]) -> None:
-        """On any thread: its handler waits for these calls. Told so that a cycle of waits can be found."""
-        self.waits = (*self.waits, calls)
+        """Note, on any thread, that its handler waits for these calls. That lets cycles be found."""
+        self._waits.setdefault(id(calls), []).append(calls)
         self.blocked(self)
 
     def wait_ends(self, calls: Sequence[Outgoing]) -> None:
-        waits = list(self.waits)
-        for index, awaited in enumerate(waits):
-            if awaited is calls:
-                del waits[index]
-                break
-        self.waits = tuple(waits)
+        """Undo one `wait_begins`."""
+        entries = self._waits.get(id(calls), [])
+        del entries[-1:]
+        if not entries:
+            self._waits.pop(id(calls), None)
 
 
 class Lane:

@@ -24,7 +24,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from runtime import gpu
+from runtime import gpu, waiting
 from runtime.errors import MisuseError
 from runtime.peer import asyncio_patches
 from runtime.peer.mailbox import Mailbox
@@ -127,7 +127,9 @@ class UserLoop(_Base):
             try:
                 return self._stages.run(stage)
             except BaseException:
-                # A signal handler has raised, perhaps. The stage must not go on beside `teardown`.
+                # A signal handler may have raised anywhere, also half way through the mailbox.
+                self.call_soon(self._mailbox._deliver)
+                # The stage must not go on beside `teardown`.
                 tasks = asyncio.all_tasks(self)
                 self._cancel_and_wait([task for task in tasks if task.get_coro() is stage])
                 raise
@@ -268,7 +270,7 @@ class UserLoop(_Base):
             return await future
 
         self._release_held_starts()
-        return asyncio.run_coroutine_threadsafe(finish(), self).result()
+        return waiting.run(finish(), self)
 
     def _run_forever(self) -> None:
         if self.is_current() or self._is_adopted_thread():
@@ -337,7 +339,11 @@ class UserLoop(_Base):
         """Schedule a callback from any thread, and see to it that the loop runs."""
         if self._held_starts and self._is_adopted_thread():
             self._release_held_starts()  # The caller may be about to wait for these tasks.
-        handle = _Base.call_soon_threadsafe(self, callback, *args, context=context)
+        if self._is_shut_down:
+            raise RuntimeError("Event loop is closed")
+        # asyncio would make a system call for each. The mailbox makes one for a whole burst.
+        handle = asyncio.Handle(callback, args, self, context)
+        self._mailbox.post(_run_unless_cancelled, handle)
         if self._own_thread is None and not self.is_lent:
             self._start_thread()
         return handle
@@ -361,6 +367,11 @@ class UserLoop(_Base):
 
         self.call_soon(self.call_at, when, fire, context=context)
         return timer
+
+
+def _run_unless_cancelled(handle: asyncio.Handle) -> None:
+    if not handle.cancelled():
+        handle._run()
 
 
 class _Executor(ThreadPoolExecutor):
@@ -413,6 +424,14 @@ def get() -> UserLoop:
         if _process.loop is None:
             _process.loop = UserLoop()
         return _process.loop
+
+
+def restore_on_main_thread() -> None:
+    """Give the main thread its loop again, if `asyncio.run` or a new policy has removed it."""
+    try:
+        asyncio.get_event_loop()
+    except RuntimeError:
+        asyncio.set_event_loop(get())
 
 
 def is_running_here() -> bool:

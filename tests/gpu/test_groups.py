@@ -7,7 +7,7 @@ import pytest
 from tests.support.gpus import standin_env
 
 HEAD = """
-import os, threading, time
+import asyncio, os, threading, time
 import runtime, standin, torch
 from pytest import raises
 from runtime import VirtualCluster, WorkerBuilder, WorkerGroup
@@ -15,6 +15,10 @@ from runtime import VirtualCluster, WorkerBuilder, WorkerGroup
 class Worker:
     def __init__(self, *args):
         self.constructor = torch.cuda.is_initialized() and standin.physical()
+        self.task = asyncio.create_task(self.awaited())
+
+    async def of_task(self):
+        return await self.task
 
     def do(self, function):
         return function(self)
@@ -59,6 +63,7 @@ def test_each_worker_is_on_the_gpu_of_its_bundle(run, write):
     with VirtualCluster([2], gpu_ids=[3, 1], communication_backend="nccl") as cluster:
         with WorkerGroup(cluster, Worker) as group:
             assert gpus(group) == [3, 1]
+            assert group.run_all_workers_single_data("of_task") == [3, 1]
             assert each(group, train) == [(3, 4, 2), (1, 4, 2)]
 
         # Unpickling the argument starts CUDA, which must see both GPUs by then.

@@ -61,10 +61,15 @@ class Trainer:
 
 class Moved(Trainer):
     def __init__(self):
+        self.task = asyncio.create_task(self.look())
         torch.cuda.set_device(1)
         self.constructor = where()
 
+    async def look(self):
+        return where()
+
     async def run(self):
+        assert await self.task == self.constructor
         tell(gpus=await asyncio.to_thread(call_all, ["plain", "awaited"]))
 
 def on_cpu():

@@ -122,10 +122,22 @@ def test_a_role_has_one_loop_and_answers_are_unpickled_beside_the_connections(ru
         async def wait_for_other(self):
             return runtime.RoleGroup("engine")[1].call("resume").result()
 
+        @rpc
+        async def swallow(self, ballast):
+            pass
+
+        @rpc
+        async def flood(self):
+            with raises(runtime.Full):
+                for _ in range(10_000):
+                    runtime.RoleGroup("engine")[0].cast("swallow", bytes(2**20))
+                    await asyncio.sleep(0.001)
+
     job = runtime.JobBuilder().role("engine").run(Role).total(2).not_driver()
     with runtime.start(job.build()) as run:
         first, second = run.group("engine")
         blocked = check_engine(first)
+        second.call("flood").result(60)
         first.call("unblock")
         assert blocked.result(60)
         assert first.call("fork").result(60) == 0
@@ -226,7 +238,16 @@ def test_a_script_that_blocks_its_async_handlers_is_told_where(run):
 
 def test_a_request_to_stop_that_hits_a_handler_ends_the_async_run_beside_it(run):
     output = run("""
+    class LikeUvloop(asyncio.DefaultEventLoopPolicy):
+        def get_child_watcher(self):
+            raise NotImplementedError
+
     class Role:
+        async def setup(self):
+            asyncio.set_event_loop_policy(LikeUvloop())
+            child = await asyncio.create_subprocess_exec("true")
+            assert await child.wait() == 0
+
         async def run(self):
             try:
                 await runtime.RoleGroup("role")[0].call("compute")

@@ -105,6 +105,7 @@ async def test_a_plain_handler_that_was_given_up_runs_to_its_end_and_answers_nob
         call = a.call("b-0", "hold", timeout=0.05)
         with pytest.raises(Timeout):
             await call
+        assert await a.call("b-0", "echo", (0,)) == 0  # The callee has heard of it by now.
         gate.set()
         await asyncio.to_thread(ended.wait, FEW_S)
         assert await a.call("b-0", "echo", (1,)) == 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from runtime.checkpoint.index import Leaf, Path, where
@@ -16,7 +17,7 @@ from runtime.geometry import Box, Flaw, find_flaws
 
 
 class Piece(NamedTuple):
-    """A box of a tensor, which lies row by row in the blob with the id `blob`, from byte `at` on."""
+    """A box of a tensor. It lies row by row in the blob with the id `blob`, from byte `at` on."""
 
     box: Box
     blob: str
@@ -62,8 +63,7 @@ class SavedTensor(NamedTuple):
 
     def find_flaw(self) -> Flaw | None:
         """Return an element that the pieces do not cover exactly once, a missing one if any."""
-        flaws = find_flaws(Box.whole(self.shape), [piece.box for piece in self.pieces])
-        return min(flaws, key=lambda flaw: flaw.times, default=None)
+        return _find_worst_flaw(self.shape, tuple(piece.box for piece in self.pieces))
 
     def describe(self, flaw: Flaw) -> str:
         """Say what is wrong with this tensor."""
@@ -92,20 +92,18 @@ def assemble(path: Path, holdings: Iterable[Holding]) -> list[SavedTensor]:
 
 def find_fault(holdings: Mapping[Path, list[Holding]]) -> str | None:
     """Say which tensor of a step cannot be put together, or return None if all can."""
-    sound = set()
     for path, of_path in holdings.items():
         for copy in assemble(path, of_path):
-            # Most tensors of a model are cut in the same few ways.
-            layout = (copy.shape, *(piece.box for piece in copy.pieces))
-            if layout in sound:
-                continue
             flaw = copy.find_flaw()
-            if flaw is None:
-                sound.add(layout)
-            elif flaw.times == 0 or copy.mesh is not None:
-                # Without a mesh, shards that overlap may be those of different stages.
+            # Without a mesh, shards that overlap may be those of different stages.
+            if flaw is not None and (flaw.times == 0 or copy.mesh is not None):
                 return copy.describe(flaw)
     return None
+
+
+@lru_cache(maxsize=64)  # most tensors of a model are cut in the same few ways
+def _find_worst_flaw(shape: tuple[int, ...], boxes: tuple[Box, ...]) -> Flaw | None:
+    return min(find_flaws(Box.whole(shape), boxes), key=lambda flaw: flaw.times, default=None)
 
 
 def _assemble_group(path: Path, group: list[Holding]) -> list[SavedTensor]:

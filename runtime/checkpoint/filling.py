@@ -45,10 +45,10 @@ class Filling:
     Raises `MisfitError`.
     """
 
-    def __init__(self, step: SavedStep, own: int, world: int) -> None:
+    def __init__(self, step: SavedStep, sources: Sources) -> None:
         self.device_memory = DeviceMemory()
         self._step = step
-        self._sources = Sources(step, own, world)
+        self._sources = sources
         self._into_new: list[_Fill] = []
         self._in_place: dict[tuple[aliases.View, Any, tuple[Piece, ...]], _Fill] = {}
         """The fills of the program's own memory. Tied weights have one key."""

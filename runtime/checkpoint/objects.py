@@ -1,21 +1,21 @@
-"""How objects with `state_dict()` are restored: what is read in place, and what their `load_state_dict` gets.
+"""Decide what of an object is read in place, and what its `load_state_dict` gets.
 
 Each `of_…` function gives a `Way`. A `LookupError` says what does not fit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from runtime.checkpoint.index import SCALARS, is_flat_list
+from runtime.checkpoint.index import SCALARS, Path, is_flat_list
 from runtime.checkpoint.snapshot import stateful, uncompiled
-from runtime.checkpoint.tensors import is_a, is_wrapper
+from runtime.checkpoint.tensors import is_a, is_tensor, is_wrapper
 from runtime.control.messages import listed
 
 
 class Template(dict[Any, Any]):
-    """Holds the entries of a dict that are read in place. The dict is made anew, as it was saved."""
+    """Holds the entries of a dict that are read in place. The dict is made anew, as saved."""
 
 
 class Way(NamedTuple):
@@ -32,6 +32,18 @@ class Way(NamedTuple):
 def needs_dict(thing: Any) -> bool:
     """Tell whether an object loads its state with code of torch, which takes nothing but a dict."""
     return _is_of_torch(thing.load_state_dict, "torch.")
+
+
+def list_module_paths(state: Any) -> Iterator[Path]:
+    """Yield the paths of the tensors of a module, or of the modules that are entries of a dict."""
+    is_dict = isinstance(state, Mapping) and stateful(state) is None
+    entries = {(key,): value for key, value in state.items()} if is_dict else {(): state}
+    for path, value in entries.items():
+        module = stateful(value)
+        if is_a(module, "Module"):
+            for name, entry in module.state_dict().items():
+                if is_tensor(entry):
+                    yield (*path, uncompiled(name))
 
 
 def of_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]) -> Way:
@@ -98,7 +110,7 @@ def of_other(thing: Any) -> Way:
 
 
 def numbered_as(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
-    """`torch.distributed.checkpoint` makes text of all keys. They are numbers again where those of `own` are."""
+    """Make keys numbers again where those of `own` are, since `dcp.save` makes text of all."""
     are_digits = all(isinstance(key, str) and key.removeprefix("-").isdecimal() for key in saved)
     if are_digits and set(map(type, own)) == {int}:
         for key in list(saved):

@@ -96,7 +96,7 @@ def make_like(tensor: Any, dtype: Any) -> Any:
     """Make a DTensor of the same shape and sharding."""
     import torch
 
-    # Optimizers call zeros_like, which a subclass may answer with a plain tensor, as torchao's does.
+    # Optimizers call zeros_like, which a subclass such as torchao's answers with a plain tensor.
     is_subclass = is_sharded(tensor) and is_wrapper(tensor._local_tensor)
     make = torch.zeros_like if is_subclass else torch.empty_like
     return make(tensor, dtype=dtype, requires_grad=False)
@@ -244,7 +244,7 @@ def _is_of_torch(optimizer: Any) -> bool:
 
 
 def _has_custom_loading(optimizer: Any) -> bool:
-    """Tell whether user code takes part in `load_state_dict`, as to keep fp32 moments of bf16 weights."""
+    """Tell whether user code takes part in `load_state_dict`, as to keep moments in fp32."""
     has_hooks = any(
         getattr(optimizer, f"_optimizer_load_state_dict_{when}_hooks", None)
         for when in ("pre", "post")

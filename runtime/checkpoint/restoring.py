@@ -1,8 +1,9 @@
 """Restore a saved state into the program's dicts, lists and objects, on any number of ranks.
 
-A rank goes by its own index, or by rank 0's if it did not exist then. First the index is compared
-with the state, which gives a plan. Then the tensors are read (`filling.py`), and last the plan's
-`Finish` puts all values in their places. So what does not fit is refused before anything changes.
+A rank goes by its own index; by rank 0's if it did not exist then; and by one of its pipeline stage
+if the stages lie on other ranks now. First the index is compared with the state, which gives a
+plan. Then the tensors are read (`filling.py`), and last the plan's `Finish` puts all values in
+their places. So what does not fit is refused before anything changes.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from runtime.checkpoint.objects import Template, Way
 from runtime.checkpoint.optimizers import Like, SavedOptimizer
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.snapshot import name_tensor, stateful
+from runtime.checkpoint.sources import Sources
 from runtime.checkpoint.store import Store
 from runtime.checkpoint.tensors import Shard, identify_memory, is_a, is_tensor, list_parts
 from runtime.control.messages import listed
@@ -50,9 +52,10 @@ class Restoring:
 
     def __init__(self, store: Store, manifest: Mapping[str, Any], rank: int, world: int) -> None:
         self._step = SavedStep(store, manifest)
-        own = rank if rank < len(self._step.ranks) else 0
-        self.tree = self._step.read_index(own)
-        self._filling = Filling(self._step, own, world)
+        self._world = world
+        self._own = rank if rank < len(self._step.ranks) else 0
+        self.tree = self._step.read_index(self._own)
+        self._filling = Filling(self._step, Sources(self._step, self._own, world, layers=set()))
         self._targets: list[tuple[Path, Any]] = []
         """The tensors that are filled in place, among which optimizers find their parameters."""
         self._postponed: list[Callable[[], None]] = []
@@ -60,6 +63,9 @@ class Restoring:
 
     def into(self, target: Any) -> Any:
         """Do `CheckpointManager.restore`."""
+        if self._world != len(self._step.ranks):
+            self._go_to_own_stage(target)
+
         kind, saved = opened(self.tree)
         is_selection = isinstance(target, Mapping) and target and stateful(target) is None
         with self._refusing():
@@ -90,6 +96,18 @@ class Restoring:
             self._targets.clear()
             self._filling.fetch()
 
+    def _go_to_own_stage(self, target: Any) -> None:
+        """Go by the first rank that saved this rank's layers, if the own rank saved other ones."""
+        layers = set(objects.list_module_paths(target))
+        if not layers:
+            return
+        if not layers <= self._step.list_paths(self._own):
+            ranks = self._step.find_ranks_with(layers)
+            if ranks:
+                self._own = ranks[0]
+                self.tree = self._step.read_index(self._own)
+        self._filling = Filling(self._step, Sources(self._step, self._own, self._world, layers))
+
     @contextmanager
     def _refusing(self) -> Iterator[None]:
         try:
@@ -100,7 +118,7 @@ class Restoring:
             raise CheckpointError(message, step.number) from None
 
     def _plan(self, node: Any, target: Any, path: Path, shown: Shown) -> Finish:
-        """Note what is to be read for a node. It goes into `target` where that has a place for it."""
+        """Note what is to be read for a node. It goes into `target` where that has a place."""
         if target is None or isinstance(target, Like):
             try:
                 value = decode_plain(node)

@@ -104,6 +104,11 @@ class SavedStep:
             if self._outlines[ids[INDEX]].parameters.get(path) == parameters
         }
 
+    def find_ranks_with(self, paths: set[Path]) -> list[int]:
+        """Return the ranks that have saved tensors at all of `paths`."""
+        self._read_outlines(range(len(self.ranks)))
+        return [rank for rank in range(len(self.ranks)) if paths <= self.list_paths(rank)]
+
     def read_index(self, rank: int) -> Any:
         """Read one rank's index."""
         return json.loads(self.blobs.whole(self.ranks[rank][INDEX]))
@@ -129,6 +134,8 @@ class SavedStep:
 
     def _read_outlines(self, ranks: Iterable[int]) -> None:
         unread = list({self.ranks[rank][INDEX] for rank in ranks} - self._outlines.keys())
+        if not unread:
+            return
         texts = side_by_side(self.blobs.whole, unread, min(_INDEX_READERS, len(unread)))
         for blob, text in zip(unread, texts, strict=True):
             outline = _Outline({}, {})

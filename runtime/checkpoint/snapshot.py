@@ -1,7 +1,8 @@
-"""Turns a state into blobs: an index of JSON with its plain data, and the bytes of its tensors and arrays.
+"""Turn a state into blobs: an index of JSON with its plain data, and the bytes of its tensors.
 
-Ranks write a blob once if they all have it. So what tends to be equal on all ranks is kept apart from what tends to
-differ: each top-level key has its own blobs, for large tensors, small ones (running means, random states) and shards.
+Ranks write a blob once if they all have it. So what tends to be equal on all ranks is kept apart
+from what tends to differ: each top-level key has its own blobs, for large tensors, for small ones
+(running means, random states), and for the shards of each way of replicating them.
 """
 
 from __future__ import annotations
@@ -224,6 +225,8 @@ class Snapshot:
         return self._leaf("tensor", str(shard.local.dtype).removeprefix("torch."), shard, path)
 
     def _key(self, key: Any, path: Path) -> Any:
+        if type(key) in (str, int):
+            return key
         if isinstance(key, tuple):
             return {"tuple": [self._key(part, path) for part in key]}
         if is_tensor(key) or stateful(key) is not None:

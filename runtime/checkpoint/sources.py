@@ -10,17 +10,21 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
-from runtime.checkpoint.index import Leaf, MisfitError, Path, where
+from runtime.checkpoint.index import INDEX, Leaf, MisfitError, Path, where
 from runtime.checkpoint.saved import SavedStep, select_pieces
 from runtime.checkpoint.tensors import Shard
 from runtime.geometry import Box, find_flaws
 
 
 class Sources:
-    """The pieces of one step, for a rank that goes by the index of the saved rank `own`."""
+    """The pieces of one step, for a rank that goes by the index of the saved rank `own`.
 
-    def __init__(self, step: SavedStep, own: int, world: int) -> None:
+    `layers` are the paths of the tensors in this rank's modules, which tell its pipeline stage.
+    """
+
+    def __init__(self, step: SavedStep, own: int, world: int, layers: set[Path]) -> None:
         self._step = step
+        self._layers = layers
         self._own = own
         self._is_same_world = world == len(step.ranks)
         self._plain_blobs: dict[str, Path] = {}
@@ -52,44 +56,32 @@ class Sources:
             self._plain_blobs[leaf["chunks"][0]["blob"]] = path
             return own_pieces
 
-        is_same_mesh = shard.mesh is None or leaf.get("mesh") in (None, shard.mesh)
+        is_same_mesh = is_new or leaf.get("mesh") in (None, shard.mesh)
         is_same_place = self._is_same_world and is_same_mesh
         if is_own_enough and (is_same_place or len(self._step.ranks) == 1):
             return own_pieces
 
         copies = self._list_copies(leaf, path, find_ranks() if find_ranks else None)
         chosen = copies[0]
-        pieces = select_pieces(chosen.pieces, boxes)
-        for box in boxes:
-            for flaw in find_flaws(box, [piece.box for piece in pieces]):
-                raise MisfitError(chosen.describe(flaw))
+        if (flaw := chosen.find_flaw()) is not None:
+            raise MisfitError(chosen.describe(flaw))
 
         # On the same ranks, the mesh says which stage this is.
         is_mesh_known = is_same_place and chosen.mesh is not None
         other = self._find_different(chosen, copies, boxes, is_mesh_known)
-        if other is None:
-            return pieces
-
-        difference = (
-            f"ranks {chosen.ranks[0]} and {other.ranks[0]} saved different values as {where(path)}"
-        )
-        is_same_shard = shard.mesh is not None and [piece.box for piece in own_pieces] == boxes
-        if chosen.mesh is not None and chosen.mesh == other.mesh:
-            difference += ", though they are replicas"
-        elif not is_new and not (is_same_shard and is_same_mesh):
-            raise MisfitError(
-                f"{difference}, as pipeline stages or groups of experts do, and it is not known "
-                "which belong on this rank. Restore it on the ranks and the mesh that saved it. "
-                "To change them, give each stage's tensors names of their own"
-            )
-        self._warnings.setdefault("copies", f"{difference}. These are rank {chosen.ranks[0]}'s")
-        return pieces
+        if other is not None:
+            if shard.mesh is None:
+                is_likely_own = is_new or (self._is_same_world and chosen.mesh is not None)
+            else:
+                is_likely_own = is_same_mesh and [piece.box for piece in own_pieces] == boxes
+            self._refuse_or_warn(chosen, other, is_likely_own)
+        return select_pieces(chosen.pieces, boxes)
 
     def list_split_dims(self, leaf: Leaf, path: Path) -> list[int] | None:
         """Return the dimensions along which a tensor was sharded, or None if it was plain."""
         if "split" in leaf:
             return sorted({dim for dim in leaf["split"] if dim is not None})
-        # Format 2 and torch's writer show it only by the pieces, which may all be another rank's.
+        # Format 2 and torch's writer show it only by the pieces, which may all be others'.
         pieces: Sequence[Piece] = self._list_own_pieces(leaf)
         is_whole = len(pieces) == 1 and list(pieces[0].box.shape) == leaf["shape"]
         if not leaf["shape"] or (is_whole and 1 not in leaf["shape"]):
@@ -118,21 +110,41 @@ class Sources:
     def list_warnings(self) -> list[str]:
         """Say where the ranks have saved more than this one gets."""
         if not self._is_same_world:
+            self._note_other_entries()
             self._note_sharding_by_hand()
         return list(self._warnings.values())
 
-    def _note_sharding_by_hand(self) -> None:
-        """Note what the ranks held apart as plain tensors, which another number of them loses."""
-        saved_by = self._step.ranks
-        if saved_by[-1] == saved_by[self._own]:
-            more = set()
-        else:
-            more = self._step.list_paths(-1) - self._step.list_paths(self._own)
-        if more:
+    def _refuse_or_warn(self, chosen: SavedTensor, other: SavedTensor, is_likely_own: bool) -> None:
+        """Refuse to choose between two copies, unless the rank seems to have kept its stage."""
+        difference = (
+            f"ranks {chosen.ranks[0]} and {other.ranks[0]} saved different values as "
+            f"{where(chosen.path)}"
+        )
+        if chosen.mesh is not None and chosen.mesh == other.mesh:
+            difference += ", though they are replicas"
+        elif not is_likely_own:
+            raise MisfitError(
+                f"{difference}, as pipeline stages or groups of experts do, and it is not known "
+                "which belong on this rank. Restore it on the ranks and the mesh that saved it. "
+                "To change them, give each stage's tensors names of their own"
+            )
+        self._warnings.setdefault("copies", f"{difference}. These are rank {chosen.ranks[0]}'s")
+
+    def _note_other_entries(self) -> None:
+        """Note tensors that the last rank saved and `own` did not, unless that is another stage."""
+        if self._step.ranks[-1][INDEX] == self._step.ranks[self._own][INDEX]:
+            return
+        of_last_rank = self._step.list_paths(-1)
+        more = of_last_rank - self._step.list_paths(self._own)
+        if more and self._layers <= of_last_rank:
             self._warnings["entries"] = (
                 f"only rank {self._own}'s entries are read; "
                 f"others have also {min(map(where, more))}"
             )
+
+    def _note_sharding_by_hand(self) -> None:
+        """Note what the ranks held apart as plain tensors, which another number of them loses."""
+        saved_by = self._step.ranks
         for name, path in self._plain_blobs.items():
             if name.endswith("large") and len({ids.get(name) for ids in saved_by}) > 1:
                 self._warnings[name] = (
@@ -144,7 +156,7 @@ class Sources:
         return Holding(self._own, leaf, self._step.ranks[self._own]).list_pieces()
 
     def _list_copies(self, leaf: Leaf, path: Path, ranks: set[int] | None) -> list[SavedTensor]:
-        """Return the copies that could be the tensor `leaf`; first the one that `own` is part of."""
+        """Return the copies that could be the tensor `leaf`; first the one with `own` in it."""
         kind = (leaf["dtype"], tuple(leaf["shape"]))
         copies = [
             copy for copy in self._step.list_copies(path, ranks) if (copy.dtype, copy.shape) == kind

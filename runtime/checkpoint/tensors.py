@@ -38,9 +38,10 @@ class Shard(NamedTuple):
         """Return each box that this shard holds, with the view of `local` that has its elements."""
         if self.interleaved:
             return [(tile.box, self.local[tile.local.slices()]) for tile in self.interleaved]
-        if 0 in self.local.shape:
+        shape = tuple(self.local.shape)
+        if 0 in shape:
             return []
-        return [(Box(tuple(self.offset), tuple(self.local.shape)), self.local)]
+        return [(Box(tuple(self.offset), shape), self.local)]
 
 
 def is_tensor(value: Any) -> bool:
@@ -58,12 +59,13 @@ def is_a(value: Any, name: str) -> bool:
 
 def is_sharded(value: Any) -> bool:
     """Tell whether this is a DTensor."""
-    return is_tensor(value) and hasattr(value, "device_mesh") and hasattr(value, "_local_tensor")
+    kind = type(value)
+    return hasattr(kind, "_local_tensor") and hasattr(kind, "device_mesh") and is_tensor(value)
 
 
 def is_wrapper(value: Any) -> bool:
     """Tell whether this is a tensor subclass that keeps its values in other tensors."""
-    return is_tensor(value) and hasattr(value, "__tensor_flatten__") and not value.is_nested
+    return hasattr(type(value), "__tensor_flatten__") and is_tensor(value) and not value.is_nested
 
 
 def shard_of(tensor: Any, path: Path) -> Shard:
@@ -107,7 +109,7 @@ def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:
 
     Returns None for any tensor that `shard_of` is to take.
     """
-    if is_sharded(tensor):
+    if not is_wrapper(tensor) or is_sharded(tensor):
         return None
     tensor = _unwrap(tensor)
     if not is_wrapper(tensor):
@@ -117,11 +119,12 @@ def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:
 
 
 def identify_memory(tensor: Any) -> tuple[Any, ...] | None:
-    """Return a key that a parameter shares with its entry in a `state_dict()`, even if it is empty."""
+    """Return a key that a parameter, even an empty one, shares with its `state_dict()` entry."""
     local = _unwrap(tensor._local_tensor if is_sharded(tensor) else tensor)
-    if is_wrapper(local) or is_a(local, "UninitializedTensorMixin"):
+    torch = sys.modules["torch"]
+    if is_wrapper(local) or torch.nn.parameter.is_lazy(local):
         return None
-    if str(local.layout) != "torch.strided" or local.is_nested:
+    if local.layout != torch.strided or local.is_nested:
         return None
     return local.untyped_storage(), local.storage_offset(), local.shape, local.stride()
 
@@ -137,7 +140,7 @@ def _get_plain(tensor: Any, path: Path) -> Any:
         raise MisuseError(
             f"{where(path)} is on the meta device: give it memory first, as with to_empty()"
         )
-    if str(local.layout) != "torch.strided" or local.is_quantized or local.is_nested:
+    if local.layout != sys.modules["torch"].strided or local.is_quantized or local.is_nested:
         raise MisuseError(
             f"{where(path)} is sparse, nested or quantized: save its dense form or its parts"
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, NamedTuple
@@ -10,6 +11,8 @@ from typing import Any, NamedTuple
 from runtime.control.client import ControlClient
 from runtime.control.public import awaited, blocking
 from runtime.given import as_json, whole
+
+log = logging.getLogger(__name__)
 
 
 class RecoveryInfo(NamedTuple):
@@ -60,6 +63,8 @@ def recovery_info(found: dict[str, Any] | None) -> RecoveryInfo | None:
 def notice(
     step: int, path: str | os.PathLike[str], size: int | None, metadata: Mapping[str, Any] | None
 ) -> dict[str, Any]:
+    if not os.fspath(path):
+        log.warning("notify_checkpoint has no path: give the folder or address of the checkpoint")
     size = None if size is None else whole("size", size, 0)
     return {
         "op": "notify",

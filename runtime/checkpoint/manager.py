@@ -13,7 +13,6 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from concurrent.futures import wait as wait_for_futures
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, ClassVar, Literal, ParamSpec, TypeVar
@@ -31,6 +30,7 @@ from runtime.checkpoint.shelf import Shelf
 from runtime.errors import MisuseError, Timeout
 from runtime.given import as_json, whole
 from runtime.peer import context
+from runtime.waiting import SafeFuture, wait_for_all
 
 log = logging.getLogger(__name__)
 
@@ -200,9 +200,9 @@ class CheckpointManager:
         self._refuse_on_loop("save_async")
         payload, step = _checked_data(data), whole("step", step, 0)
         while (first := self._first_of_too_many()) is not None:
-            wait_for_futures([first])
+            wait_for_all([first])
         written = self._submit(step, *self._commit_of(payload, step))
-        wait_for_futures([written])
+        wait_for_all([written])
         unseen.forget(written)
         try:
             written.result()
@@ -257,8 +257,7 @@ class CheckpointManager:
 
     def wait_sync(self, timeout: float | None = None) -> None:
         self._refuse_on_loop("wait")
-        done, _ = wait_for_futures([self._lane.submit(_nothing)], timeout)
-        if not done:
+        if not wait_for_all([self._lane.submit(_nothing)], timeout):
             raise self._timeout(timeout)
         self._raise_failures()
 
@@ -272,17 +271,17 @@ class CheckpointManager:
         data = memoryview(payload if isinstance(payload, bytes) else bytes(payload))
         return len(data), partial(_commit, self._series, step, data)
 
-    def _submit(self, step: int, size: int, write: _Write) -> Future[None]:
+    def _submit(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
         written = self._lane.submit(self._save, step, size, write)
         unseen.remember(self._lane, step, written)
         return written
 
-    def _in_background(self, step: int, size: int, write: _Write) -> Future[None]:
+    def _in_background(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
         written = self._submit(step, size, write)
         written.add_done_callback(partial(_log_failure, step))
         return written
 
-    def _first_of_too_many(self) -> Future[None] | None:
+    def _first_of_too_many(self) -> SafeFuture[None] | None:
         unfinished = unseen.unfinished(self._lane)
         return next(iter(unfinished)) if len(unfinished) >= _IN_FLIGHT else None
 
@@ -336,7 +335,7 @@ class CheckpointManager:
         self._refuse_on_loop(twin)
         return self._lane.submit(function, *args, **kwargs).result()
 
-    async def _until(self, future: Future[None], timeout: float | None, what: str) -> None:
+    async def _until(self, future: SafeFuture[None], timeout: float | None, what: str) -> None:
         """Wait until `future` is done, well or not; a caller that gives up does not cancel it."""
         done = first_done(future)
         quiet = _SAY_AFTER_S if timeout is None else min(timeout, _SAY_AFTER_S)

@@ -8,8 +8,9 @@ lock: each change is one operation on the dictionary.
 from __future__ import annotations
 
 import os
-from concurrent.futures import Future
 from typing import NamedTuple
+
+from runtime.waiting import SafeFuture
 
 
 class Save(NamedTuple):
@@ -19,24 +20,24 @@ class Save(NamedTuple):
     step: int
 
 
-_saves: dict[Future[None], Save] = {}
+_saves: dict[SafeFuture[None], Save] = {}
 """In the order of the calls: saves that are still to be written, and those that failed."""
 
 os.register_at_fork(after_in_child=_saves.clear)  # what the parent saves, the parent sees to
 
 
-def remember(owner: object, step: int, written: Future[None]) -> None:
+def remember(owner: object, step: int, written: SafeFuture[None]) -> None:
     """Keep a save until it has gone well or `forget` is called."""
     _saves[written] = Save(owner, step)
     written.add_done_callback(lambda done: None if done.exception() else forget(done))
 
 
-def forget(written: Future[None]) -> None:
+def forget(written: SafeFuture[None]) -> None:
     """Somebody has been told what became of this save."""
     _saves.pop(written, None)
 
 
-def unfinished(owner: object) -> dict[Future[None], int]:
+def unfinished(owner: object) -> dict[SafeFuture[None], int]:
     """The saves of `owner` that are still to be written, with their steps, oldest first."""
     return {
         written: save.step
@@ -60,5 +61,5 @@ def unseen_failure() -> BaseException | None:
     return next((failure for save in list(_saves) if (failure := _failure(save)) is not None), None)
 
 
-def _failure(written: Future[None]) -> BaseException | None:
+def _failure(written: SafeFuture[None]) -> BaseException | None:
     return written.exception() if written.done() else None

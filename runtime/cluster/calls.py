@@ -241,7 +241,8 @@ class MultiWorkerFuture(list[Future[Any]]):
     def result(self, timeout: float | None = None) -> list[Any]:
         """Raises `Timeout` after so many seconds, and the calls go on."""
         until = inf if timeout is None else time.monotonic() + timeout
-        waiting.wait_for_all(self.futures, timeout, or_until=_has_failed)
+        if not self.done():
+            waiting.wait_for_all(self.futures, timeout, or_until=_has_failed)
         is_done = self.done()  # Read first: an error may come at any moment.
         if self._errors():
             self._wait_after_failure(until)

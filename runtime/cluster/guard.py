@@ -22,9 +22,12 @@ from typing import Any, NamedTuple
 
 from runtime.cluster.collectives import Counts, count_collectives
 from runtime.errors import WorkerFailureError
+from runtime.peer.method import RESERVED
 
 TICKET = "__step__"
 """The keyword argument that carries a call's `Ticket`."""
+METHOD_PREFIX = RESERVED + "steps."
+"""Reserved, so that these calls wait for no broadcast and a shutdown does not wait for them."""
 
 _LOOK_AGAIN_S = 0.002
 _REMEMBERED_STEPS = 1024
@@ -85,7 +88,7 @@ class StepGuard:
     def exports(self) -> dict[str, Callable[..., Any]]:
         """Return the methods that the program calls, by name."""
         methods = (self.open, self.report, self.clear, self.refuse, self.pause, self.resume)
-        return {f"group.steps.{method.__name__}": method for method in methods}
+        return {f"{METHOD_PREFIX}{method.__name__}": method for method in methods}
 
     def wrap(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """Return `method` with the guard before it. A generator is returned as it is."""

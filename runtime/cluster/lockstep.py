@@ -21,7 +21,7 @@ from typing import Any
 
 from runtime import waiting
 from runtime.cluster.collectives import Counts
-from runtime.cluster.guard import Ticket
+from runtime.cluster.guard import METHOD_PREFIX, Ticket
 from runtime.errors import RuntimeFault, Timeout, WorkerFailureError
 from runtime.job import actor_name
 from runtime.peer.endpoint import Endpoint
@@ -295,7 +295,7 @@ class Lockstep:
         name = actor_name(self._role, rank)
         try:
             parcel = encode_arguments(args)
-            self._endpoint.caller.call(name, f"group.steps.{what}", parcel, tell, how)
+            self._endpoint.caller.call(name, METHOD_PREFIX + what, parcel, tell, how)
         except RuntimeFault as error:  # The group or the job has ended.
             tell(None, None, error)
         return answer

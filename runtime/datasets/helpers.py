@@ -13,8 +13,6 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Iterator
-from concurrent.futures import Future
-from concurrent.futures import wait as wait_for_futures
 from contextlib import suppress
 from functools import partial
 from itertools import islice, repeat
@@ -31,6 +29,7 @@ from torch.utils.data._utils import pin_memory, worker
 
 from runtime.errors import DatasetError, Timeout
 from runtime.peer.threads import ThreadRunner
+from runtime.waiting import SafeFuture, wait_for_all
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +75,7 @@ class _Helper:
             )
             self._process.start()
         # The answer that the pinning thread reads, if any: at most one.
-        self._ahead: list[Future[Answer | None]] = []
+        self._ahead: list[SafeFuture[Answer | None]] = []
         self.stop = weakref.finalize(
             self, _stop, self._process, self._pipe, self._ahead, os.getpid()
         )
@@ -90,7 +89,7 @@ class _Helper:
         """Have the pinning thread, if there is one, receive and pin the next answer."""
         if self._pinner is None or self._ahead:
             return
-        future = Future[Answer | None]()
+        future = SafeFuture[Answer | None]()
         self._ahead.append(future)
         self._pinner.submit(partial(_receive_pinned, self._pipe, self._process, future))
 
@@ -101,7 +100,7 @@ class _Helper:
                 return _receive(self._pipe, self._process)
         else:
             self.pin_ahead()
-            if wait_for_futures(self._ahead, self._timeout).done:
+            if wait_for_all(self._ahead, self._timeout):
                 return self._ahead.pop().result()
         raise Timeout(
             f"the DataLoader's timeout: no batch within {self._timeout} s", self._timeout or 0.0
@@ -143,7 +142,7 @@ def _receive(pipe: Connection, process: Any) -> Answer | None:
     return answer
 
 
-def _receive_pinned(pipe: Connection, process: Any, future: Future[Answer | None]) -> None:
+def _receive_pinned(pipe: Connection, process: Any, future: SafeFuture[Answer | None]) -> None:
     """Settle `future` with the next answer of a helper, in pinned memory."""
     try:
         answer = _receive(pipe, process)
@@ -165,7 +164,9 @@ def _prepare_pinning(device: int) -> None:
     torch.set_num_threads(1)
 
 
-def _stop(process: Any, pipe: Connection, ahead: list[Future[Answer | None]], parent: int) -> None:
+def _stop(
+    process: Any, pipe: Connection, ahead: list[SafeFuture[Answer | None]], parent: int
+) -> None:
     if os.getpid() != parent:
         return
     with pipe:
@@ -175,7 +176,7 @@ def _stop(process: Any, pipe: Connection, ahead: list[Future[Answer | None]], pa
         process.kill()
         process.join(5.0)
         # The pinning thread must have let go of the pipe before its descriptor is used again.
-        wait_for_futures(ahead, 5.0)
+        wait_for_all(ahead, 5.0)
 
 
 class Helpers:

@@ -10,6 +10,8 @@ The first turn is not counted. Both sides sync their files, and neither deletes 
 from __future__ import annotations
 
 import argparse
+import ctypes
+import gc
 import itertools
 import mmap
 import os
@@ -55,6 +57,9 @@ class Side:
         raise NotImplementedError
 
     def first_wait(self) -> float:
+        # At a program's first save, the C library has no pages left over from an earlier copy.
+        gc.collect()
+        ctypes.CDLL(None).malloc_trim(0)
         return self._time_wait(reuse_memory=False)
 
     def later_wait(self) -> float:
@@ -107,7 +112,7 @@ class Side:
         Whoever met those would pay several times the price of the copy.
         """
         shutil.rmtree(self.folder, ignore_errors=True)
-        size = 3 * sum(tensor.nbytes for tensor in self.state.values())
+        size = 2 * sum(tensor.nbytes for tensor in self.state.values())
         mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
 
 

@@ -6,16 +6,17 @@ that table. It lies in the files of one or several ranks, as the manifest's exte
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import sha256
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from xxhash import xxh3_128_digest
 
 from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.layout import part_name
-from runtime.checkpoint.store import Store
+from runtime.checkpoint.store import Folder, Store
 from runtime.errors import CheckpointCorrupt
 from runtime.transport.memory import allocate
 
@@ -26,6 +27,9 @@ BLOCK = 1 << 20
 SPAN = 16 * BLOCK
 """About so much is read with one request."""
 _READERS = 8
+_FEW_CORES = 2
+
+T = TypeVar("T")
 
 
 class Checksum(NamedTuple):
@@ -100,7 +104,7 @@ class Blobs:
         return bytes(data)
 
     def fetch(self, wanted: Iterable[Wanted]) -> None:
-        """Read and check on threads, and call the callbacks on this one, in the order of the bytes.
+        """Read and check the ranges, and call their callbacks on this thread, in their order.
 
         No callback sees a byte that has not been checked.
         """
@@ -113,7 +117,7 @@ class Blobs:
             self._read_blocks(span.blob, span.start, buffer[:size])
             return span, buffer
 
-        for span, buffer in side_by_side(read, _join_to_spans(wanted), _READERS):
+        for span, buffer in self._map(read, _join_to_spans(wanted)):
             for one in span.wanted:
                 one.take(buffer[one.start - span.start : one.end - span.start])
             spare_buffers.append(buffer)
@@ -126,6 +130,14 @@ class Blobs:
             for blob, size in sizes
             for at in range(0, size, SPAN)
         )
+
+    def _map(self, read: Callable[[_Span], T], spans: Iterable[_Span]) -> Iterator[T]:
+        """Call `read` for each span, ahead of the caller where that is faster."""
+        # The kernel reads ahead in files by itself. Without spare cores, threads only push each
+        # other's buffers out of the processor's cache, which costs half as much time again.
+        if isinstance(self._parts, Folder) and len(os.sched_getaffinity(0)) <= _FEW_CORES:
+            return map(read, spans)
+        return side_by_side(read, spans, _READERS)
 
     def _read_blocks(self, blob: str, start: int, into: memoryview) -> None:
         """Fill `into` with whole blocks, from byte `start` on, and check them."""

@@ -17,7 +17,7 @@ from tests.unit.checkpoint.test_writer import save
 
 SAMPLES = Path(__file__).parent / "released" / "states"
 """Step 3 of two ranks, as each format's first version wrote it. Never write them anew."""
-FORMATS = [2]
+FORMATS = [2, 3]
 
 
 def train(steps):
@@ -94,9 +94,10 @@ def test_a_later_format_is_refused_and_not_passed_over(tmp_path):
         CheckpointManager(tmp_path).restore()
 
 
-@pytest.fixture
-def data(monkeypatch):
-    """Bytes for many more spans than there are buffers."""
+@pytest.fixture(params=[0, 1 << 20], ids=["on threads", "without threads"])
+def data(monkeypatch, request):
+    """Provide bytes for many more spans than there are buffers."""
+    monkeypatch.setattr(blobs, "_FEW_CORES", request.param)
     monkeypatch.setattr(blobs, "BLOCK", 16)
     monkeypatch.setattr(blobs, "SPAN", 64)
     return np.random.default_rng(0).bytes(5003)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
 import psutil
@@ -25,6 +26,7 @@ def run_job() -> None:
 
 def measure_self() -> tuple[float, int]:
     """Return this process's own memory in MiB, and its number of descriptors."""
+    gc.collect()
     process = psutil.Process()
     memory = process.memory_info()
     return (memory.rss - memory.shared) / 2**20, process.num_fds()

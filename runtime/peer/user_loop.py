@@ -98,16 +98,19 @@ class UserLoop(_Base):
     def adopt_thread(self) -> Iterator[None]:
         """Let plain code in the block, on any one thread, create tasks here. They begin after it."""
         adopted_before = asyncio_patches.this_thread.loop
+        could_create_tasks = asyncio_patches.this_thread.may_create_tasks
         try:
             loop_before = asyncio.get_event_loop() if adopted_before else None
         except RuntimeError:  # `asyncio.run` leaves its thread without a loop.
             loop_before = None
         asyncio.set_event_loop(self)
         asyncio_patches.this_thread.loop = self
+        asyncio_patches.this_thread.may_create_tasks = True
         try:
             yield
         finally:
             asyncio_patches.this_thread.loop = adopted_before
+            asyncio_patches.this_thread.may_create_tasks = could_create_tasks
             asyncio.set_event_loop(loop_before)
             self.start_tasks()
 

@@ -11,7 +11,6 @@ import logging
 import mmap
 import os
 import socket
-import stat
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -120,7 +119,7 @@ def memory_limit() -> int:
 
 def _open_table(path: str) -> int:
     """Return a descriptor of the table, from the agent's entry in /proc or from its socket."""
-    if not stat.S_ISSOCK(os.stat(path).st_mode):
+    if path.startswith("/proc/"):
         return os.open(path, os.O_RDWR | os.O_CLOEXEC)
     with socket.socket(socket.AF_UNIX) as link:
         link.settimeout(_ANSWER_S)

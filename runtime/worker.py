@@ -279,11 +279,15 @@ class _Stages:
         assert self._loop is not None
         gpu.adopt_main_threads_choice()
         self._loop.follow_gpu()
-        self._loop.start_tasks()
+        self.start_tasks()
 
     def start_tasks(self) -> None:
-        """Let the tasks run that a plain handler on the main thread has created."""
+        """Let the tasks run that plain code on the main thread has created."""
+        from runtime.peer import user_loop
+
         if self._loop is not None:
+            # The next plain code needs the loop, even if this has called `asyncio.run`.
+            user_loop.restore_on_main_thread()
             self._loop.start_tasks()
 
     def close(self) -> None:

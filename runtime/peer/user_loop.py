@@ -37,6 +37,8 @@ T = TypeVar("T")
 
 THREAD_NAME = "runtime-user-loop"
 _EXECUTOR_THREADS = 32
+_UNASKED_S = 1.0
+"""How long the error of a task may wait for somebody to ask for it before it is logged."""
 _Base = asyncio.SelectorEventLoop
 
 
@@ -308,6 +310,7 @@ class UserLoop(_Base):
                 task = super().create_task(coro, **options)
             finally:
                 self._is_creating_task = False
+            task.add_done_callback(_watch_for_unasked_error)
         # A group's constructor runs in a handler.
         if is_held or current_handler.get() is None:
             self._program_tasks.add(task)
@@ -372,6 +375,32 @@ class UserLoop(_Base):
         return timer
 
 
+def _watch_for_unasked_error(task: asyncio.Task[Any]) -> None:
+    """Have the error of a task that has ended logged soon, unless somebody asks for it.
+
+    asyncio logs it only when the task is collected. A serving loop is kept in an attribute, so
+    the calls that depend on it would hang without a word.
+    """
+    if _has_unasked_error(task):
+        task.get_loop().call_later(_UNASKED_S, _log_unasked_error, weakref.ref(task))
+
+
+def _has_unasked_error(task: asyncio.Task[Any]) -> bool:
+    # asyncio has no public way to tell whether an error has been retrieved.
+    return task._log_traceback
+
+
+def _log_unasked_error(reference: weakref.ref[asyncio.Task[Any]]) -> None:
+    task = reference()
+    if task is not None and _has_unasked_error(task):
+        name = getattr(task.get_coro(), "__qualname__", task.get_name())
+        logger.warning(
+            "the task %s has failed, and nobody has asked for its error",
+            name,
+            exc_info=task.exception(),
+        )
+
+
 def _run_unless_cancelled(handle: asyncio.Handle) -> None:
     if not handle.cancelled():
         handle._run()
@@ -430,10 +459,12 @@ def get() -> UserLoop:
 
 
 def restore_on_main_thread() -> None:
-    """Give the main thread its loop again, if `asyncio.run` or a new policy has removed it."""
+    """Give the main thread its loop again, if the user's code has left it without a usable one."""
     try:
-        asyncio.get_event_loop()
-    except RuntimeError:
+        is_usable = not asyncio.get_event_loop().is_closed()
+    except RuntimeError:  # `asyncio.run` or a new policy has removed it.
+        is_usable = False
+    if not is_usable:
         asyncio.set_event_loop(get())
 
 

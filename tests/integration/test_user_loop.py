@@ -46,7 +46,11 @@ class Engine:
 
     @rpc
     def resume(self):
+        # Neither the constructor nor the last call has taken the loop from plain code.
+        assert asyncio.get_event_loop() is self.loops[0]
         self.resumed.set()
+        asyncio.set_event_loop(asyncio.new_event_loop())
+        asyncio.get_event_loop().close()
         return threading.current_thread().name
 
     @rpc

@@ -49,6 +49,30 @@ def test_tasks_of_plain_code_begin_when_it_has_returned(loop):
     assert order == ["plain", "task", "task", "task"]
 
 
+def test_the_error_of_a_kept_task_is_logged_unless_it_is_asked_for(loop, caplog, monkeypatch):
+    monkeypatch.setattr(user_loop, "_UNASKED_S", 0)
+
+    async def serve(what):
+        raise ValueError(what)
+
+    async def ask(task):
+        with pytest.raises(ValueError, match="asked"):
+            await task
+
+    with loop.adopt_thread():
+        asked = asyncio.create_task(serve("asked"))
+        unasked = asyncio.create_task(serve("unasked"))
+        cancelled = asyncio.create_task(asyncio.Event().wait())
+        cancelled.cancel()
+        tasks = [asked, unasked, cancelled, asyncio.create_task(ask(asked))]
+        loop.run_until_complete(asyncio.wait(tasks))
+        loop.run_until_complete(asyncio.sleep(0.01))  # Timers fire in order.
+
+    [record] = caplog.records
+    assert "serve has failed" in record.getMessage()
+    assert record.exc_info[1] is unasked.exception()
+
+
 def test_plain_code_that_lasts_is_refused_a_task_that_would_never_begin(loop):
     work = get_thread()
     with loop.adopt_thread(), user_loop.refusing_tasks(), pytest.raises(RuntimeError):

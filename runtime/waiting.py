@@ -25,10 +25,13 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+# The keys of `SafeFuture._fate`, and the marks that may stand under them.
 _START = "start"
 _OUTCOME = "outcome"
 _RUNNING = object()
 _CANCELLED = (None, None)
+"""It has the shape of a result of None, and is told from one by identity."""
+
 _PATIENCE_S = 1.0
 """How long a thread waits for another one that should be ready at once."""
 
@@ -51,15 +54,15 @@ class SafeFuture(concurrent.futures.Future[T]):
         """Functions that wake waiting threads. They may be called more than once."""
 
     def done(self) -> bool:
-        """Has it a result or an error, or was it cancelled?"""
+        """Tell whether it has a result or an error, or was cancelled."""
         return _OUTCOME in self._fate
 
     def cancelled(self) -> bool:
-        """Was it given up?"""
+        """Tell whether it was given up."""
         return self._fate.get(_OUTCOME) is _CANCELLED
 
     def running(self) -> bool:
-        """Has an executor begun it? The future of a call never says so."""
+        """Tell whether an executor has begun it. The future of a call never says so."""
         return self._fate.get(_START) is _RUNNING and not self.done()
 
     def result(self, timeout: float | None = None) -> T:
@@ -113,7 +116,7 @@ class SafeFuture(concurrent.futures.Future[T]):
             raise InvalidStateError(f"{self!r} is done already")
 
     def set_exception(self, exception: BaseException | None) -> None:
-        """Settle it with an error, likewise."""
+        """Settle it with an error. A call's own answer is then dropped."""
         if not self.settle(error=exception):
             raise InvalidStateError(f"{self!r} is done already")
 
@@ -131,6 +134,20 @@ class SafeFuture(concurrent.futures.Future[T]):
     def __repr__(self) -> str:
         state = "cancelled" if self.cancelled() else "done" if self.done() else "pending"
         return f"<{type(self).__name__} {state}>"
+
+    def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
+        """Return whether it is done, whether it is cancelled, its result and its error.
+
+        From Python 3.15 on, `asyncio.wrap_future` reads a future only by this method. The inherited
+        one looks at attributes that are not used here, and would give None for every outcome.
+        """
+        if not self.done():
+            return False, False, None, None
+        if self.cancelled():
+            return True, True, None, None
+        error = self.exception()
+        value = self.result() if error is None else None
+        return True, False, value, error
 
     # -- for subclasses -----------------------------------------------------------------------
 

@@ -10,7 +10,6 @@ import gc
 import itertools
 import sys
 import threading
-from contextlib import suppress
 
 import pytest
 
@@ -173,5 +172,17 @@ def test_a_future_either_runs_or_is_cancelled():
     assert not begun.cancel()
     assert cancelled.cancel()
     assert not cancelled.set_running_or_notify_cancel()
-    with suppress(concurrent.futures.CancelledError):
-        pytest.fail(f"it gave {cancelled.result()}")
+    with pytest.raises(concurrent.futures.CancelledError):
+        cancelled.result()
+
+
+def test_the_snapshot_that_newer_versions_of_asyncio_read_has_the_outcome():
+    pending, answered, failed, cancelled = (waiting.SafeFuture() for _ in range(4))
+    error = KeyError()
+    answered.set_result(1)
+    failed.set_exception(error)
+    cancelled.cancel()
+    assert pending._get_snapshot() == (False, False, None, None)
+    assert answered._get_snapshot() == (True, False, 1, None)
+    assert failed._get_snapshot() == (True, False, None, error)
+    assert cancelled._get_snapshot() == (True, True, None, None)

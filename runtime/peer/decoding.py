@@ -44,7 +44,12 @@ class Decoder:
 
     def _start(self, source: Hashable, batch: deque[tuple[Decode, Deliver]]) -> None:
         self._waiting[source] = deque()
-        self._threads.submit(partial(self._decode_batch, source, batch))
+        try:
+            self._threads.submit(partial(self._decode_batch, source, batch))
+        except RuntimeError:
+            # The process has as many threads as it may. Or it exits, and Python 3.12.0 to 3.12.2
+            # then start none. To hold up the loop is better than to lose the answers.
+            self._decode_batch(source, batch)
 
     def _decode_batch(self, source: Hashable, batch: deque[tuple[Decode, Deliver]]) -> None:
         gpu.apply_to_thread()

@@ -89,14 +89,27 @@ class ElasticThreads:
         self._unfinished = 0
 
     def submit(self, work: Callable[[], None]) -> None:
-        """Run `work` at once, or when a thread is free if there are `limit` of them."""
+        """Run `work` at once, or when a thread is free if there are `limit` of them.
+
+        Raises `RuntimeError`, and drops `work`, if it needs a thread and none can be started.
+        """
         with self._lock:
             self._unfinished += 1
             needs_thread = self._threads < min(self._unfinished, self._limit)
-            self._threads += needs_thread
-        self._work.put(work)
+            if needs_thread:
+                self._threads += 1
         if needs_thread:
+            self._start_thread()
+        self._work.put(work)
+
+    def _start_thread(self) -> None:
+        try:
             threading.Thread(target=self._run, name=self._name, daemon=True).start()
+        except RuntimeError:
+            with self._lock:
+                self._threads -= 1
+                self._unfinished -= 1
+            raise
 
     def _run(self) -> None:
         while True:
@@ -118,5 +131,6 @@ class ElasticThreads:
         """Count the calling thread out, unless work has just come that counts on it."""
         with self._lock:
             is_spare = self._threads > self._unfinished
-            self._threads -= is_spare
+            if is_spare:
+                self._threads -= 1
         return is_spare

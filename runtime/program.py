@@ -152,13 +152,15 @@ def find_exit_code() -> int | None:
     """
     if _exit.code is not None:
         return _exit.code
-    if hasattr(sys, "last_value"):  # the exception whose traceback was printed
-        return 1
     frame = _exit.outermost_frame
     if frame is not None:
         last_instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if last_instruction.startswith("RETURN"):
             return 0
+    # This is the last exception whose traceback was printed. It says nothing of a program that has
+    # returned, since a console or a notebook goes on after an error.
+    if hasattr(sys, "last_value"):
+        return 1
     return _exit.requested_code
 
 

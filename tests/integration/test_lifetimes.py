@@ -204,6 +204,7 @@ HANG = "ending.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"
     ("text", "code", "job_code", "is_saved"),
     [
         (GROUP + SAVE, 0, 0, True),
+        (GROUP + SAVE + "import code; code.InteractiveConsole().push('typo')", 0, 0, True),
         (GROUP + SAVE + "del group; sys.exit(0)", 0, 0, True),
         (GROUP + "with group.cluster:\n " + SAVE + " sys.exit()", 0, 0, True),
         (GROUP + "try: sys.exit(2)\nexcept SystemExit: pass", 0, 0, False),

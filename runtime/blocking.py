@@ -20,10 +20,11 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from runtime import gpu, waiting
+from runtime import waiting
 from runtime.aio import background
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.peer import context
+from runtime.peer.executors import DaemonExecutor
 from runtime.peer.mailbox import FORKED
 from runtime.peer.threads import ThreadRunner
 
@@ -45,32 +46,12 @@ _WIND_UP_S = 1.0
 _NOT_RUNNING = "the node of this process is not running"
 
 
-class _DaemonThreads(concurrent.futures.ThreadPoolExecutor):
-    """The executor of the peer loop. The usual one refuses to work once the interpreter has begun to
-    exit, which is when the node is closed, and its threads would keep a process that is to end."""
+class _DaemonThreads(DaemonExecutor):
+    """The executor of the peer loop and of an `Aside`. Its threads end with the loop."""
 
     def __init__(self) -> None:
-        super().__init__(1)
         self._runner = ThreadRunner("runtime-peer-pool", threads=_POOL_THREADS)
-
-    def submit(
-        self, fn: Callable[..., T], /, *args: Any, **kwargs: Any
-    ) -> concurrent.futures.Future[T]:
-        future: concurrent.futures.Future[T] = concurrent.futures.Future()
-
-        def work() -> None:
-            if not future.set_running_or_notify_cancel():
-                return
-            try:
-                gpu.apply_to_thread()
-                result = fn(*args, **kwargs)
-            except BaseException as error:  # noqa: BLE001 - it is the result
-                future.set_exception(error)
-            else:
-                future.set_result(result)
-
-        self._runner.submit(work)
-        return future
+        super().__init__(self._runner.submit)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         self._runner.stop()

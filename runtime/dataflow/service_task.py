@@ -91,8 +91,7 @@ class BaseServiceTask(Task):
             super()._open()
 
     def _work(self) -> None:
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        self._uses_main_thread = is_main_thread and self._node.concurrency == 1
+        self._uses_main_thread = waiting.is_main_thread() and self._node.concurrency == 1
         self._move_loop_to_gpu()
         self._loop.post(self._ready.set)
         self._is_serving.set()

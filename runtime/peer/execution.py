@@ -15,14 +15,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from runtime import gpu
+from runtime import gpu, waiting
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
 from runtime.peer import pending, user_loop
 from runtime.peer.incoming import OVER, QUEUED, RUNNING, Incoming, Lane
@@ -456,8 +455,7 @@ def _is_from_signal(error: BaseException) -> bool:
     is_stop = isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM
     if not is_stop and not isinstance(error, KeyboardInterrupt):
         return False
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    return is_main_thread and user_loop.is_running_here()
+    return waiting.is_main_thread() and user_loop.is_running_here()
 
 
 class Refused(RuntimeFault):

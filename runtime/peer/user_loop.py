@@ -6,6 +6,8 @@ These need the main thread for signals, and for what they leave in thread-local 
 
 Plain code on other threads may schedule work here, which asyncio's own loops do not allow.
 `asyncio_patches` has the parts of this that lie outside of the loop's class.
+
+Each service of a pipeline makes a loop of this class for itself, since several may share a process.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import threading
 import traceback
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
@@ -27,6 +29,7 @@ from typing import Any, TypeVar, cast
 from runtime import gpu, waiting
 from runtime.errors import MisuseError
 from runtime.peer import asyncio_patches
+from runtime.peer.executors import DaemonExecutor
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.running import current_handler
 from runtime.peer.threads import ElasticThreads
@@ -117,7 +120,7 @@ class UserLoop(_Base):
             self.start_tasks()
 
     def shut_down(self) -> None:
-        """Cancel all tasks, wait for them, and end the loop. This is not for the process's own."""
+        """Cancel all tasks, wait for them, and end the loop. Only a service's loop is ended."""
         with self.borrow():
             self._cancel_and_wait(list(asyncio.all_tasks(self)))
             self.run_until_complete(self.shutdown_asyncgens())
@@ -406,35 +409,18 @@ def _run_unless_cancelled(handle: asyncio.Handle) -> None:
         handle._run()
 
 
-class _Executor(ThreadPoolExecutor):
-    """Runs `asyncio.to_thread` on the rank's GPU.
-
-    Its threads are daemons, so that a handler which hangs in one does not keep the process alive.
-    """
+class _Executor(DaemonExecutor):
+    """The executor of a user loop. It knows which work the program's end has to wait for."""
 
     def __init__(self) -> None:
-        super().__init__(1)
-        self._daemons = ElasticThreads("asyncio", limit=_EXECUTOR_THREADS)
+        super().__init__(ElasticThreads("asyncio", limit=_EXECUTOR_THREADS).submit)
         self._program_work: set[Future[Any]] = set()
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        future: Future[T] = Future()
-
-        def work() -> None:
-            if not future.set_running_or_notify_cancel():
-                return
-            try:
-                gpu.apply_to_thread()
-                result = fn(*args, **kwargs)
-            except BaseException as error:  # noqa: BLE001 - it is the result
-                future.set_exception(error)
-            else:
-                future.set_result(result)
-
+        future = super().submit(fn, *args, **kwargs)
         if current_handler.get() is None:
             self._program_work.add(future)
             future.add_done_callback(self._program_work.discard)
-        self._daemons.submit(work)
         return future
 
     def wait_for_program(self) -> None:
@@ -494,7 +480,7 @@ def refusing_tasks() -> Iterator[None]:
 def _after_fork() -> None:
     _process.lock = threading.Lock()
     _process.loop = None
-    # The loops stay in that list, so that no destructor touches the parent's selector.
+    # The parent's loops stay listed, so that no destructor touches the parent's selector.
     for loop in asyncio_patches.shared_loops:
         cast(UserLoop, loop).is_inherited = True
     if asyncio_patches.this_thread.loop is None:

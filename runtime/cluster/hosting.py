@@ -22,7 +22,7 @@ from runtime.cluster import compression
 from runtime.cluster.guard import StepGuard
 from runtime.errors import Closed, MisuseError
 from runtime.peer import context, user_loop
-from runtime.peer.method import copy_mark, io_loop_rpc, rpc
+from runtime.peer.method import copy_mark, peer_loop_rpc, rpc
 from runtime.peer.proxy import export_rpc_method
 from runtime.plan.devices import MASK, visible
 from runtime.rank_setup import describe_rank, find_device_type
@@ -110,7 +110,7 @@ class Host:
         for name in names:
             export_rpc_method(name, self._guard.wrap(name, self._make_handler(name)))
         for name, method in self._guard.exports().items():
-            export_rpc_method(name, io_loop_rpc(name)(method))
+            export_rpc_method(name, peer_loop_rpc(name)(method))
         return names
 
     @rpc("group.join")
@@ -126,7 +126,7 @@ class Host:
         if has_all_workers and _uses_nccl() and "nccl" in dist.get_backend_config():
             process_group.connect(_describe_self())
 
-    @io_loop_rpc("group.inspect")
+    @peer_loop_rpc("group.inspect")
     def inspect(self) -> dict[str, Any]:
         """Say which call has been running for longest, and where it is."""
         oldest = min(self._busy.copy().values(), default=None)
@@ -141,7 +141,7 @@ class Host:
             "in_group": is_joining or process_group.is_member(),
         }
 
-    @io_loop_rpc("group.usage")
+    @peer_loop_rpc("group.usage")
     def usage(self) -> list[Any]:
         """Return the fields of `ResourceUsage` after the rank."""
         import resource
@@ -249,7 +249,7 @@ def _gpu_bytes() -> tuple[int, int]:
     if not gpu.is_cuda_started():
         return 0, 0
     cuda = sys.modules["torch.cuda"]
-    device = gpu.get_selected()  # The I/O loop, which may be asking, is on no particular GPU.
+    device = gpu.get_selected()  # The peer loop, which may be asking, is on no particular GPU.
     return cuda.memory_reserved(device), cuda.max_memory_reserved(device)
 
 

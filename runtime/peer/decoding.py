@@ -1,4 +1,4 @@
-"""Decodes answers, and keeps what may take long off the I/O loop.
+"""Decodes answers, and keeps what may take long off the peer loop.
 
 Unpickling runs the user's code, and may import a library for many seconds. So may the first tensor
 that a process gets. Such answers are decoded on a thread. Later answers of the same callee wait
@@ -23,7 +23,7 @@ Deliver = Callable[[Any], None]
 
 
 class Decoder:
-    """Runs `decode` functions on threads, in order for each source. Used on the I/O loop."""
+    """Runs `decode` functions on threads, in order for each source. Used on the peer loop."""
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox

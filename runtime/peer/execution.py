@@ -1,9 +1,9 @@
 """Running handlers: async ones on an event loop, plain ones on their thread, generators item by item.
 
-    taken ─┬─ async ── (its lane, with `concurrency`) ── task on the user loop ─┬─ back to the I/O loop
+    taken ─┬─ async ── (its lane, with `concurrency`) ── task on the user loop ─┬─ peer loop
            └─ plain ── the plain lane ── handler thread ────────────────────────┘
 
-The runtime's own async handlers stay on the I/O loop. So do all of an endpoint that has no user loop.
+The runtime's own async handlers stay on the peer loop, as do all of an endpoint without a user loop.
 
 *Over* and *ended* are two things: a call that is over gets no answer any more, while its handler may
 still run (a plain one cannot be stopped) and holds its place in the lane until it has ended. Who is
@@ -57,7 +57,7 @@ class Callers(Protocol):
         """It gave `value`, or raised `error`."""
 
     def reply_from_thread(self, call: Incoming, value: Any) -> bool:
-        """Answer from outside the I/O loop, instead of `ended`. False: that is not possible now."""
+        """Answer from outside the peer loop, instead of `ended`. Return whether it could."""
         ...
 
     def give_up(self, call: Incoming) -> None:
@@ -65,7 +65,7 @@ class Callers(Protocol):
 
 
 class Execution:
-    """Starts calls in their lanes. Everything is called on the I/O loop, except what says otherwise."""
+    """Starts calls in their lanes. Its methods run on the peer loop, unless they say otherwise."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class Execution:
         self._lanes: dict[str, Lane] = {}
         self._pools: dict[str, ThreadRunner] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
-        """The handlers on the I/O loop."""
+        """The handlers on the peer loop."""
         self._user_tasks: dict[asyncio.Task[None], None] = {}
         self._closed = False
 
@@ -189,7 +189,7 @@ class Execution:
 
     def _prepare_thread(self, call: Incoming) -> None:
         """Prepare the calling thread for the user's code of `call`."""
-        if self._prepare is not None and not call.exported.on_io_loop:
+        if self._prepare is not None and not call.exported.on_peer_loop:
             self._prepare()
 
     def _enter(self, call: Incoming) -> Any:
@@ -218,7 +218,7 @@ class Execution:
 
     def _is_for_user_loop(self, exported: Exported) -> bool:
         is_for_loop = exported.is_async or not exported.thread
-        return self._has_user_loop and is_for_loop and not exported.on_io_loop
+        return self._has_user_loop and is_for_loop and not exported.on_peer_loop
 
     def _advance(self, lane: Lane) -> None:
         while not self._closed and (call := lane.next()) is not None:
@@ -263,7 +263,7 @@ class Execution:
 
     # -- on the handler's event loop ----------------------------------------------------------
 
-    def _on_io_loop(self, work: Callable[..., None], *args: Any) -> None:
+    def _on_peer_loop(self, work: Callable[..., None], *args: Any) -> None:
         with suppress(Closed):  # The handler has outlived its endpoint.
             self._mailbox.run(work, *args)
 
@@ -298,7 +298,7 @@ class Execution:
         self._handed_over.pop(call, None)
         current_handler.set(call)
         if call.tells:
-            self._on_io_loop(self._callers.begun, call)
+            self._on_peer_loop(self._callers.begun, call)
 
     async def _run(self, call: Incoming) -> None:
         value: Any = None
@@ -308,7 +308,7 @@ class Execution:
             self._prepare_thread(call)
             work = self._enter(call)
             if call.stream is not None:
-                await call.stream.run(work, partial(self._encode_on_loop, call), self._on_io_loop)
+                await call.stream.run(work, partial(self._encode_on_loop, call), self._on_peer_loop)
             else:
                 value = await self._encode_on_loop(call, await work)
         except BaseException as raised:  # It is the caller's. Our own cancel ends here, too.
@@ -338,11 +338,11 @@ class Execution:
         if self._mailbox.on_loop_thread():
             self._callers.ended(call, value, error)
             return
-        # A lone answer is quicker without the I/O loop. Many are quicker in one message of it.
+        # A lone answer is quicker without the peer loop. Many are quicker in one message of it.
         is_alone = len(self._user_tasks) <= 1 and not (self._handed_over or self._mailbox.waiting())
         if value is not None and is_alone and self._callers.reply_from_thread(call, value):
             return
-        self._on_io_loop(self._callers.ended, call, value, error)
+        self._on_peer_loop(self._callers.ended, call, value, error)
 
     def _task_ended(
         self, call: Incoming, tasks: dict[asyncio.Task[None], None], task: asyncio.Task[None]
@@ -357,7 +357,7 @@ class Execution:
         call.task = None
         self._handed_over.pop(call, None)  # It may have been given up before it began.
         if call.lane is not None:
-            self._on_io_loop(self._free_place, call, call.lane)
+            self._on_peer_loop(self._free_place, call, call.lane)
 
     # -- on handler threads -------------------------------------------------------------------
 

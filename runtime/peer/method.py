@@ -39,8 +39,8 @@ class Method(NamedTuple):
     thread: bool = True
 
 
-class _IoLoopMethod(Method):
-    """The mark of `io_loop_rpc`."""
+class _PeerLoopMethod(Method):
+    """The mark of `peer_loop_rpc`."""
 
 
 class Named:
@@ -140,12 +140,12 @@ def rpc(
     return decorate
 
 
-def io_loop_rpc(name: str) -> Callable[[F], F]:
+def peer_loop_rpc(name: str) -> Callable[[F], F]:
     """Mark a handler of the runtime's own that has to answer while the user loop is blocked.
 
-    It runs on the I/O loop, so it must not block, import, unpickle or start CUDA.
+    It runs on the peer loop, so it must not block, import, unpickle or start CUDA.
     """
-    return lambda function: _mark(function, _IoLoopMethod(name, thread=False))
+    return lambda function: _mark(function, _PeerLoopMethod(name, thread=False))
 
 
 def _defined(function: Any) -> Any:
@@ -311,7 +311,7 @@ class Exported(NamedTuple):
     stream: bool = False
     thread: bool = True
     """False: a plain function that runs on an event loop."""
-    on_io_loop: bool = False
+    on_peer_loop: bool = False
     """True: a handler of the runtime's own, which does not go to the user loop."""
 
     @property
@@ -369,7 +369,7 @@ class Exports:
             raw,
             is_async_stream or inspect.isgeneratorfunction(function),
             said.thread,
-            isinstance(said, _IoLoopMethod) or is_internal(name),
+            isinstance(said, _PeerLoopMethod) or is_internal(name),
         )
         self._methods[name] = exported
         return exported

@@ -22,7 +22,7 @@ class CallOptions(NamedTuple):
     before it answered. `within`: the handler that makes it, whose calls are never held back for want of room
     (the handler may be what these wait for). `first`: what the same caller calls of the callee afterwards is
     sent when this call is answered. `how`: see `messages.Call`. `raw`: the answer is given as `Encoded`.
-    `unpack`: makes the result of an answer that has several encoded values, off the I/O loop.
+    `unpack`: makes the result of an answer that has several encoded values, off the peer loop.
     """
 
     timeout: float | None = None

@@ -198,7 +198,7 @@ class Serving:
         call.link.send(messages.encode(messages.Taken(call.id)), False)
 
     def reply_from_thread(self, call: Incoming, value: codec.Encoded) -> bool:
-        """On a handler's thread: answer without the I/O loop, if the result is small and its way is free."""
+        """Answer from the handler's thread, if the result is small and its way is free."""
         if call.how != messages.ONE or call.state == OVER or value.buffers:
             return False
         sent = call.link.send_now(messages.encode(messages.Result(call.id, *value)))

@@ -31,7 +31,7 @@ Tell = Callable[[Any, BaseException | None], None]
 
 
 class Items:
-    """What a generator has made and nobody has taken. Used on the I/O loop, but for `run` and `step`."""
+    """A generator's items that nobody has taken. Only `run` and `step` run off the peer loop."""
 
     def __init__(self) -> None:
         self.generator: Generator[Any, Any, Any] | None = None
@@ -107,17 +107,17 @@ class Items:
         self,
         work: AsyncGenerator[Any, None] | Awaitable[Any],
         encode: Callable[[Any], Awaitable[Encoded]],
-        on_io_loop: Callable[..., None],
+        on_peer_loop: Callable[..., None],
     ) -> None:
         """Make the items of an async generator. A coroutine's result is its only item.
 
-        This runs on the handler's loop. `on_io_loop(function, *args)` leads back from there.
+        This runs on the handler's loop. `on_peer_loop(function, *args)` leads back from there.
         """
 
         async def put(value: Any) -> None:
             item = await encode(value)
             self._count(item)
-            on_io_loop(self._keep, item)
+            on_peer_loop(self._keep, item)
 
         if not isinstance(work, AsyncGenerator):
             await put(await work)

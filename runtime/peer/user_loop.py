@@ -1,4 +1,4 @@
-"""The event loop of the user's async code: one for the process, apart from the runtime's I/O loop.
+"""The event loop of the user's async code: one for the process, apart from the peer loop.
 
 The loop mostly runs on a thread of its own, which starts with the first work. The main thread
 borrows it for an `async def` entry, `setup`, `run` or `teardown`, and for `run_until_complete`.

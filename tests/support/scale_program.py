@@ -17,7 +17,7 @@ from typing import Any
 
 from runtime import DataQueue, RoleGroup, barrier, create_rpc_proxy, current_worker, kv, rpc
 from runtime.peer import context
-from runtime.peer.method import io_loop_rpc
+from runtime.peer.method import peer_loop_rpc
 
 LARGE = 200_000
 """Bytes that go through the arena where there is one."""
@@ -96,7 +96,7 @@ class Node:
     async def release(self) -> None:
         self.released.set()
 
-    @io_loop_rpc("blocks")
+    @peer_loop_rpc("blocks")
     async def blocks(self, how: str) -> list[str]:
         """Waits on the peer loop as plain code would; what that raised, and its text."""
         try:

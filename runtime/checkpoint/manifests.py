@@ -22,7 +22,7 @@ from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
 from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.layout import MANIFEST, PARTS, manifest_name, part_name
 from runtime.checkpoint.saved import SavedStep
-from runtime.checkpoint.store import Folder, Store
+from runtime.checkpoint.store import Folder, Store, map_small_reads
 from runtime.errors import CheckpointCorrupt, CheckpointError
 
 log = logging.getLogger(__name__)
@@ -143,7 +143,7 @@ def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
 
 def _read_generations(store: Store) -> dict[int, int | None]:
     committed = steps(store)
-    found = side_by_side(partial(_read_generation, store), committed, _REQUESTS_AT_ONCE)
+    found = map_small_reads(store, partial(_read_generation, store), committed)
     return dict(zip(committed, found, strict=True))
 
 

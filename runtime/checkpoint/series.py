@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 from runtime.checkpoint import retention
 from runtime.checkpoint.compress import expand, pieces
-from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.layout import (
     DIGEST_SUFFIX,
     Piece,
@@ -31,12 +30,10 @@ from runtime.checkpoint.layout import (
 )
 from runtime.checkpoint.manifests import only_tidying
 from runtime.checkpoint.paths import role_folder
-from runtime.checkpoint.store import Staged, Store, is_old, put
+from runtime.checkpoint.store import Staged, Store, is_old, map_small_reads, put
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError
 
 log = logging.getLogger(__name__)
-
-_READS_AT_ONCE = 16
 
 
 class Committed(NamedTuple):
@@ -175,7 +172,7 @@ class Series:
                 return b""  # An old file that cannot be read must not fail a new save.
 
         seen = [piece for piece in self._pieces() if self._is_seen(piece)]
-        texts = side_by_side(read_digest_file, seen, _READS_AT_ONCE)
+        texts = map_small_reads(self._folder, read_digest_file, seen)
         return {
             piece: read_generation(text)
             for piece, text in zip(seen, texts, strict=True)

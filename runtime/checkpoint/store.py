@@ -17,10 +17,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
 from stat import S_ISREG
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from runtime.checkpoint.compress import PIECE_BYTES
 from runtime.checkpoint.files import Files
+from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.locks import lock_folder, try_lock
 
 log = logging.getLogger(__name__)
@@ -30,6 +31,9 @@ ABANDONED_S = 3600.0
 
 TEMPORARY = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
 _CREATE_ATTEMPTS = 8
+_SMALL_READS_AT_ONCE = 16
+
+T = TypeVar("T")
 
 
 class Address(NamedTuple):
@@ -114,6 +118,14 @@ def put(
     """Write and publish a file."""
     with store.staged(name, parts) as staged:
         store.publish(staged, name, replace=replace)
+
+
+def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]) -> Iterator[T]:
+    """Call `read`, which reads a few bytes from `store`, for each item."""
+    # Starting a thread takes longer than reading a small file, but not than a request to S3.
+    if isinstance(store, Folder):
+        return map(read, items)
+    return side_by_side(read, items, _SMALL_READS_AT_ONCE)
 
 
 def is_old(found: Stat) -> bool:

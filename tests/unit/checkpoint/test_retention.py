@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import threading
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from runtime.checkpoint import manifests
 from runtime.checkpoint.layout import manifest_name
 from runtime.checkpoint.retention import choose_expired, choose_generation
 from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.series import Series
 from runtime.checkpoint.store import Folder
 from tests.unit.checkpoint.test_writer import save, shard
 
@@ -66,6 +68,20 @@ def test_a_copy_without_times_keeps_the_order_of_a_job_that_went_back(tmp_path, 
     assert list_steps(copy) == [800, 900, 1000, 1200, 1300]
     save_step(copy, 1050, 3)
     assert list_steps(copy) == [900, 1000, 1050, 1300]
+
+
+def test_the_order_of_the_steps_in_a_folder_is_read_without_a_thread_for_each(tmp_path):
+    readers = set()
+
+    class WatchedFolder(Folder):
+        def read(self, *arguments):
+            readers.add(threading.current_thread())
+            return super().read(*arguments)
+
+    series = Series(WatchedFolder(tmp_path), keep_last_n=2)
+    for step in range(3):
+        series.commit(step, memoryview(b"weights"))
+    assert readers == {threading.current_thread()}
 
 
 def forget_generation(path, step):

@@ -108,7 +108,7 @@ class _Warnings(logging.Handler):
 
 
 def by_itself(begin: Mapping[str, Any]) -> Ask:
-    """For a save of one rank, which never has to wait."""
+    """Begin a save of one rank, with a machine of its own. Such a save never has to wait."""
     machine = Commits()
 
     def ask(op: str, **values: Any) -> Any:
@@ -126,63 +126,86 @@ class Writing:
     def __init__(
         self, request: Mapping[str, Any], memory: memoryview, ask: Ask, store: Store
     ) -> None:
-        self._request, self._memory, self._ask, self._store = request, memory, ask, store
+        self._request = request
+        self._memory = memory
+        self._ask = ask
+        self._store = store
         begin = request["begin"]
-        self._rank, self._folder = begin["rank"], parts_folder(begin["step"], begin["token"])
+        self._rank = begin["rank"]
+        self._folder = parts_folder(begin["step"], begin["token"])
         self._has_written = False
 
     def run(self, say: Callable[..., None]) -> dict[str, Any]:
-        """Gives the outcome."""
+        """Write this rank's part, and return the outcome of the whole save."""
         try:
             outcome = self._write(say)
-        except (OSError, CheckpointError) as error:
-            why = str((isinstance(error, OSError) and error.strerror) or error)
-            if self._request["begin"]["world"] > 1:
-                why = f"rank {self._rank} on {socket.gethostname()}: {why}"
+        except OSError as error:
             # After an OSError of the commit, the manifest may be there all the same.
-            outcome = self._ask("failed", error=why, discard=not isinstance(error, OSError))
+            outcome = self._fail(error.strerror or str(error), discard=False)
+        except CheckpointError as error:
+            outcome = self._fail(str(error), discard=True)
         if outcome.get("discard") and self._has_written:
             with suppress(OSError):  # the next save clears it away
                 self._store.below(self._folder).remove_all()
         return outcome
 
+    def _fail(self, why: str, *, discard: bool) -> dict[str, Any]:
+        """End the save for all ranks. `discard` says that no manifest can name its parts."""
+        if self._request["begin"]["world"] > 1:
+            why = f"rank {self._rank} on {socket.gethostname()}: {why}"
+        return self._ask("failed", error=why, discard=discard)
+
     def _write(self, say: Callable[..., None]) -> dict[str, Any]:
-        request = self._request
-        self._store.create()
-        self._store = store = role_folder(self._store, request["roles"], claim=True)
-        if self._rank == 0:  # before anybody writes: what a crash has left may fill the disk
-            manifests.steps(
-                store
-            )  # fails the save now if the store does not answer; tidying would not
-            manifests.clear_away(store, self._is_over)
-        views = {
-            name: self._memory[at : at + size] for name, (at, size) in request["blobs"].items()
-        }
-        ids = {name: seal(view) for name, view in views.items()}
-        self._ask(
-            "offer",
-            blobs={name: [ids[name], len(views[name])] for name in ids},
-            metadata=request["metadata"],
-        )
-        if "error" in (answer := self._ask("share")):
+        self._prepare_store()
+        blobs = self._offer_blobs()
+        answer = self._ask("share")
+        if "error" in answer:
             return answer
-        by_id = {ids[name]: view for name, view in views.items()}
-        share = [by_id[blob][start : start + length] for blob, start, length in answer["share"]]
+
+        share = [blobs[blob][start : start + length] for blob, start, length in answer["share"]]
         if share:
             self._has_written = True
-            parts = store.below(self._folder)
+            parts = self._store.below(self._folder)
             parts.create()
             put(parts, part_name(self._rank), share)
         say(durable=sum(map(len, share)))
-        if (manifest := self._ask("written").get("manifest")) is None:
+
+        # Only the last rank to finish gets the manifest.
+        manifest = self._ask("written").get("manifest")
+        if manifest is None:
             return self._ask("outcome")
+        return self._commit(manifest)
+
+    def _prepare_store(self) -> None:
+        """Go to the role's folder, and clear away what a crash has left: it may fill the disk."""
+        self._store.create()
+        self._store = role_folder(self._store, self._request["roles"], claim=True)
+        if self._rank == 0:
+            # A store that does not answer is to fail the save now. Clearing away would only warn.
+            manifests.steps(self._store)
+            manifests.clear_away(self._store, self._is_over)
+
+    def _offer_blobs(self) -> dict[str, memoryview]:
+        """Hash this rank's blobs and tell the machine of them. Return their bytes by id."""
+        by_id = {}
+        offer = {}
+        for name, (at, size) in self._request["blobs"].items():
+            stored = self._memory[at : at + size]
+            blob = seal(stored)
+            by_id[blob] = stored
+            offer[name] = [blob, size]
+        self._ask("offer", blobs=offer, metadata=self._request["metadata"])
+        return by_id
+
+    def _commit(self, manifest: dict[str, Any]) -> dict[str, Any]:
         manifest |= {"folder": self._folder, "metadata": json.loads(manifest["metadata"])}
-        expired = manifests.commit(store, manifest, request["keep_last_n"])
+        expired = manifests.commit(self._store, manifest, self._request["keep_last_n"])
         size = manifests.part_sizes(manifest).total()
-        outcome = self._ask("committed", path=store.path, size=size, name=request["name"])
+        name = self._request["name"]
+        outcome = self._ask("committed", path=self._store.path, size=size, name=name)
         return outcome | {"expired": expired}
 
     def _is_over(self, step: int) -> bool:
-        """Whether nobody else is saving that step. False where the master cannot say."""
+        """Tell whether nobody else is saving that step. False where the master cannot say."""
         others = self._ask("others").get("steps")
         return others is not None and step not in [*others, *self._request["under_way"]]

@@ -72,10 +72,12 @@ def test_a_program_that_stands_still_keeps_its_groups_and_pipelines(run):
         pipeline = Environment()
         pipeline.from_collection(range(20)).map(lambda n: time.sleep(0.05) or n).sink(str)
         running = pipeline.submit(blocking=False)
-        visit.ANSWER_S, queries._WAIT_S = 1.0, 0.1
+        # Shorter than each standstill below, and long enough for an agent on a busy machine.
+        visit.ANSWER_S = 3.0
+        queries._WAIT_S = 0.1
         time.sleep(2.1)  # the question with the usual limits ends
-        ctypes.PyDLL(None).usleep(1_500_000)  # this keeps the interpreter lock
-        with subprocess.Popen(f"sleep 1.5; while kill -CONT {os.getpid()} && [ ! -e on ]; do sleep 0.1; done", shell=True):
+        ctypes.PyDLL(None).usleep(3_500_000)  # this keeps the interpreter lock
+        with subprocess.Popen(f"sleep 3.5; while kill -CONT {os.getpid()} && [ ! -e on ]; do sleep 0.1; done", shell=True):
             os.kill(os.getpid(), signal.SIGSTOP)
             os.mkdir("on")
         assert running.wait().counts["str"]["in"] == 20

@@ -104,8 +104,9 @@ class DataQueue(Generic[T]):
     that a lease lasts (None: as long as its consumer lives), are the owner's to say. What comes back may exceed
     the bounds for a while.
 
-    Every blocking method takes `timeout` in seconds (None: no limit) and raises `Timeout`; on the peer loop it
-    raises `MisuseError` naming the async form.
+    Every blocking method takes `timeout` in seconds (None: no limit) and raises `Timeout`.
+    In async code, use the `_async` forms: a blocking one would stop that code's loop, and on the
+    peer loop it raises `MisuseError`.
     """
 
     def __init__(

@@ -104,9 +104,9 @@ class Future(SafeFuture[T], Pending[T]):
         """Wait for the result and return it, or raise what the call failed with.
 
         `timeout` in seconds bounds the wait, not the call: after `Timeout` the call goes on and may
-        be asked again. Raises `MisuseError` on the peer loop's thread, where waiting would block
-        every call of this process: `await` the future there. Raises
-        `concurrent.futures.CancelledError` when it was cancelled.
+        be asked again. In async code, `await` the future: this wait would stop that code's loop,
+        and on the peer loop it raises `MisuseError`. Raises `concurrent.futures.CancelledError`
+        when it was cancelled.
         """
         try:
             return super().result(timeout)

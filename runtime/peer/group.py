@@ -257,7 +257,7 @@ class RoleGroup(Sequence[RoleActor]):
 
     def wait_ready(self, timeout: float | None = None) -> None:
         """Return once every member answers calls, one that dies and is started again from its next start. Raises
-        `Timeout` naming who does not yet, and what calls raise. Blocks: on the peer loop, await `wait_ready_async`."""
+        `Timeout` naming who does not yet, and what calls raise. In async code, await `wait_ready_async`."""
         self._endpoint.mailbox.refuse_blocking("wait_ready()", "`await group.wait_ready_async()`")
         try:
             self.options(timeout=timeout, **_AGAIN).call(PING).result()

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from runtime.errors import MisuseError
+from runtime.imports import get_imported
 
 Path = tuple[str, ...]
 """The name of a column, followed by the keys that lead to an entry of a TensorDict in it."""
@@ -26,13 +27,13 @@ _NOT_NUMBERS = "OSUT"
 
 
 def is_pandas(column: Any) -> bool:
-    pandas = sys.modules.get("pandas")
+    pandas = get_imported("pandas")
     return pandas is not None and isinstance(column, pandas.Series | pandas.DataFrame)
 
 
 def is_tensordict(column: Any) -> bool:
     """Tell whether it is a TensorDict or a tensorclass."""
-    tensordict = sys.modules.get("tensordict")
+    tensordict = get_imported("tensordict")
     return tensordict is not None and bool(tensordict.is_tensor_collection(type(column)))
 
 

@@ -1,6 +1,8 @@
 """Batches, their shards and micro-batches; and the grid of ranks."""
 
 import pickle
+import sys
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -205,3 +207,12 @@ def test_tensors_in_lists_are_moved_and_the_source_is_left_alone():
     assert (turn["ids"].is_meta, turn["pair"][1].is_meta) == (True, True)
     assert not source["log"][0][0]["ids"].is_meta
     assert moved["text"] is source["text"]
+
+
+@pytest.mark.parametrize("library", ["pandas", "tensordict"])
+def test_a_batch_is_joined_while_another_thread_imports_a_library(monkeypatch, library):
+    half_imported = ModuleType(library)
+    half_imported.__spec__ = SimpleNamespace(_initializing=True)
+    monkeypatch.setitem(sys.modules, library, half_imported)
+    joined = BatchedDataDict.from_batches([{"x": [1]}, {"x": [2]}])
+    assert joined["x"] == [1, 2]

@@ -7,7 +7,9 @@ at that path, as pipeline stages do, it must be known which one is meant.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
 from runtime.checkpoint.index import INDEX, Leaf, MisfitError, Path, where
@@ -26,6 +28,7 @@ class Sources:
         self._step = step
         self._layers = layers
         self._own = own
+        self._world = world
         self._is_same_world = world == len(step.ranks)
         self._plain_blobs: dict[str, Path] = {}
         """By name, the blobs from which plain tensors are read, each with the path of one."""
@@ -73,7 +76,8 @@ class Sources:
             if shard.mesh is None:
                 is_likely_own = is_new or (self._is_same_world and chosen.mesh is not None)
             else:
-                is_likely_own = is_same_mesh and [piece.box for piece in own_pieces] == boxes
+                is_same_shard = is_same_mesh and [piece.box for piece in own_pieces] == boxes
+                is_likely_own = is_same_shard and not _have_stages_moved(copies, self._world)
             self._refuse_or_warn(chosen, other, is_likely_own)
         return select_pieces(chosen.pieces, boxes)
 
@@ -175,6 +179,29 @@ class Sources:
             if not self._step.are_equal(chosen, copy, boxes):
                 return copy
         return None
+
+
+def _have_stages_moved(copies: list[SavedTensor], world: int) -> bool:
+    """Tell whether a job that has shrunk to `world` ranks must have given them other stages.
+
+    All stages of a job have the same number of data-parallel replicas. If that would no longer
+    hold with each rank in the stage that it saved, some ranks are in another one now.
+    """
+    # By a stage's values, the meshes that saved them. In format 2 their ranks stand for them.
+    saved = defaultdict[Any, set[Any]](set)
+    remaining = defaultdict[Any, set[Any]](set)
+    for copy in copies:
+        replica = copy.mesh or copy.ranks
+        saved[copy.source].add(replica)
+        if max(copy.ranks) < world:
+            remaining[copy.source].add(replica)
+
+    saved_counts = {len(replicas) for replicas in saved.values()}
+    # Copies that all differ may be replicas that train apart, and a job can do with fewer of them.
+    if len(saved_counts) > 1 or saved_counts == {1}:
+        return False
+    remaining_counts = {len(remaining[stage]) for stage in saved}
+    return len(remaining_counts) > 1
 
 
 def _is_covered(boxes: list[Box], pieces: Sequence[Piece]) -> bool:

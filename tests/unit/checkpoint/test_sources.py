@@ -1,0 +1,49 @@
+"""Whose values a rank gets if pipeline stages have the same names, and the job has shrunk."""
+
+import pytest
+import torch
+
+from runtime import CheckpointError
+from runtime.checkpoint import manifests
+from runtime.checkpoint.index import opened
+from runtime.checkpoint.restoring import Restoring
+from runtime.checkpoint.store import Folder
+from runtime.checkpoint.tensors import Shard
+from tests.unit.checkpoint.test_writer import save
+
+
+def make_shard(rank, value):
+    """Return a rank's half of a vector. Each two neighbours are a tensor-parallel mesh."""
+    local = torch.tensor([float(value)])
+    return Shard(local, offset=[rank % 2], shape=[2], mesh=f"mesh {rank // 2}", split=[0])
+
+
+def save_meshes(folder, values):
+    """Save a vector from each mesh, which is filled with its item of `values`."""
+    states = [{"w": make_shard(rank, values[rank // 2])} for rank in range(2 * len(values))]
+    assert not save(folder, *states)
+
+
+def restore_value(folder, rank, world):
+    store = Folder(str(folder))
+    reader = Restoring(store, manifests.read(store, 1), rank, world)
+    node = opened(reader.tree)[1]["w"]
+    shard = make_shard(rank, 0)
+    reader.fill(shard, node["tensor"], ("w",))
+    reader.fetch()
+    return shard.local.item()
+
+
+@pytest.mark.parametrize(("values", "world"), [([1, 1, 2, 2], 4), ([1, 1, 1, 2, 2, 2], 8)])
+def test_stages_that_must_have_moved_are_refused_on_every_rank(tmp_path, values, world):
+    save_meshes(tmp_path, values)
+    for rank in range(world):
+        with pytest.raises(CheckpointError, match="give each stage's tensors names of their own"):
+            restore_value(tmp_path, rank, world)
+
+
+@pytest.mark.parametrize("values", [[1, 2, 1, 2], [1, 2, 3, 4]], ids=["stages", "replicas"])
+def test_ranks_that_can_have_stayed_get_their_own_values_with_a_warning(tmp_path, values, caplog):
+    save_meshes(tmp_path, values)
+    assert [restore_value(tmp_path, rank, 4) for rank in range(4)] == [1, 1, 2, 2]
+    assert "saved different values as state['w']" in caplog.text

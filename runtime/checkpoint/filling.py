@@ -130,6 +130,8 @@ class Filling:
             if like.is_cast and parameter.is_floating_point():
                 # Or torch would convert all moments while it holds them in the saved dtype too.
                 dtype = parameter.dtype
+        elif like.is_cast and parameter.is_floating_point() and path[-1] != "step":
+            self._warn_of_cast(dtype, parameter.dtype, path)
 
         made = None
         if is_sharded(shown.value) and list(shown.value.shape) == leaf["shape"]:
@@ -148,6 +150,19 @@ class Filling:
         self.device_memory.claim(shard.local, leaf)
         self._into_new.append(self._choose(shard, leaf, path, like))
         return lambda: made
+
+    def _warn_of_cast(self, saved: Any, of_parameter: Any, path: Path) -> None:
+        """Warn if an optimizer's state can lose digits when torch converts it while loading."""
+        if saved == of_parameter:
+            return
+        conversion = Conversion(saved, of_parameter, path)
+        if conversion.may_round or conversion.needs_check:
+            self.warn_later(
+                "cast",
+                f"{conversion.description}, which can change its values: torch gives an "
+                "optimizer's state the dtype of its parameter. To keep the saved dtype, give the "
+                "optimizer a load_state_dict() of its own",
+            )
 
     def _plan_by_host(
         self, leaf: Leaf, dtype: Any, path: Path, shown: Shown, like: Like | None = None

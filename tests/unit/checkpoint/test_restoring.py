@@ -114,6 +114,21 @@ def test_the_state_of_another_algorithm_is_refused(assert_refused):
     assert_refused(train(make_trainer([0])), sgd, "is SGD, but .* without dampening, momentum")
 
 
+@pytest.mark.parametrize(
+    ("dtype", "is_warned_of"),
+    [(torch.float32, True), (torch.int64, True), (torch.bfloat16, False), (torch.bool, False)],
+)
+def test_state_that_torch_converts_with_a_loss_is_warned_of(
+    round_trip, caplog, dtype, is_warned_of
+):
+    saved, fresh = (torch.optim.RMSprop(make_layers().bfloat16().parameters()) for _ in range(2))
+    weight = saved.param_groups[0]["params"][0]
+    saved.state[weight] = {"step": torch.tensor(1001.0), "square_avg": torch.ones(2, 2).to(dtype)}
+    round_trip(saved, fresh)
+    assert ("['square_avg'] was saved as" in caplog.text) == is_warned_of
+    assert "['step']" not in caplog.text
+
+
 def test_settings_that_an_older_torch_did_not_have_may_be_missing(round_trip):
     saved = train(make_trainer([0]))
     del saved["optimizer"].param_groups[0]["fused"]

@@ -6,8 +6,10 @@ takes them apart. `code.arrivals` says how their globals and attributes meet the
 
 from __future__ import annotations
 
+import enum
 import functools
 import io
+import itertools
 import logging
 import multiprocessing
 import os
@@ -16,7 +18,7 @@ import sys
 import uuid
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.reduction import ForkingPickler
-from types import CodeType, FunctionType, ModuleType
+from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
 import cloudpickle
@@ -30,7 +32,7 @@ from runtime.plan.code import (
     tensorclasses,
     variables,
 )
-from runtime.plan.code.arrivals import Arrival, FunctionHeader
+from runtime.plan.code.arrivals import Arrival, Edition, FunctionHeader
 from runtime.plan.code.fingerprints import (
     Fingerprint,
     Fingerprinter,
@@ -48,13 +50,17 @@ _Fingerprints = dict[str, Fingerprint]
 _NOT_ATTRIBUTES = ("_abc_impl", "__slotnames__")
 """In cloudpickle's state of a class: its virtual subclasses, and a cache of pickle's."""
 
+_edition_numbers = itertools.count(1)
+
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Sends code as a copy, which changes nothing that the receiver has."""
 
-    # Most values hold no code, so these two are made on first use.
+    # Most values hold no code, so these are made on first use.
     _made_arrival: Deferred | None = None
     _made_fingerprinter: Fingerprinter | None = None
+    _cells: dict[int, tuple[CellType, CellType]] | None = None
+    """By `id`, each cell of a closure, with the empty one that is sent in its place."""
 
     @property
     def _arrival(self) -> Deferred:
@@ -100,6 +106,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_function(self, function: FunctionType, reduced: _Reduced) -> _Reduced:
         make, arguments, state, _, _, fill = reduced
         _, slots = state
+        if function.__closure__:
+            closure = tuple(map(self._find_empty_cell, function.__closure__))
+            arguments = (*arguments[:-1], closure)
         slots["__globals__"] = variables.read_globals(function)
         if slots["__defaults__"]:
             slots["__defaults__"] = tuple(
@@ -122,15 +131,27 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return Arrival.make_function, making, filling, None, None, _fill
         return make, arguments, (Arrival.fill_copy, self._arrival, fill, state), None, None, _fill
 
+    def _find_empty_cell(self, cell: CellType) -> CellType:
+        """Give all closures of one variable the same cell. cloudpickle gives each its own."""
+        if self._cells is None:
+            self._cells = {}
+        _, empty = self._cells.setdefault(id(cell), (cell, CellType()))
+        return empty
+
     def _reduce_class(self, cls: type, reduced: _Reduced) -> _Reduced:
         if tensorclasses.is_tensorclass(cls):
             reduced = tensorclasses.undecorate(cls, reduced)
+        elif not issubclass(cls, enum.Enum):
+            attributes, _ = reduced[2]
+            attributes.update(_find_repeated_attributes(cls))
         make, arguments, state, _, _, fill = reduced
         attributes, _ = state
         for name, value in attributes.items():
             attributes[name] = modules.refer_to_process_state(value)
         own = {name: value for name, value in attributes.items() if name not in _NOT_ATTRIBUTES}
-        filling = (Arrival.fill_class, self._arrival, fill, state, self._describe_class(cls, own))
+        fingerprints = self._describe_class(cls, own)
+        edition = _find_edition(cls, fingerprints)
+        filling = (Arrival.fill_class, self._arrival, fill, state, fingerprints, edition)
         file = getattr(sys.modules.get(cls.__module__), "__file__", None)
         if file is not None and cls.__module__ != "__main__" and has_name(cls):
             making = (cls.__module__, file, cls.__qualname__, make, arguments)
@@ -253,6 +274,28 @@ def _begin_arrival(late_folders: modules.LateFolders) -> Arrival:
     use()
     modules.add_folders(late_folders)  # For the `import` statements inside of functions.
     return Arrival(_name_process(os.getpid()), is_program=values.PICKLER is Pickler)
+
+
+def _find_repeated_attributes(cls: type) -> dict[str, Any]:
+    """Return the attributes that `cls` sets to the same object as a base. cloudpickle drops them.
+
+    Python's own attributes, such as `__slots__`, are left to it.
+    """
+    repeated = {}
+    for name, value in vars(cls).items():
+        if name.endswith("_") and type(value) is not FunctionType:
+            continue
+        if any(name in vars(base) and vars(base)[name] is value for base in cls.__bases__):
+            repeated[name] = value
+    return repeated
+
+
+def _find_edition(cls: type, fingerprints: _Fingerprints | None) -> Edition | None:
+    """Return a new edition of a class of this process, or the last that came of another's."""
+    if fingerprints is None or cls in arrivals.class_digests:
+        return arrivals.editions.get(cls)
+    digests = {name: digest for name, (digest, _) in fingerprints.items()}
+    return Edition(next(_edition_numbers), digests)
 
 
 def _fill(made: Any, filling: tuple[Any, ...]) -> None:

@@ -10,6 +10,7 @@ the functions that use a variable which some function assigns (`global model`) s
 from __future__ import annotations
 
 import functools
+import logging
 import multiprocessing
 import sys
 import weakref
@@ -19,7 +20,10 @@ from dataclasses import dataclass, field
 from types import FunctionType
 from typing import Any, NamedTuple
 
+from runtime.plan.code import variables
 from runtime.plan.code.fingerprints import Fingerprint
+
+log = logging.getLogger(__name__)
 
 _RECORD = "__runtime_arrival__"
 """The key, in the globals of a function that has arrived, of their origin and their hashes."""
@@ -57,6 +61,17 @@ class _Module:
 
 
 _modules = defaultdict[Origin, _Module](_Module)
+
+
+class Edition(NamedTuple):
+    """One sending of a class by its program. A worker that passes the class on names it."""
+
+    number: int
+    digests: dict[str, bytes]
+
+
+editions = weakref.WeakKeyDictionary[type, Edition]()
+"""For each class that has arrived, the edition that it is in."""
 
 
 class FunctionHeader(NamedTuple):
@@ -131,8 +146,9 @@ class Arrival:
         fill: Fill,
         state: tuple[dict[str, Any], Any],
         fingerprints: dict[str, Fingerprint] | None,
+        edition: Edition | None,
     ) -> None:
-        """Fill a new class, or update one by the rule. Without `fingerprints` nothing is updated."""
+        """Fill a new class, or update one by the rule. One that is passed on has no `fingerprints`."""
         attributes, _ = state
         if cls in _own_classes:
             return
@@ -140,10 +156,16 @@ class Arrival:
             fill(cls, state)
             sent = fingerprints or {}
             class_digests[cls] = {name: digest for name, (digest, _) in sent.items()}
+            if edition is not None:
+                editions[cls] = edition
             self._admit(cls, is_newest=fingerprints is not None)
             return
-        if fingerprints is None or cls not in class_digests:
+        if cls not in class_digests or edition is None:
             return
+        if fingerprints is None:
+            _catch_up(cls, attributes, edition)
+            return
+        editions[cls] = edition
         digests = class_digests[cls]
         for name, (digest, group) in fingerprints.items():
             replace = functools.partial(_set_attribute, cls, name, attributes[name], digest)
@@ -220,6 +242,45 @@ def get_record(function: FunctionType) -> tuple[Origin, dict[str, bytes]] | None
 def shares_globals(function: FunctionType, origin: Origin) -> bool:
     """Tell whether `function` has the globals that the functions from `origin` share."""
     return function.__globals__ is _modules[origin].shared_globals
+
+
+def _catch_up(cls: type, attributes: dict[str, Any], edition: Edition) -> None:
+    """Take the program's changes from another worker's `attributes`, if it has a later edition."""
+    own = editions.get(cls)
+    if own is None or edition.number <= own.number:
+        return
+    editions[cls] = edition
+    for name in own.digests.keys() | edition.digests.keys():
+        if own.digests.get(name) == edition.digests.get(name):
+            continue
+        if _uses_shared_globals(vars(cls).get(name)):
+            # The other worker's copy would bring that worker's model, say, in place of this one's.
+            _warn_of_kept_method(f"{cls.__qualname__}.{name}")
+            continue
+        class_digests[cls].pop(name, None)  # The program's next sending replaces the copy.
+        if name in attributes:
+            setattr(cls, name, attributes[name])
+        elif name in vars(cls):
+            delattr(cls, name)
+        _note_change()
+
+
+def _uses_shared_globals(member: Any) -> bool:
+    for function in variables.unwrap(member):
+        record = get_record(function)
+        if record is not None and shares_globals(function, record[0]):
+            return True
+    return False
+
+
+@functools.cache
+def _warn_of_kept_method(name: str) -> None:
+    log.warning(
+        "the program has changed %s or its globals, and another worker has passed that on. This "
+        "worker keeps the old ones, since the method uses a variable that is assigned with "
+        "`global`: send the object from the program, or keep the value in the object",
+        name,
+    )
 
 
 def _has_arrived(value: Any) -> bool:

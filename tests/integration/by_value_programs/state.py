@@ -187,6 +187,64 @@ def check_dispatch():
     assert do(lambda: Sizer().size([])) == "many"
 
 
+def check_closures():
+    model = None
+
+    class Lazy:
+        def load(self):
+            nonlocal model
+            model = "loaded"
+            return self
+
+        def get(self):
+            return model
+
+    assert do(lambda: Lazy().load().get()) == "loaded"
+
+
+def check_repeated_attributes():
+    class Base:
+        size = 1
+
+    class Plain(Base):
+        pass
+
+    class Wide:
+        size = 2
+
+    class Both(Plain, Wide):
+        size = 2
+
+    assert do(lambda: Both.size) == 2
+
+
+def check_classes_that_workers_pass_on():
+    global KL
+
+    class Penalty:
+        weight = 1
+
+        def __call__(self):
+            return scaled(self.weight)
+
+    def pass_on(work, other):
+        return other.call("do", work).result()
+
+    first, second = group.workers
+    KL = 1
+    assert do(pass_on, Penalty(), second) == 1
+    KL = 2
+    assert do(pass_on, Penalty(), second) == 2
+    Penalty.weight = 2
+    assert do(pass_on, Penalty(), second) == 4
+
+    # A worker that has an older edition does not turn another one back.
+    do(lambda penalty: CACHE.update(penalty=penalty), Penalty())
+    Penalty.weight = 3
+    assert second.call("do", Penalty()).result() == 6
+    assert first.call("do", lambda: pass_on(CACHE.pop("penalty"), second)).result() == 6
+
+
 def check_refusals():
     class Guarded:
         lock = LOCK
@@ -222,5 +280,8 @@ with VirtualCluster([2]) as cluster:
     check_state_of_the_worker()
     check_identities()
     check_dispatch()
+    check_closures()
+    check_repeated_attributes()
+    check_classes_that_workers_pass_on()
     check_refusals()
     check_overlapping_calls()

@@ -118,7 +118,7 @@ class Caller:
     def _start(self, calls: list[tuple[_Call, gather.Request]]) -> None:
         """On the loop: make the calls, all in one turn of it."""
         for call, request in calls:
-            if call.step is not None and self.lockstep.fault:
+            if call.step is not None and self.lockstep.fault and not call.step.is_rescue:
                 call.future.settle(error=self.lockstep.build_refusal())
                 continue
             waiter = partial(self._answered, request.method, call)

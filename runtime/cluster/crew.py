@@ -260,8 +260,8 @@ class Crew:
             ]
         return shares
 
-    def ready(self) -> None:
-        """Before a call: wait for a restart."""
+    def ready(self, only_rank: int | None = None) -> None:
+        """Before a call: wait for a restart. `only_rank` is for a call to one rank."""
         self.was_called = True
         with self._lock:
             self._refuse_closed()
@@ -278,6 +278,9 @@ class Crew:
                 else:
                     self._restarts += 1
             if self.caller.lockstep.fault and not self._broken:
+                # A rank that waits in no collective can still save its state.
+                if only_rank is not None and only_rank not in self.busy():
+                    return
                 raise self.caller.lockstep.build_refusal()
             if self.is_stranded or self._broken:
                 why = (

@@ -134,10 +134,7 @@ class WorkerGroup:
     @property
     def workers(self) -> RoleGroup:
         """For streams, timeouts and `broadcast`."""
-        caller = self._crew.caller
-        if caller.lockstep.began_with_process_group:
-            return WorkersInStep(self.name, caller)
-        return RoleGroup(self.name)
+        return WorkersInStep(self.name, self._crew.caller)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return copy, (self.workers,)
@@ -214,7 +211,11 @@ class WorkerGroup:
     ) -> Future[Any]:
         if (rank := whole("worker_idx", worker_idx, 0)) >= self.world_size:
             raise MisuseError(f"worker_idx={rank}: {self.name} has {self.world_size} workers")
-        return self._send(method_name, [Part([rank], args, kwargs)], [rank])[0]
+        self._check(method_name)
+        self._crew.ready(only_rank=rank)
+        sent = self._crew.caller.send(method_name, [Part([rank], args, kwargs)])
+        [(_, future)] = sent
+        return future
 
     def run_rank_0(self, method_name: str, *args: Any, **kwargs: Any) -> Any:
         """Call rank 0."""

@@ -13,16 +13,20 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import logging
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from runtime.cluster.collectives import Counts, count_collectives
 from runtime.errors import WorkerFailureError
 from runtime.peer.method import RESERVED
+
+log = logging.getLogger(__name__)
 
 TICKET = "__step__"
 """The keyword argument that carries a call's `Ticket`."""
@@ -79,6 +83,9 @@ class StepGuard:
         self._failed: dict[float, float] = {}
         """Steps that have raised here, each with the number above which calls are held for it."""
         self._refusal = ""
+        self._refused_up_to: float = 0
+        """The last call that the program made before it knew that the ranks are out of step."""
+        self._warned: set[str] = set()
 
         self._running: set[_Run] = set()
         self._collectives: dict[float, Counts | None] = {}
@@ -91,9 +98,9 @@ class StepGuard:
         return {f"{METHOD_PREFIX}{method.__name__}": method for method in methods}
 
     def wrap(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        """Return `method` with the guard before it. A generator is returned as it is."""
+        """Return `method` with the guard before it."""
         if inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
-            return method
+            return self._wrap_generator(name, method)
         is_plain = not inspect.iscoroutinefunction(method)
         self._is_plain[name] = is_plain
 
@@ -102,31 +109,67 @@ class StepGuard:
             self._wait_for_turn(ticket)
             run = self._begin(ticket, is_plain=True)
             try:
-                return method(*args, **kwargs)
-            except BaseException:
+                result = method(*args, **kwargs)
+                self._refuse_collectives(run)
+                return result
+            except BaseException as error:
                 self._note_failure(ticket, holds_above=0)
+                if ticket == _NO_TICKET:
+                    self._warn_of_unguarded_failure(name, error)
                 raise
             finally:
                 self._end(run)
 
         async def awaited(*args: Any, **kwargs: Any) -> Any:
             ticket = Ticket(*kwargs.pop(TICKET, _NO_TICKET))
-            async with self._async_turn:  # Calls that were held begin in their order.
-                while self._is_held(ticket):  # noqa: ASYNC110 - another thread ends the hold
-                    await asyncio.sleep(_LOOK_AGAIN_S)
+            await self._await_turn(ticket)
             run = self._begin(ticket, is_plain=False)
             try:
-                return await method(*args, **kwargs)
-            except BaseException:
+                result = await method(*args, **kwargs)
+                self._refuse_collectives(run)
+                return result
+            except BaseException as error:
                 # It may have overtaken plain calls, which the other ranks are waiting for.
                 self._note_failure(ticket, holds_above=ticket.number)
+                if ticket == _NO_TICKET:
+                    self._warn_of_unguarded_failure(name, error)
                 raise
             finally:
                 self._end(run)
 
         return functools.update_wrapper(plain if is_plain else awaited, method)
 
+    def _wrap_generator(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Hold or refuse the start of a stream like any call. A stream is no step itself."""
+
+        def plain(*args: Any, **kwargs: Any) -> Iterator[Any]:
+            self._wait_for_turn(_NO_TICKET)
+            try:
+                yield from method(*args, **kwargs)
+            except Exception as error:
+                self._warn_of_unguarded_failure(name, error)
+                raise
+
+        async def awaited(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+            await self._await_turn(_NO_TICKET)
+            try:
+                async with aclosing(method(*args, **kwargs)) as items:
+                    async for item in items:
+                        yield item
+            except Exception as error:
+                self._warn_of_unguarded_failure(name, error)
+                raise
+
+        is_plain = inspect.isgeneratorfunction(method)
+        return functools.update_wrapper(plain if is_plain else awaited, method)
+
     # -- around the user's methods ------------------------------------------------------------
+
+    async def _await_turn(self, ticket: Ticket) -> None:
+        """Hold an async call. Raises if it must not run."""
+        async with self._async_turn:  # Calls that were held begin in their order.
+            while self._is_held(ticket):  # noqa: ASYNC110 - another thread ends the hold
+                await asyncio.sleep(_LOOK_AGAIN_S)
 
     def _wait_for_turn(self, ticket: Ticket) -> None:
         """Hold a plain call. Raises if it must not run."""
@@ -145,13 +188,43 @@ class StepGuard:
     def _is_held(self, ticket: Ticket) -> bool:
         """Tell whether a failed step holds this call. Raises if the ranks are out of step."""
         if self._refusal:
+            if self._is_rescue(ticket):
+                return False
             raise WorkerFailureError(self._refusal)
         if not self._failed:
             return False
         return any(ticket.number > above for above in self._failed.copy().values())
 
+    def _is_rescue(self, ticket: Ticket | _Run) -> bool:
+        """Tell whether the program has called this rank alone, knowing that it is out of step."""
+        is_later = self._refused_up_to < ticket.number < math.inf
+        return bool(self._refusal) and is_later and not ticket.is_step
+
+    def _refuse_collectives(self, run: _Run | None) -> None:
+        """Raise if a rescue has begun a collective, which may have met one of another step."""
+        if run is None or not self._is_rescue(run):
+            return
+        counts = self._count_since(run.counts_before) or {}
+        if any(counts.values()):
+            raise WorkerFailureError(f"the call has used a collective, but {self._refusal}")
+
+    def _warn_of_unguarded_failure(self, name: str, error: BaseException) -> None:
+        """Warn once for each method. Only the caller knows whether other ranks have this call."""
+        is_new = isinstance(error, Exception) and name not in self._warned
+        if is_new and self._count(self._workers) is not None:
+            self._warned.add(name)
+            log.warning(
+                "%s() has failed in rank %d of a process group, in a call that is not kept in "
+                "step. If other ranks have begun a collective in it, later collectives give wrong "
+                "values: make the group anew",
+                name,
+                self._rank,
+            )
+
     def _misses_step(self, ticket: Ticket) -> bool:
         """Tell whether an earlier step never got here, as when its arguments could not be read."""
+        if self._is_rescue(ticket):
+            return False
         previous = ticket.previous
         if not isinstance(previous, int):
             previous = previous[self._rank]
@@ -203,15 +276,12 @@ class StepGuard:
 
     # -- for the program ----------------------------------------------------------------------
 
-    async def open(self, rank: int, workers: int, last_step: int) -> tuple[dict[str, bool], bool]:
-        """Begin after `last_step`.
-
-        Return for each method whether it is a plain one, and whether there is a process group.
-        """
+    async def open(self, rank: int, workers: int, last_step: int) -> dict[str, bool]:
+        """Begin after `last_step`. Return for each method whether it is a plain one."""
         self._rank = rank
         self._workers = workers
         self._reached = self._passed = last_step
-        return self._is_plain, self._count(workers) is not None
+        return self._is_plain
 
     async def report(self, number: int, has_failed: bool) -> tuple[bool, Counts] | None:
         """Return whether that step runs, and its collectives so far. None: no process group.
@@ -237,8 +307,9 @@ class StepGuard:
         if previous is not None:
             self._skipped[number] = previous
 
-    async def refuse(self, reason: str) -> None:
-        """Refuse all calls from now on."""
+    async def refuse(self, reason: str, last_call: int) -> None:
+        """Refuse all calls from now on, but those to this rank alone that follow `last_call`."""
+        self._refused_up_to = last_call
         self._refusal = reason
 
     async def pause(self, number: int) -> tuple[bool, bool]:

@@ -61,6 +61,8 @@ class Step:
         """The ranks for which a failed rank holds its later calls."""
         self.has_process_group = False
         self.has_news = False
+        self.is_rescue = False
+        """Whether it goes to one rank, and was made when the ranks were known to be out of step."""
 
 
 class Lockstep:
@@ -76,7 +78,6 @@ class Lockstep:
         self._last_plain = [0] * len(open_calls)
         self._is_plain: dict[str, bool] = {}
         self._watches: dict[Step, asyncio.Task[None]] = {}
-        self.began_with_process_group = False
         self.fault = ""
         """Why the ranks are out of step, if they are."""
 
@@ -96,7 +97,10 @@ class Lockstep:
         if is_plain is None:
             return None
         previous = {rank: self._last_plain[rank] for rank in ranks} if is_plain else None
-        return Step(next(self._numbers), method, ranks, previous)
+        is_rescue = len(ranks) == 1 and bool(self.fault)
+        step = Step(next(self._numbers), method, ranks, previous)
+        step.is_rescue = is_rescue
+        return step
 
     def write_ticket(self, step: Step) -> list[Any]:
         """Return the step's `Ticket` as it travels."""
@@ -155,9 +159,7 @@ class Lockstep:
         questions = [self._ask(rank, "open", rank, workers, last_step) for rank in ranks]
         for answer in await asyncio.gather(*questions):
             if not isinstance(answer, Exception):  # The first call tells of a worker that has died.
-                is_plain, is_member = answer
-                self._is_plain.update(is_plain)
-                self.began_with_process_group |= is_member
+                self._is_plain.update(answer)
         self.fault = ""
 
     async def _decide_now(self) -> None:
@@ -259,12 +261,13 @@ class Lockstep:
         if self.fault:
             return
         rank, failure = next(iter(step.failed.items()))
+        last_call = next(self._numbers)
         self.fault = (
             f"its ranks are out of step: {step.method}() has failed in rank {rank} ({failure}), "
             f"and {consequence}"
         )
         for rank, futures in enumerate(self._open_calls):
-            self._ask(rank, "refuse", str(self.build_refusal()))
+            self._ask(rank, "refuse", str(self.build_refusal()), last_call)
             for future in list(futures):
                 future._abort(self.build_refusal())
 

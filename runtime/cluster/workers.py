@@ -1,4 +1,4 @@
-"""`WorkerGroup.workers` of a group with a process group: a `RoleGroup` whose calls are steps."""
+"""`WorkerGroup.workers`: a `RoleGroup` whose calls are steps."""
 
 from __future__ import annotations
 

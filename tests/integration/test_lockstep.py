@@ -7,6 +7,7 @@ import pytest
 HEAD = """
 import concurrent.futures, os, pickle, signal, time
 import torch
+import runtime
 from pytest import raises
 from runtime import RoleGroup, VirtualCluster, WorkerFailureError, WorkerGroup
 
@@ -42,6 +43,12 @@ class Trainer:
         if self.rank == 1:
             raise ValueError("a bad sample")
         wait_for(path)
+
+    def stream_steps(self, *args):
+        yield self.step(*args)
+
+    def join(self):
+        runtime.cluster.init_process_group()
 
     def get_steps(self):
         return self.steps
@@ -133,4 +140,21 @@ def test_ranks_that_are_out_of_step_refuse_calls_until_a_restart(run):
     raises(WorkerFailureError, send("step", 50, [1])[1].result).match("a bad batch")
     assert group.restart_failed_workers() == [0, 1]
     assert call("step", 60) == [60, 60]
+    """)
+
+
+def test_a_process_group_that_a_method_forms_is_guarded_and_a_free_rank_can_save(run):
+    run("""
+    group.shutdown()
+    group = WorkerGroup(VirtualCluster([2]), Trainer)
+    workers = group.workers
+    workers.call("join").result()
+    failing, ahead = workers.call("step", 10, [1]), workers.call("step", 20)
+    raises(runtime.CallGroupError, ahead.result).match("out of step")
+    raises(WorkerFailureError, list, workers[1].stream("stream_steps", 30)).match("out of step")
+
+    call_one = group.run_single_worker_single_data
+    assert call_one("get_steps", 1) == [10]
+    raises(WorkerFailureError, call_one, "get_steps", 0).match("out of step")
+    raises(WorkerFailureError, call_one, "step", 1, 40).match("has used a collective")
     """)

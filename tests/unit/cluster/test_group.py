@@ -27,7 +27,7 @@ class RunningCrew:
     def __init__(self, caller):
         self.caller = caller
 
-    def ready(self):
+    def ready(self, only_rank=None):
         pass
 
     def give_up(self, ranks):

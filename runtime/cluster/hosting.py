@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 import inspect
 import logging
@@ -24,6 +25,7 @@ from runtime.errors import Closed, MisuseError
 from runtime.peer import context, user_loop
 from runtime.peer.method import copy_mark, peer_loop_rpc, rpc
 from runtime.peer.proxy import export_rpc_method
+from runtime.peer.running import current_handler
 from runtime.plan.devices import MASK, visible
 from runtime.rank_setup import describe_rank, find_device_type
 from runtime.worker import current_worker
@@ -64,6 +66,8 @@ class Host:
         self._guard = StepGuard()
         self._busy: dict[object, _Busy] = {}
         self._cpu = time.monotonic(), time.process_time()
+        self._variables: dict[contextvars.ContextVar[Any], Any] = {}
+        """The context variables as the constructor, or the last plain method, has left them."""
 
     def teardown(self) -> None:
         """Let the async calls that run come to their end, then free the user's object."""
@@ -97,6 +101,7 @@ class Host:
         user_loop.restore_on_main_thread()
         with _warning_of_late_variables():
             self._worker = worker = self._class(*args, **kwargs | self._configured_kwargs)
+        self._keep_variables()
         gpu.adopt_main_threads_choice()
         if own_gpu not in (None, gpu.get_selected()):
             log.warning(
@@ -184,13 +189,18 @@ class Host:
         return method
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        self._restore_variables()
         with self._running(name):
-            result = self._find(name)(*args, **kwargs)
+            try:
+                result = self._find(name)(*args, **kwargs)
+            finally:
+                self._keep_variables()
             if inspect.iscoroutine(result):  # The attribute has been replaced by an async one.
                 return user_loop.get().run_until_complete(result)
             return result
 
     async def _call_async(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        self._restore_variables()
         with self._running(name):
             method = self._find(name)
             if inspect.iscoroutinefunction(method):
@@ -200,6 +210,7 @@ class Host:
             return await result if inspect.isawaitable(result) else result
 
     def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        self._restore_variables()
         with closing(self._find(name)(*args, **kwargs)) as items:
             while True:
                 # A generator that waits for its reader is not busy.
@@ -210,6 +221,7 @@ class Host:
                 yield item
 
     async def _iterate_async(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        self._restore_variables()
         async with aclosing(self._find(name)(*args, **kwargs)) as items:
             while True:
                 with self._running(name, is_stream=True):
@@ -217,6 +229,18 @@ class Host:
                 if item is _END:
                     return
                 yield item
+
+    def _keep_variables(self) -> None:
+        """Note the main thread's context variables, such as the one that `numpy.seterr` sets."""
+        if threading.current_thread() is threading.main_thread():
+            variables = dict(contextvars.copy_context())
+            variables.pop(current_handler, None)
+            self._variables = variables
+
+    def _restore_variables(self) -> None:
+        """Set them for this call, since each begins in a context of its own."""
+        for variable, value in self._variables.items():
+            variable.set(value)
 
     @contextmanager
     def _running(self, name: str, *, is_stream: bool = False) -> Iterator[None]:

@@ -1,6 +1,7 @@
 """Checks which globals, class attributes and module state a script's code has in its workers."""
 
 import asyncio
+import decimal
 import functools
 import os
 import random
@@ -43,6 +44,7 @@ class Worker:
         random.seed(CACHE["rank"])
         numpy.random.seed(CACHE["rank"])
         self.gate = None
+        decimal.setcontext(decimal.Context(prec=5))
 
     def do(self, work, *args):
         return work(*args)
@@ -187,6 +189,21 @@ def check_dispatch():
     assert do(lambda: Sizer().size([])) == "many"
 
 
+def check_context_variables():
+    def get_precision():
+        return decimal.getcontext().prec
+
+    def set_precision(digits):
+        decimal.setcontext(decimal.Context(prec=digits))
+
+    assert do(get_precision) == 5
+    do(set_precision, 6)
+    assert do(get_precision) == 6
+    second = group.workers[1]
+    second.call("do_together", lambda: set_precision(7), 1).result()
+    assert second.call("do_together", get_precision, 1).result() == 5, "a task has its own copy"
+
+
 def check_closures():
     model = None
 
@@ -280,6 +297,7 @@ with VirtualCluster([2]) as cluster:
     check_state_of_the_worker()
     check_identities()
     check_dispatch()
+    check_context_variables()
     check_closures()
     check_repeated_attributes()
     check_classes_that_workers_pass_on()

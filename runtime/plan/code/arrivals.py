@@ -187,10 +187,12 @@ class Arrival:
             namespace[name] = value
             digests[name] = digest
 
-        is_changed = name not in latest or latest[name][0] != digest
+        # It is read once, since another thread may unpickle a later sending meanwhile.
+        kept_digest, kept = latest.get(name, (None, None))
+        is_changed = kept_digest != digest
         self._merge(is_changed, group, replace)
-        if digests.get(name) != digest:
-            namespace[name] = latest[name][1]
+        if not is_changed and digests.get(name) != digest:
+            namespace[name] = kept
             digests[name] = digest
 
     def _merge(self, is_changed: bool, group: int | None, replace: Callable[[], None]) -> None:

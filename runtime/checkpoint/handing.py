@@ -174,9 +174,7 @@ class Handing:
     ) -> SaveHandle:
         """`settings` go to the writer. `in_background` gets what waits for it, and gives bytes written and steps expired."""
         me = own_place()._replace(rank=0, world=1) if alone else own_place()
-        if me.world == 1:
-            snapshot.refuse_parts()
-        elif not me.agent:
+        if me.world > 1 and not me.agent:
             raise MisuseError(
                 f"{me.world} ranks can save together only in a job: call runtime.init() first, or "
                 "start them with peer-runtime launch. One rank that has the whole state (no shards "

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Literal, ParamSpec, TypeVar
 
 from runtime import config
 from runtime.aio import first_done
-from runtime.checkpoint import compress, unseen
+from runtime.checkpoint import compress, lone_shards, unseen
 from runtime.checkpoint.backends import StorageBackend
 from runtime.checkpoint.files import Files
 from runtime.checkpoint.handing import Handing, SaveHandle, own_place, wait_for_earlier_saves
@@ -117,6 +117,7 @@ class CheckpointManager:
         self._handing = Handing.of(self._path)  # its shared memory lasts while a manager holds it
         self._lane = Lane(f"checkpoints in {self._path}")
         self._counted = CheckpointStatistics()
+        self._saves_lone_shards = False
 
     def __repr__(self) -> str:
         return f"CheckpointManager({self._path!r})"
@@ -137,6 +138,12 @@ class CheckpointManager:
         from runtime.checkpoint.snapshot import Snapshot  # and numpy
 
         step, snapshot = whole("step", step, 0), Snapshot(state)
+        is_alone = alone or own_place().world == 1
+        if is_alone and snapshot.first_part is not None and not self._saves_lone_shards:
+            self._wait_for_states()
+            lone_shards.refuse_or_warn(self._shelf, snapshot.first_part)
+            self._saves_lone_shards = True
+
         settings = {
             "address": self._address,
             "roles": config.own_role(),

@@ -77,7 +77,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
     generations = _read_generations(store)
     generation = retention.choose_generation(step, generations)
     manifest = {"format": FORMAT, "generation": generation, **manifest}
-    # The state of a single rank was checked before it was copied.
+    # The state of a single rank was checked before it was copied (`lone_shards.py`).
     if len(manifest["ranks"]) > 1:
         _check_parts(store, manifest)  # Or a part on another disk would be called damaged.
         fault = SavedStep(store, manifest).find_fault()

@@ -70,7 +70,7 @@ class Snapshot:
         self._by_key = isinstance(state, Mapping) and len(state) <= _GROUPS
         self._replications: dict[tuple[Any, ...], int] = {}
         """Numbers the ways in which the state's DTensors are replicated."""
-        self._first_part: Path | None = None
+        self.first_part: Path | None = None
         """The path of the first tensor of which this rank has only a part."""
         self._tensors: list[tuple[Path, Any]] = []
         """The tensors outside of optimizers, among which these find their parameters."""
@@ -92,14 +92,6 @@ class Snapshot:
         devices = (source.device for _, _, source in self._sources if is_tensor(source))
         self.gpus = [device for device in dict.fromkeys(devices) if device.type == "cuda"]
         """The CUDA devices that hold a part of the state."""
-
-    def refuse_parts(self) -> None:
-        """Raise `MisuseError` unless this rank has all of each tensor, as it must to save alone."""
-        if self._first_part is not None:
-            raise MisuseError(
-                f"{where(self._first_part)} is sharded, and this rank has only a part of it, so "
-                "the step could never be restored. Call save() on all ranks, without alone=True"
-            )
 
     def copy_into(
         self, memory: memoryview, new_file: int | None = None, *, pinned: bool = False
@@ -243,8 +235,8 @@ class Snapshot:
 
     def _leaf(self, kind: str, dtype: str, shard: Shard, path: Path) -> dict[str, Any]:
         is_whole = list(shard.local.shape) == shard.shape
-        if not is_whole and self._first_part is None and 0 not in shard.shape:
-            self._first_part = path
+        if not is_whole and self.first_part is None and 0 not in shard.shape:
+            self.first_part = path
 
         chunks = []
         for box, view in shard.list_views():

@@ -1,0 +1,72 @@
+"""Decide whether a rank may save its shard of a tensor without the other ranks.
+
+Such a step has holes. That is right if each rank saves on a path of its own, and reads it back on
+the same layout. It is a mistake under `if rank == 0:`, where the other shards are lost. One rank
+cannot see what the others do, so the path must tell: by the steps that it has, or by its name.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+from contextlib import suppress
+
+from runtime import config
+from runtime.checkpoint import manifests
+from runtime.checkpoint.index import Path, where
+from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.shelf import Shelf
+from runtime.errors import CheckpointCorrupt, MisuseError
+
+log = logging.getLogger(__name__)
+
+
+def refuse_or_warn(shelf: Shelf, sharded: Path) -> None:
+    """Warn if the path seems to be this rank's own, and else raise `MisuseError`.
+
+    `sharded` is the place in the state of a tensor of which the rank has only a part.
+    """
+    problem = f"{where(sharded)} is sharded, and this rank has only a part of it"
+    remedy = "Call save() on all ranks of the job, on one path and without alone=True"
+    if not _is_own_path(shelf):
+        raise MisuseError(f"{problem}, so the whole could never be restored. {remedy}")
+    log.warning(
+        "%s. The steps in %s can be restored only by this rank on the same layout, and only if "
+        "each other rank saves its part too; verify and export refuse them. %s",
+        problem,
+        shelf.path,
+        remedy,
+    )
+
+
+def _is_own_path(shelf: Shelf) -> bool:
+    """Tell whether the path has only lone shards, or has nothing yet and names this rank."""
+    has_lone_shards = False
+    steps = shelf.states()
+    with shelf.store("read checkpoints") as store:
+        for step in reversed(steps):
+            # A step that is gone or damaged tells nothing.
+            with suppress(FileNotFoundError, CheckpointCorrupt):
+                saved = SavedStep(store, manifests.read(store, step))
+                if len(saved.ranks) > 1 or saved.find_fault() is None:
+                    return False  # The new steps would hide this one, and push it out.
+                has_lone_shards = True
+
+    numbers_in_path = {int(digits) for digits in re.findall(r"\d+", shelf.path)}
+    return has_lone_shards or not numbers_in_path.isdisjoint(_list_own_numbers())
+
+
+def _list_own_numbers() -> list[int]:
+    """Return the numbers by which a program may name this rank's path."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_initialized():
+        numbers = [distributed.get_rank()]
+    else:
+        numbers = [config.own_rank()]
+
+    local_rank = os.environ.get("LOCAL_RANK", "")
+    if local_rank.isdecimal():
+        numbers.append(int(local_rank))
+    return numbers

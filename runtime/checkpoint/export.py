@@ -27,6 +27,7 @@ log = logging.getLogger(__name__)
 _WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """What torch.compile, activation checkpointing and FSDP put into the names of weights."""
 _DDP_PREFIX = "module."
+_PEFT_PREFIX = "base_model.model."
 _CONVERTED = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
 """The dtypes that `--dtype` changes. Weights of 8 bits mean nothing without their scales."""
 
@@ -69,6 +70,13 @@ class Export:
             named.append((_join(keys), tensor))
         if all(name.startswith(_DDP_PREFIX) for name, _ in named):
             named = [(name.removeprefix(_DDP_PREFIX), tensor) for name, tensor in named]
+        if named and all(name.startswith(_PEFT_PREFIX) for name, _ in named):
+            raise MisuseError(
+                "these are the weights of a peft model, and from_pretrained would pass over all "
+                "their names. Save get_peft_model_state_dict(model) under a key of its own, and "
+                "export that to FOLDER/adapter_model.safetensors; or merge the adapter before "
+                "you save"
+            )
         with self._shelf.store(self._verb):
             named = _drop_tied(self._step, named)
         tensors = self._plan_reads(named)

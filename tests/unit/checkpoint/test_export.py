@@ -62,6 +62,14 @@ def test_wrappers_leave_the_names_and_a_submodule_can_be_chosen(out):
     assert_same(export(out, "--key", "model.policy"), {"layers.0.weight": weight})
 
 
+def test_a_peft_model_is_refused_for_a_folder_and_written_to_a_file(capsys):
+    adapter = {"base_model.model.model.layers.0.q_proj.lora_A.weight": torch.rand(1, 4)}
+    save_ranks(adapter)
+    assert run_export("model/")
+    assert "adapter_model.safetensors" in capsys.readouterr().err
+    assert_same(export("adapter_model.safetensors"), adapter)
+
+
 @FORMS
 def test_dtype_converts_floats_only_and_refuses_an_overflow(out, capsys):
     state = {"weight": torch.tensor([0.1, 1e6, torch.inf]), "count": torch.tensor(3)}

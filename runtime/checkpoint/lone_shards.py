@@ -31,7 +31,10 @@ def refuse_or_warn(shelf: Shelf, sharded: Path) -> None:
     problem = f"{where(sharded)} is sharded, and this rank has only a part of it"
     remedy = "Call save() on all ranks of the job, on one path and without alone=True"
     if not _is_own_path(shelf):
-        raise MisuseError(f"{problem}, so the whole could never be restored. {remedy}")
+        raise MisuseError(
+            f"{problem}, so the whole could never be restored. {remedy}. If each rank does save "
+            "its own part, give it a new path with its number, such as checkpoints/rank0"
+        )
     log.warning(
         "%s. The steps in %s can be restored only by this rank on the same layout, and only if "
         "each other rank saves its part too; verify and export refuse them. %s",

@@ -289,3 +289,11 @@ def nearest(name: str, known: Iterable[str], *, quoted: bool = False) -> str:
         return ""
     found = names[close[0]]
     return f" (did you mean {repr(found) if quoted else found}?)"
+
+
+def listed(names: list[str], limit: int = 20) -> str:
+    """Join names for a message, and cut the list where it is too long to read."""
+    shown = ", ".join(names[:limit]) or "none"
+    if len(names) > limit:
+        return f"{shown} and {len(names) - limit} more"
+    return shown

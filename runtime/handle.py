@@ -24,7 +24,6 @@ from runtime.attaching import Attachment
 from runtime.blocking import Aside
 from runtime.control.client import ControlClient
 from runtime.control.failures import HOST_LOST, STOPPED
-from runtime.control.messages import listed
 from runtime.control.public import awaited, blocking
 from runtime.errors import (
     Closed,
@@ -275,14 +274,16 @@ class Run:
     def _is_peer(self) -> bool:
         return self._attachment is not None and not self._attachment.over and self.outcome is None
 
-    async def _finish_calls(self, control: ControlClient) -> bool:
+    async def _finish_calls(self, control: ControlClient, *, at_exit: bool = False) -> bool:
         """Wait for the program's open calls. If some are cut off, return False and fail the program."""
         timeout_s = self._job.shutdown_timeout_s
         endpoint = context.current().endpoint
         cause = f"the call was cut off, since its job was ended after {timeout_s:g} s"
-        late = await unfinished.finish_calls(endpoint, control.roles(), timeout_s, cause)
+        late = await unfinished.finish_calls(
+            endpoint, control.roles(), timeout_s, cause, at_exit=at_exit
+        )
         if late:
-            calls = listed(sorted({repr(call) for call in late}), 4)
+            calls = unfinished.name_calls(late)
             problem = (
                 f"the end of job {self.job_id} has cut off {calls} after {timeout_s:g} s: wait "
                 "for a call's result first, or cancel a call that never ends"
@@ -419,7 +420,7 @@ def _at_exit() -> None:
     if code:
         return
     with suppress(Closed, MisuseError):  # the job has ended meanwhile
-        blocking(run._finish_calls, "asyncio.to_thread")
+        blocking(partial(run._finish_calls, at_exit=True), "asyncio.to_thread")
     # A job of groups or pipelines has no work but the program's. Any other is stopped unfinished.
     is_the_programs = isinstance(run._launch.run.options.job, OpenJob)
     if is_the_programs and code == 0 and program.get_failure() is None:

@@ -19,8 +19,7 @@ from runtime.checkpoint.restoring import Restoring
 from runtime.checkpoint.safetensors_files import LazyTensor
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.shelf import Shelf
-from runtime.control.messages import listed
-from runtime.errors import CheckpointError, MisuseError
+from runtime.errors import CheckpointError, MisuseError, listed
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from runtime.checkpoint.index import SCALARS, Path, is_flat_list
 from runtime.checkpoint.snapshot import stateful, uncompiled
 from runtime.checkpoint.tensors import is_a, is_tensor, is_wrapper
-from runtime.control.messages import listed
+from runtime.errors import listed
 
 
 class Template(dict[Any, Any]):

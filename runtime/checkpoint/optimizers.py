@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from runtime.checkpoint.objects import Template, Way
 from runtime.checkpoint.snapshot import uncompiled
 from runtime.checkpoint.tensors import identify_memory, is_a, is_sharded, is_wrapper
-from runtime.control.messages import listed
+from runtime.errors import listed
 
 log = logging.getLogger(__name__)
 

@@ -40,8 +40,7 @@ from runtime.checkpoint.snapshot import name_tensor, stateful
 from runtime.checkpoint.sources import Sources
 from runtime.checkpoint.store import Store
 from runtime.checkpoint.tensors import Shard, identify_memory, is_a, is_tensor, list_parts
-from runtime.control.messages import listed
-from runtime.errors import CheckpointError
+from runtime.errors import CheckpointError, listed
 
 
 class Restoring:

@@ -20,7 +20,6 @@ from runtime import waiting
 from runtime.cluster import session
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.calls import Caller, MultiWorkerFuture, Part
-from runtime.control.messages import listed
 from runtime.control.public import blocking
 from runtime.control.roster import TiedBundles
 from runtime.errors import (
@@ -29,6 +28,7 @@ from runtime.errors import (
     ResourceInsufficientError,
     RuntimeFault,
     WorkerFailureError,
+    listed,
 )
 from runtime.job import ENV_NAME, IDENTITY_ENV, Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.peer import context, unfinished

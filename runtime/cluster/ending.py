@@ -17,9 +17,8 @@ from runtime import program
 from runtime.cluster import session
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.crew import Crew
-from runtime.control.messages import listed
 from runtime.control.public import blocking
-from runtime.errors import Closed, ResourceInsufficientError
+from runtime.errors import Closed, ResourceInsufficientError, listed
 from runtime.peer import holds, unfinished
 
 log = logging.getLogger(__name__)
@@ -33,10 +32,11 @@ _EXIT_S = 5.0
 _LOOK_S = 0.2
 
 
-def shut_down(crews: Sequence[Crew], timeout_s: float) -> list[str]:
+def shut_down(crews: Sequence[Crew], timeout_s: float, *, at_exit: bool = False) -> list[str]:
     """Wait for the crews' calls, end their workers, and give their bundles back.
 
     Returns what was cut off or has failed, in sentences. A timeout of 0 kills the workers at once.
+    With `at_exit`, a call that fails meanwhile fails the program.
     """
     # Another thread may have ended some, whose names may be taken again.
     crews = [crew for crew in crews if crew in crew.bundles.crews]
@@ -44,7 +44,7 @@ def shut_down(crews: Sequence[Crew], timeout_s: float) -> list[str]:
     for crew in crews:
         crew.close()
     # All calls come first, since one group may need another to finish its own.
-    problems = _finish_calls([crew for crew in crews if crew.has_job], timeout_s)
+    problems = _finish_calls([crew for crew in crews if crew.has_job], timeout_s, at_exit)
     for crew in crews:
         grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_S))
         problems += crew.remove(grace_s)
@@ -55,21 +55,21 @@ def shut_down(crews: Sequence[Crew], timeout_s: float) -> list[str]:
     return problems
 
 
-def shut_down_unasked(crews: Sequence[Crew], *, force: bool = False) -> bool:
+def shut_down_unasked(crews: Sequence[Crew], *, force: bool = False, at_exit: bool = False) -> bool:
     """Shut crews down where nobody gets a result, so that lost work fails the program instead.
 
     Returns whether all was finished. `force` is for a program that has failed already.
     """
     # Ranks that wait for one that has raised never finish, and the program has had that error.
     expects_loss = force or any(crew.is_stranded for crew in crews)
-    problems = shut_down(crews, 0 if force else TIMEOUT_S)
+    problems = shut_down(crews, 0 if force else TIMEOUT_S, at_exit=at_exit and not expects_loss)
     if not expects_loss:
         for problem in problems:
             program.fail_at_exit(problem)
     return not problems
 
 
-def _finish_calls(crews: Sequence[Crew], timeout_s: float) -> list[str]:
+def _finish_calls(crews: Sequence[Crew], timeout_s: float, at_exit: bool) -> list[str]:
     if not crews:
         return []
     roles = {crew.name for crew in crews}
@@ -78,14 +78,14 @@ def _finish_calls(crews: Sequence[Crew], timeout_s: float) -> list[str]:
     endpoint = crews[0].endpoint
     try:
         late = blocking(
-            lambda _: unfinished.finish_calls(endpoint, roles, timeout_s, cause),
+            lambda _: unfinished.finish_calls(endpoint, roles, timeout_s, cause, at_exit=at_exit),
             "asyncio.to_thread",
         )
     except Closed:
         return [f"the job has ended while {listed(sorted(roles))} was being shut down"]
     if not late:
         return []
-    calls = listed(sorted({repr(call) for call in late}), 4)
+    calls = unfinished.name_calls(late)
     return [
         f"the shutdown has cut off {calls} {when}: wait for a call's result first, or cancel "
         "a call that never ends"
@@ -217,4 +217,4 @@ def _at_exit(pid: int) -> None:
     # The workers of a program that has failed are stopped with its job, and not waited for.
     if os.getpid() == pid and not program.find_exit_code():
         with session.lock:
-            shut_down_unasked(session.list_crews())
+            shut_down_unasked(session.list_crews(), at_exit=True)

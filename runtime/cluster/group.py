@@ -20,9 +20,15 @@ from runtime.cluster.sharding import NamedSharding
 from runtime.cluster.spreading import Axes
 from runtime.cluster.virtual import VirtualCluster
 from runtime.cluster.workers import WorkersInStep
-from runtime.control.messages import listed
 from runtime.control.roster import TiedBundles
-from runtime.errors import MisuseError, NotExposedError, RuntimeFault, WorkerFailureError, nearest
+from runtime.errors import (
+    MisuseError,
+    NotExposedError,
+    RuntimeFault,
+    WorkerFailureError,
+    listed,
+    nearest,
+)
 from runtime.given import whole
 from runtime.peer import context
 from runtime.peer.future import Future

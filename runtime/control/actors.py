@@ -12,9 +12,9 @@ from typing import Any
 
 from runtime.control import admission, answers, reservations, restart
 from runtime.control.failures import TIMED_OUT
-from runtime.control.messages import asked, flag, listed, mapping, operation, text, whole
+from runtime.control.messages import asked, flag, mapping, operation, text, whole
 from runtime.control.roster import Actor, Node, Role, Roster, Settings
-from runtime.errors import MisuseError, nearest
+from runtime.errors import MisuseError, listed, nearest
 from runtime.job import actor_name
 from runtime.machine import Call, Effect, Emit, Later, Message, Reply
 

@@ -8,9 +8,9 @@ from itertools import takewhile
 from typing import Any
 
 from runtime.control.failures import root_of
-from runtime.control.messages import listed, text, whole
+from runtime.control.messages import text, whole
 from runtime.control.roster import Actor, Roster
-from runtime.errors import MisuseError, PeerLostError
+from runtime.errors import MisuseError, PeerLostError, listed
 from runtime.machine import Later, Message
 
 _PUBLIC = (

@@ -19,8 +19,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.messages import Operation, asked, flag, listed, operation, text
-from runtime.errors import BarrierBroken, MisuseError
+from runtime.control.messages import Operation, asked, flag, operation, text
+from runtime.errors import BarrierBroken, MisuseError, listed
 from runtime.machine import Call, Effect, Fail, Message, Reply
 
 EVERYBODY = "*"

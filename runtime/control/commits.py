@@ -18,7 +18,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from runtime.control.messages import asked, listed, mapping, operation, text, whole
+from runtime.control.messages import asked, mapping, operation, text, whole
+from runtime.errors import listed
 from runtime.machine import Call, Changed, Effect, Later, Message, Reply
 
 GATHER_S = 300.0

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from runtime.control.messages import asked, listed, operation, text, whole
-from runtime.errors import LeaseLost, MisuseError, nearest
+from runtime.control.messages import asked, operation, text, whole
+from runtime.errors import LeaseLost, MisuseError, listed, nearest
 from runtime.machine import Call, Changed, Effect, Later, Message, Reply, Waitless
 
 

@@ -96,9 +96,3 @@ def error_from(state: Mapping[str, Any]) -> RuntimeFault:
     error = kind(*state["args"])
     vars(error).update(state["state"])
     return error
-
-
-def listed(names: list[str], limit: int = 20) -> str:
-    """Names for an error text, cut where they are too many to read."""
-    shown = ", ".join(names[:limit]) or "none"
-    return f"{shown} and {len(names) - limit} more" if len(names) > limit else shown

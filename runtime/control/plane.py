@@ -28,8 +28,8 @@ from runtime.control.directory import NameDirectory
 from runtime.control.kv import Kv
 from runtime.control.ledger import Ledger
 from runtime.control.locks import Locks
-from runtime.control.messages import asked, error_from, error_state, listed, mapping, text, whole
-from runtime.errors import MisuseError
+from runtime.control.messages import asked, error_from, error_state, mapping, text, whole
+from runtime.errors import MisuseError, listed
 from runtime.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
 
 _FENCED_KEPT = 4096

@@ -18,8 +18,9 @@ from math import inf
 
 from runtime.control import placing
 from runtime.control.failures import HOST_LOST, SIGNAL_HEAD_START_S, Death, first_of
-from runtime.control.messages import listed, mapping, whole
+from runtime.control.messages import mapping, whole
 from runtime.control.roster import Actor, Role, Roster
+from runtime.errors import listed
 from runtime.job import WITNESS
 from runtime.machine import Changed, Emit, Message
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from runtime.control.messages import asked, listed, operation, text, whole
-from runtime.errors import MisuseError
+from runtime.control.messages import asked, operation, text, whole
+from runtime.errors import MisuseError, listed
 from runtime.machine import Call, Changed, Effect, Emit, Later, Message, Reply, Waitless
 
 _LARGEST_WORLD = 65_536

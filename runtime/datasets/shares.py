@@ -10,10 +10,9 @@ import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 
-from runtime.control.messages import listed
 from runtime.datasets.order import shuffled
 from runtime.datasets.ring import checked_weight
-from runtime.errors import MisuseError
+from runtime.errors import MisuseError, listed
 from runtime.given import whole
 
 MOST_SHARDS = 1_000_000

@@ -16,8 +16,7 @@ from runtime import config
 from runtime.checkpoint.paths import address_of
 from runtime.checkpoint.s3 import Bucket
 from runtime.checkpoint.store import Address
-from runtime.control.messages import listed
-from runtime.errors import DatasetError
+from runtime.errors import DatasetError, listed
 
 ENDINGS = {
     "parquet": "parquet|parq|pq",

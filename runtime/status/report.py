@@ -17,7 +17,7 @@ from datetime import datetime
 from typing import Any
 
 from runtime.control.failures import Death
-from runtime.control.messages import listed
+from runtime.errors import listed
 
 MIN_WIDTH = 40
 MAX_TRACEBACK_LINES = 60

@@ -12,7 +12,7 @@ from datetime import datetime
 from math import isfinite
 from typing import Any, NamedTuple
 
-from runtime.control import messages
+from runtime.errors import listed
 from runtime.status import report
 from runtime.status.records import Ended, HostStatus, JobEndpoint, JobStatus, Missing, WorkerStatus
 
@@ -43,7 +43,7 @@ def start_text(job: JobEndpoint) -> str:
         f"{n} worker{'s' * (n > 1)}" if role == "default" else f"{n} × {role}"
         for role, n in counts.items()
     )
-    where = messages.listed([host.name for host in job.hosts if host.ranks], 3)
+    where = listed([host.name for host in job.hosts if host.ranks], 3)
     return f"job {job.job_id} ({job.name}): starting {what} on {where}; logs in {job.log_dir}"
 
 

@@ -22,6 +22,9 @@ class Saver(W):
         while not os.path.exists(path):
             await asyncio.sleep(0.02)
         return path
+    async def fail_after(self, path):
+        await self.wait_for(path)
+        raise OSError("the disk is full")
     async def save(self, path):
         await asyncio.sleep(0.5)
         open(path, "w").close()
@@ -199,6 +202,12 @@ def test_shutdown_waits_for_calls_or_says_what_it_has_cut_off(run, outcomes):
 
 GROUP = "group = WorkerGroup(VirtualCluster([1]), Saver)\n"
 SAVE = "group.run_rank_0_async('save', 'saved')\n"
+# The call goes on only when the program has begun to wait for it, and then raises.
+FAIL_AT_EXIT = """\
+ending.unfinished._NOTICE_S = 0
+ending.unfinished._announce_wait = lambda *_: os.mkdir("go")
+group.run_rank_0_async("fail_after", "go")
+"""
 HANG = "ending.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"
 
 
@@ -214,6 +223,7 @@ HANG = "ending.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"
         (GROUP + "raise SystemExit(3)", 3, 143, False),
         (GROUP + "try: 1 / 0\nfinally: group.cluster.shutdown()", 1, 143, False),
         (GROUP + HANG, 1, 143, False),
+        (GROUP + FAIL_AT_EXIT, 1, 143, False),
         (GROUP + "with group.cluster:\n " + HANG, 1, 143, False),
         ("with runtime.start(SERVICE) as r: r.group('s').call('save', 'saved')", 0, 0, True),
         ("runtime.start(SERVICE).group('s').call('save', 'saved')", 0, 143, True),

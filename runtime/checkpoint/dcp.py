@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import secrets
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -26,7 +28,7 @@ from torch.distributed.checkpoint.planner import (
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
-from runtime.checkpoint import manifests
+from runtime.checkpoint import lone_shards, manifests
 from runtime.checkpoint.blobs import seal, stored_size
 from runtime.checkpoint.devices import Shown
 from runtime.checkpoint.handing import Handing, dcp_writers, under_way
@@ -34,6 +36,7 @@ from runtime.checkpoint.index import DICTS, INDEX, Path, opened
 from runtime.checkpoint.layout import part_name, parts_folder
 from runtime.checkpoint.paths import role_folder, store_at
 from runtime.checkpoint.restoring import Restoring
+from runtime.checkpoint.series import Series
 from runtime.checkpoint.shelf import Shelf
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.store import Address, Store, put
@@ -82,7 +85,11 @@ class Writer(_Placed, StorageWriter):
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
-        self._folder, store = parts_folder(self._step, secrets.token_hex(6)), self._store()
+        self._folder = parts_folder(self._step, secrets.token_hex(6))
+        store = self._store()
+        # torch checks that the shards cover their tensors only if several ranks save.
+        if len(plans) == 1 and (name := _find_partial_tensor(plans[0])) is not None:
+            lone_shards.refuse_or_warn(Shelf(Series(store), store.path), (name,))
         manifests.clear_away(store, lambda step: step not in under_way(self._address.path))
         return [replace(plan, storage_data=(self._folder, rank)) for rank, plan in enumerate(plans)]
 
@@ -221,6 +228,17 @@ class Reader(_Placed, StorageReader):
             buffer.seek(0)
             planner.load_bytes(item, buffer)
         return _done(None)
+
+
+def _find_partial_tensor(plan: SavePlan) -> str | None:
+    """Return the name of a tensor of which a rank's plan has only a part, if any."""
+    planned = Counter[str]()
+    whole = {}
+    for item in plan.items:
+        if item.tensor_data is not None:
+            planned[item.index.fqn] += math.prod(item.tensor_data.chunk.sizes)
+            whole[item.index.fqn] = math.prod(item.tensor_data.size)
+    return next((name for name in whole if planned[name] < whole[name]), None)
 
 
 def _locate(item: ReadItem, into: Any, target: Any, path: Path) -> Shard:

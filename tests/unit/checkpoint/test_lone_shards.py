@@ -1,7 +1,10 @@
 """Which paths take a shard that one rank saves alone."""
 
+from dataclasses import replace
+
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 
 from runtime import CheckpointManager, MisuseError
 from runtime.checkpoint import lone_shards
@@ -50,3 +53,22 @@ def test_a_path_with_a_whole_step_refuses_it_whatever_its_name(tmp_path):
     save(folder, [{"w": torch.ones(4)}])
     with pytest.raises(MisuseError, match="without alone=True"):
         decide(folder)
+
+
+class HalfPlanner(dcp.DefaultSavePlanner):
+    """Plan a vector as torch plans the first of two shards of a DTensor."""
+
+    def create_local_plan(self):
+        plan = super().create_local_plan()
+        (item,) = plan.items
+        half = replace(item.tensor_data, size=torch.Size([2 * item.tensor_data.size[0]]))
+        return replace(plan, items=[replace(item, tensor_data=half)])
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_a_lone_shard_from_torch_does_not_push_a_whole_step_out(tmp_path):
+    manager = CheckpointManager(tmp_path, keep_last_n=1)
+    dcp.save({"w": torch.ones(4)}, storage_writer=manager.dcp_writer(1))
+    with pytest.raises(dcp.CheckpointException, match=r"state\['w'\] is sharded"):
+        dcp.save({"w": torch.ones(2)}, storage_writer=manager.dcp_writer(2), planner=HalfPlanner())
+    assert manager.list_checkpoints_sync() == [1]

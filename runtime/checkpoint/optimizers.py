@@ -156,6 +156,11 @@ def _match_parameters(
 
     by_position = [list(range(size)) for size in sizes]
     if not all("param_names" in group for group in (*saved.groups, *optimizer.param_groups)):
+        if any(map(any, saved.parameters)) and _has_parameters_alike(optimizer):
+            log.warning(
+                "the optimizer's state goes to its parameters by position, since their model is "
+                "not restored with it. Restore both in one call, and it goes by their names"
+            )
         return by_position, False
     saved_labels = [list(map(_unwrap_name, group["param_names"])) for group in saved.groups]
     own_labels = [
@@ -171,6 +176,12 @@ def _match_parameters(
             *reversed(renamed[0]),
         )
     return orders, False
+
+
+def _has_parameters_alike(optimizer: Any) -> bool:
+    """Tell whether two parameters have one shape, so that a swap of their state would not show."""
+    shapes = [parameter.shape for group in optimizer.param_groups for parameter in group["params"]]
+    return len(set(shapes)) < len(shapes)
 
 
 def _match_names(

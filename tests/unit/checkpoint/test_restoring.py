@@ -83,6 +83,16 @@ def test_without_its_model_an_optimizer_goes_by_its_own_names(round_trip):
     assert fresh["optimizer"].param_groups[0]["param_names"][0] == "2.weight"
 
 
+def test_without_its_model_or_names_an_optimizer_goes_by_position_with_a_warning(
+    round_trip, caplog
+):
+    saved = train(make_trainer([0, 1, 2]))
+    fresh = make_trainer([0, 1, 2])
+    round_trip(saved, {"optimizer": fresh["optimizer"]})
+    assert list_moments(fresh) == list_moments(saved)
+    assert "by position, since their model is not restored with it" in caplog.text
+
+
 def test_other_names_go_by_position_with_a_warning(round_trip, caplog):
     fresh = make_trainer([1], is_named=True)["optimizer"]
     round_trip(train(make_trainer([0], is_named=True))["optimizer"], fresh)

@@ -149,8 +149,8 @@ class Joiner:
         if all(isinstance(part, torch.Tensor) for part in parts):
             shape = _joined_shape(path, parts)
             dtype = reduce(torch.promote_types, (part.dtype for part in parts))
-            pad = self._choose_pad(path, parts)
-            return _fill(parts[0].new_full(shape, pad, dtype=dtype), parts)
+            pad = self._choose_pad(path, parts, dtype)
+            return _fill(path, parts[0].new_full(shape, pad, dtype=dtype), parts)
         if any(map(_cannot_be_listed, parts)):
             raise _differs(path)
         return [row for part in parts for row in part]
@@ -167,7 +167,8 @@ class Joiner:
             if dtype.kind in "SU":  # the pad value may be the longest text
                 dtype = np.result_type(dtype, np.array(self._pad_values[key], dtype.kind))
         shape = _joined_shape(path, parts)
-        return _fill(np.full(shape, self._choose_pad(path, parts), dtype), parts)
+        pad = self._choose_pad(path, parts, dtype)
+        return _fill(path, np.full(shape, pad, dtype), parts)
 
     def _join_tensordicts(self, path: Path, parts: Sequence[Any]) -> Any:
         tensordict = sys.modules["tensordict"]
@@ -189,13 +190,20 @@ class Joiner:
         keys = (path, path[-1], path[0])
         return next((key for key in keys if key in self._pad_values), None)
 
-    def _choose_pad(self, path: Path, parts: Sequence[Any]) -> Any:
+    def _choose_pad(self, path: Path, parts: Sequence[Any], dtype: Any) -> Any:
+        if not _is_ragged(parts):
+            return 0  # The parts overwrite all of it.
         key = self._find_pad_key(path)
-        if key is not None:
-            return self._pad_values[key]
-        if _is_ragged(parts):
-            self.padded_with_zero.append(".".join(map(str, path)))
-        return 0
+        if key is None:
+            self.padded_with_zero.append(_name(path))
+            return 0
+        pad = self._pad_values[key]
+        if not _can_hold(dtype, pad):
+            raise MisuseError(
+                f"{_name(path)!r} is of {dtype}, which cannot hold the pad value {pad!r}: "
+                "give it another pad value or another dtype"
+            )
+        return pad
 
 
 def require_same_columns(batches: Sequence[Mapping[str, Any]]) -> None:
@@ -231,17 +239,57 @@ def _joined_shape(path: Path, parts: Sequence[Any]) -> list[int]:
     return [sum(map(len, parts)), *map(max, widths)]
 
 
-def _fill(joined: Any, parts: Sequence[Any]) -> Any:
+def _find_whole_range(dtype: Any) -> tuple[int, int] | None:
+    """Return the least and the greatest value of a dtype of whole numbers, else None."""
+    if isinstance(dtype, torch.dtype):
+        if dtype.is_floating_point or dtype.is_complex:
+            return None
+        limits: Any = None if dtype == torch.bool else torch.iinfo(dtype)
+    elif dtype.kind in "biu":
+        limits = None if dtype.kind == "b" else np.iinfo(dtype)
+    else:
+        return None
+    return (0, 1) if limits is None else (limits.min, limits.max)
+
+
+def _can_hold(dtype: Any, pad: Any) -> bool:
+    """Tell whether a pad value keeps its meaning in a dtype. Rounding to a float does."""
+    whole_range = _find_whole_range(dtype)
+    if whole_range is None:
+        return True
+    least, greatest = whole_range
+    return bool(least <= pad <= greatest and pad == int(pad))
+
+
+def _fill(path: Path, joined: Any, parts: Sequence[Any]) -> Any:
     start = 0
     for part in parts:
         end = start + len(part)
-        joined[start:end, *map(slice, part.shape[1:])] = part
+        place = (slice(start, end), *map(slice, part.shape[1:]))
+        joined[place] = part
+        if _has_rounded(part, joined[place]):
+            raise MisuseError(
+                f"{_name(path)!r} is of {part.dtype} in one batch, and would be rounded when it "
+                f"is joined as {joined.dtype}: give it one dtype in all batches"
+            )
         start = end
     return joined
 
 
+def _has_rounded(part: Any, stored: Any) -> bool:
+    """Tell whether whole numbers have lost digits, as they may when they are joined with floats."""
+    if part.dtype == stored.dtype or _find_whole_range(part.dtype) is None:
+        return False
+    if isinstance(part, torch.Tensor):
+        return not torch.equal(stored.to(part), part)
+    return stored.dtype.kind == "f" and not np.array_equal(stored.astype(part.dtype), part)
+
+
+def _name(path: Path) -> str:
+    return ".".join(map(str, path))
+
+
 def _differs(path: Path) -> MisuseError:
-    name = ".".join(map(str, path))
     return MisuseError(
-        f"{name!r} differs between the batches in its type or its number of dimensions"
+        f"{_name(path)!r} differs between the batches in its type or its number of dimensions"
     )

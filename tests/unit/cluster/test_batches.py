@@ -178,6 +178,26 @@ def test_a_batch_without_rows_may_lack_columns():
     assert list(BatchedDataDict.from_batches([idle, {"n": []}])) == ["n", "other"]
 
 
+@pytest.mark.parametrize("make", [torch.tensor, np.array])
+def test_a_pad_value_that_the_dtype_cannot_hold_is_refused(make):
+    masks = [{"mask": make([[False]])}, {"mask": make([[True, False]])}]
+    for pad in (-100, 0.5, float("-inf"), float("nan")):
+        with pytest.raises(MisuseError, match=r"'mask' is of .*bool, which cannot hold the pad"):
+            BatchedDataDict.from_batches(masks, {"mask": pad})
+    assert BatchedDataDict.from_batches(masks, {"mask": 1})["mask"][0].tolist() == [False, True]
+    assert len(BatchedDataDict.from_batches(masks[:1] * 2, {"mask": -100})["mask"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("make", "floats", "large"),
+    [(torch.tensor, torch.ones(1).bfloat16(), 1001), (np.array, np.ones(1), 2**53 + 1)],
+)
+def test_whole_numbers_are_joined_with_floats_only_if_they_stay_exact(make, floats, large):
+    assert BatchedDataDict.from_batches([{"x": make([3])}, {"x": floats}])["x"].tolist() == [3, 1]
+    with pytest.raises(MisuseError, match="would be rounded"):
+        BatchedDataDict.from_batches([{"x": make([large])}, {"x": floats}])
+
+
 def test_a_misspelt_pad_value_is_warned_of_where_it_matters(caplog):
     parts = [{"labels": torch.ones(1, width)} for width in (1, 2)]
     BatchedDataDict.from_batches(parts, {"labels": -100, "unused": 1})

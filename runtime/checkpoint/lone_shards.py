@@ -22,6 +22,19 @@ from runtime.errors import CheckpointCorrupt, MisuseError
 
 log = logging.getLogger(__name__)
 
+_RANK_IN_PATH = re.compile(
+    r"""
+    (?:
+        (?:rank|shard|worker|gpu|part|proc|process)[-_=]?  # rank0, shard-0
+        | / (?=\d+(?:/|$))                                 # a folder named 0
+        | [-_] (?=\d+/?$)                                  # checkpoints_0, at the end
+    )
+    (\d+)
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
+"""Finds numbers that may be a rank. It passes over those in /mnt/disk0, seed0 or qwen-0.5b."""
+
 
 def refuse_or_warn(shelf: Shelf, sharded: Path) -> None:
     """Warn if the path seems to be this rank's own, and else raise `MisuseError`.
@@ -57,7 +70,7 @@ def _is_own_path(shelf: Shelf) -> bool:
                     return False  # The new steps would hide this one, and push it out.
                 has_lone_shards = True
 
-    numbers_in_path = {int(digits) for digits in re.findall(r"\d+", shelf.path)}
+    numbers_in_path = {int(digits) for digits in _RANK_IN_PATH.findall(shelf.path)}
     return has_lone_shards or not numbers_in_path.isdisjoint(_list_own_numbers())
 
 

@@ -29,13 +29,17 @@ def decide(folder):
     lone_shards.refuse_or_warn(shelf, ("w",))
 
 
-@pytest.mark.parametrize("name", [f"rank{RANK}", f"shard-0{RANK}/policy"])
+@pytest.mark.parametrize(
+    "name", [f"rank{RANK}", f"shard-0{RANK}/policy", f"{RANK}/policy", f"checkpoints_{RANK}"]
+)
 def test_a_new_path_that_names_the_rank_takes_it_with_a_warning(tmp_path, caplog, name):
     decide(tmp_path / name)
     assert "only by this rank on the same layout" in caplog.text
 
 
-@pytest.mark.parametrize("name", ["checkpoints", f"rank{RANK}1"])
+@pytest.mark.parametrize(
+    "name", ["checkpoints", f"rank{RANK}1", f"disk{RANK}/run", f"seed{RANK}", f"qwen-{RANK}.5b"]
+)
 def test_another_new_path_refuses_it(tmp_path, name):
     with pytest.raises(MisuseError, match=r"state\['w'\] is sharded"):
         CheckpointManager(tmp_path / name).save(HALF, 1, alone=True)

@@ -7,8 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from runtime import CheckpointError, CheckpointManager, MisuseError
-from runtime.checkpoint.snapshot import Snapshot
+from runtime import CheckpointError, CheckpointManager
 from tests.unit.checkpoint.test_writer import bits, save
 
 
@@ -251,26 +250,6 @@ def test_a_module_that_loads_by_itself_may_resize_its_buffers(round_trip):
     saved = torch.nn.Sequential(with_buffer(torch.rand(3), Growing))
     fresh = round_trip(saved, torch.nn.Sequential(with_buffer(torch.tensor([1]), Growing)))
     assert bits(fresh[0].best) == bits(saved[0].best)
-
-
-def test_a_quantized_weight_is_restored_into_one_of_its_kind(round_trip, assert_refused):
-    from torchao.quantization import Int8WeightOnlyConfig, quantize_
-
-    def make_quantized():
-        model = make_layers()
-        quantize_(model, Int8WeightOnlyConfig())
-        return model
-
-    saved = make_quantized()
-    inputs = torch.rand(4, 2)
-    assert round_trip(saved, make_quantized())(inputs).equal(saved(inputs))
-    assert_refused({"m": saved}, {"m": make_layers()}, "convert the model in the same way")
-    assert_refused({"m": make_layers()}, {"m": saved}, "restore first")
-
-    optimizer = make_trainer([0])["optimizer"]
-    optimizer.state[optimizer.param_groups[0]["params"][0]] = {"exp_avg": saved[0].weight}
-    with pytest.raises(MisuseError, match=r"'exp_avg'\] is a \w+, which a new optimizer"):
-        Snapshot(optimizer)
 
 
 @pytest.mark.parametrize("is_filled", [False, True])

@@ -36,7 +36,7 @@ class Checksum(NamedTuple):
     """The digest that a format has for each block."""
 
     digest: Callable[[memoryview], bytes]
-    digest_size: int
+    digest_size: int = 32
 
     def make_table(self, data: memoryview) -> bytes:
         """Return the digests of the blocks of `data`."""
@@ -52,10 +52,11 @@ class Checksum(NamedTuple):
 
 
 CHECKSUMS = {
-    2: Checksum(lambda block: sha256(block).digest(), 32),
+    2: Checksum(lambda block: sha256(block).digest()),
     # XXH3 is as fast as memory, where SHA-256 is slower than a disk. Equal digests make ranks write
-    # a blob only once, so 64 bits would be too few.
-    3: Checksum(xxh3_128_digest, 16),
+    # a blob only once, so 64 bits would be too few. The zeros keep the table as long as in format 2,
+    # on which programs rely that read the files without this package.
+    3: Checksum(lambda block: xxh3_128_digest(block) + bytes(16)),
 }
 """By format, for all formats of states that can be read."""
 

@@ -19,6 +19,13 @@ def check(hosts, folder, *words, env=None):
     return Report(hosts.exec("host1", *argv, cwd=folder, env=env, check=False, timeout=800))
 
 
+def assert_all_reduce_works(report, host, words):
+    status, _, text = report.line("all-reduce in a host", host).partition(": ")
+    assert text.startswith(words)
+    # These hosts share one machine's cores, so any of them may happen to be the slow one.
+    assert status == "ok" or text.endswith("less than half as fast as other hosts")
+
+
 def assert_nothing_is_left(hosts, home):
     hosts.assert_empty(within=30)
     assert hosts.list_job_folders() == set()
@@ -51,7 +58,7 @@ def test_unfit_hosts_do_not_hide_a_hang_between_the_others(hosts, tmp_path):
         ("all-reduce between hosts", "host2"): hang,
     }
     assert report.line("call between hosts", "host4").startswith("ok")
-    assert report.line("all-reduce in a host", "host2").startswith("ok: gloo, 2 ranks")
+    assert_all_reduce_works(report, "host2", "gloo, 2 ranks")
     assert_nothing_is_left(hosts, tmp_path)
 
 
@@ -75,8 +82,8 @@ def test_the_good_hosts_meet_without_those_that_hang_crash_or_are_cut_off(hosts,
     assert "cannot reach host2" in failures.pop(("call between hosts", "host5"))
     assert failures == {}
     assert report.line("GPUs", "host2").startswith("warning: 1 x ")
-    assert report.line("all-reduce in a host", "host2").startswith("ok: NCCL starts")
-    assert report.line("all-reduce in a host", "host1").startswith("ok: NCCL, 2 ranks")
+    assert_all_reduce_works(report, "host2", "NCCL starts")
+    assert_all_reduce_works(report, "host1", "NCCL, 2 ranks")
     assert report.line("checkpoint", "host3").startswith("ok")
     assert report.line("all-reduce between hosts", "host1").startswith("ok: NCCL, 3 ranks")
     assert_nothing_is_left(hosts, tmp_path)

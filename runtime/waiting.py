@@ -85,7 +85,8 @@ class SafeFuture(concurrent.futures.Future[T]):
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         """Call `callback(self)` once it is done: at once if it is, else on the thread that settles
-        it (mostly the peer loop's: be quick). What it raises is logged."""
+        it (mostly the peer loop's: be quick). What it raises is logged. Only on the main thread
+        are `SystemExit` and `KeyboardInterrupt` raised, since they may come from a signal."""
         entry = partial(callback)  # an object of its own, since a callback may be added twice
         if not self.done():
             self._done_callbacks.append(entry)

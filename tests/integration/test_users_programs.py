@@ -76,6 +76,7 @@ class Linguist:
 
 _AUTHOR = """
 import asyncio, json, sys
+import threading
 import offers
 from linguist import Dictionary
 from runtime import DataQueue, RoleGroup, create_rpc_proxy, current_worker, rpc
@@ -107,8 +108,19 @@ def write():
     found["size"] = [asyncio.run(dictionary.size()), dictionary.size().result()]
     found["sizes"] = asyncio.run(sizes(dictionary))
 
-    ended = dictionary.size()
-    ended.add_done_callback(lambda _: sys.exit(3))
+    # The callback of a call that is done already runs here, where an exit would be a real one.
+    ran_at_once = [True]
+
+    def exit_on_the_loop(_):
+        if threading.current_thread() is threading.main_thread():
+            ran_at_once.append(True)
+        else:
+            sys.exit(3)
+
+    while ran_at_once:
+        ran_at_once.clear()
+        ended = dictionary.size()
+        ended.add_done_callback(exit_on_the_loop)
     found["after an exit in a callback"] = [ended.result(), dictionary.size().result()]
     with open("found.json", "w") as file:
         json.dump(found, file)

@@ -54,6 +54,11 @@ class Death:
         return 128 + self.signal if self.signal else self.code
 
     @property
+    def has_lost_a_save(self) -> bool:
+        """Tell whether the process has ended with the error of a checkpoint."""
+        return str(self.error.get("type", "")).rpartition(".")[2] == "CheckpointError"
+
+    @property
     def killed(self) -> bool:
         """A signal ended it, or it exited with a signal's code, as after SIGTERM; it had not raised before."""
         return not self.error and (bool(self.signal) or 128 < self.code < 160)

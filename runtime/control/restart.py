@@ -7,8 +7,8 @@
 Each role (gang) or actor (one) may be restarted `max` times; a lost host uses up none of these. An event only marks actors
 as due. `advance` then does whatever has become possible.
 
-What a worker does after it was asked to stop is no failure. Which failure was the first is decided when all are known
-(`failures.py`).
+What a worker does after it was asked to stop is no failure, unless it loses a save in a job that would count as finished.
+Which failure was the first is decided when all are known (`failures.py`).
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ def ended(job: Roster, actor: Actor, report: Message) -> None:
     job.fence(actor, death.cause)
     if not death.exit_code or role.policy == "none":
         return
-    if want != "run":
+    if job.code == 0 and death.has_lost_a_save:
+        job.code = None
+        job.reason = f"{actor.name} could not save at the end of the job"
+    elif want != "run":
         dismissed = job.stage == "running" and not actor.due
         if dismissed or _only_obeyed(role, report, want == "kill"):
             return

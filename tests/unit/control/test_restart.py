@@ -38,6 +38,15 @@ def test_roles_that_are_no_drivers_are_stopped_at_the_end() -> None:
     assert end_of(rig.exits("judge-1", code=3, signal=0, cause="exit 3"))["code"] == 0
 
 
+def test_a_save_that_fails_at_the_end_of_a_job_fails_the_job() -> None:
+    rig = Rig(role("trainer", 1), role("judge", 2, driver=False))
+    rig.exits("trainer-0", **WELL)
+    assert rig.raises("judge-0", kind="runtime.errors.CheckpointError") == []
+    end = end_of(rig.exits("judge-1", code=0, signal=15, cause="SIGTERM", stopped=True))
+    assert (end["code"], end["first"]["name"], end["others"]) == (1, "judge-0", [])
+    assert end["reason"] == "judge-0 could not save at the end of the job"
+
+
 def test_a_gang_restarts_whole_once_all_have_stopped() -> None:
     rig = Rig(role("trainer", 3))
     (stop,) = rig.exits("trainer-1", **KILLED)

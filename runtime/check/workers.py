@@ -42,6 +42,8 @@ def inspect_host() -> None:
     """Test all that needs neither a process group nor another host."""
     _attempt(Step.LIMITS, lambda: asdict(machine.read_limits()))
     _attempt(Step.CALL, _time_calls)
+    # A broken torch ends the job, and calls that were still under way would get the blame.
+    barrier("called")
 
     from runtime.check import tensors
 

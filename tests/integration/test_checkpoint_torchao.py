@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from torchao.quantization import Int8WeightOnlyConfig, quantize_
 
 from runtime import MisuseError
 from runtime.checkpoint.snapshot import Snapshot
@@ -16,7 +15,11 @@ from tests.unit.checkpoint.test_restoring import (
 __all__ = ["assert_refused", "round_trip"]  # fixtures
 
 
+# torchao's source has such a sequence, which Python meets when it compiles the file.
+@pytest.mark.filterwarnings("ignore:.*invalid escape sequence")
 def test_a_quantized_weight_is_restored_into_one_of_its_kind(round_trip, assert_refused):
+    from torchao.quantization import Int8WeightOnlyConfig, quantize_
+
     def make_quantized():
         model = make_layers()
         quantize_(model, Int8WeightOnlyConfig())

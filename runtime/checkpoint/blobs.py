@@ -26,51 +26,38 @@ FORMAT = 3
 BLOCK = 1 << 20
 SPAN = 16 * BLOCK
 """About so much is read with one request."""
+_DIGEST_BYTES = 32
 _READERS = 8
 _FEW_CORES = 2
 
 T = TypeVar("T")
 
-
-class Checksum(NamedTuple):
-    """The digest that a format has for each block."""
-
-    digest: Callable[[memoryview], bytes]
-    digest_size: int = 32
-
-    def make_table(self, data: memoryview) -> bytes:
-        """Return the digests of the blocks of `data`."""
-        return b"".join(self.digest(data[at : at + BLOCK]) for at in range(0, len(data), BLOCK))
-
-    def stored_size(self, size: int) -> int:
-        """Return the size of `size` bytes with their table."""
-        return size + _divide_up(size, BLOCK) * self.digest_size
-
-    def data_size(self, stored: int) -> int:
-        """Return the size of a stored blob without its table."""
-        return stored - _divide_up(stored, BLOCK + self.digest_size) * self.digest_size
-
-
-CHECKSUMS = {
-    2: Checksum(lambda block: sha256(block).digest()),
+CHECKSUMS: dict[int, Callable[[memoryview], bytes]] = {
+    2: lambda block: sha256(block).digest(),
     # XXH3 is as fast as memory, where SHA-256 is slower than a disk. Equal digests make ranks write
     # a blob only once, so 64 bits would be too few. The zeros keep the table as long as in format 2,
     # on which programs rely that read the files without this package.
-    3: Checksum(lambda block: xxh3_128_digest(block) + bytes(16)),
+    3: lambda block: xxh3_128_digest(block) + bytes(16),
 }
-"""By format, for all formats of states that can be read."""
+"""Gives the digest of a block, for each format of states that can be read."""
 
 
 def stored_size(size: int) -> int:
-    """Return the room that `seal` needs for `size` bytes."""
-    return CHECKSUMS[FORMAT].stored_size(size)
+    """Return the size of `size` bytes with their table, which is the room that `seal` needs."""
+    return size + _divide_up(size, BLOCK) * _DIGEST_BYTES
+
+
+def _data_size(stored: int) -> int:
+    """Return the size of a stored blob without its table."""
+    return stored - _divide_up(stored, BLOCK + _DIGEST_BYTES) * _DIGEST_BYTES
 
 
 def seal(stored: memoryview) -> str:
     """Write the table behind the bytes, and return the blob's id."""
+    size = _data_size(len(stored))
+    data = stored[:size]
     checksum = CHECKSUMS[FORMAT]
-    size = checksum.data_size(len(stored))
-    stored[size:] = checksum.make_table(stored[:size])
+    stored[size:] = b"".join(checksum(data[at : at + BLOCK]) for at in range(0, size, BLOCK))
     return sha256(stored[size:]).hexdigest()
 
 
@@ -96,7 +83,7 @@ class Blobs:
     def size(self, blob: str) -> int:
         """Return the size of a blob's data."""
         stored = sum(length for _, _, length in self._extents[blob])
-        return self._checksum.data_size(stored)
+        return _data_size(stored)
 
     def whole(self, blob: str) -> bytes:
         """Read and check all data of a blob."""
@@ -144,17 +131,16 @@ class Blobs:
         """Fill `into` with whole blocks, from byte `start` on, and check them."""
         table = self._load_table(blob)
         self._read_stored(blob, start, into)
-        digest_size = self._checksum.digest_size
         for at in range(0, len(into), BLOCK):
             block = into[at : at + BLOCK]
-            entry = (start + at) // BLOCK * digest_size
-            if self._checksum.digest(block) != table[entry : entry + digest_size]:
+            entry = (start + at) // BLOCK * _DIGEST_BYTES
+            if self._checksum(block) != table[entry : entry + _DIGEST_BYTES]:
                 raise self._damaged(blob, start + at, start + at + len(block))
 
     def _load_table(self, blob: str) -> memoryview:
         if blob not in self._tables:
             start = self.size(blob)
-            end = self._checksum.stored_size(start)
+            end = stored_size(start)
             table = allocate(end - start)
             self._read_stored(blob, start, table)
             if sha256(table).hexdigest() != blob:

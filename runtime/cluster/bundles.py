@@ -47,7 +47,7 @@ class Bundles:
 
     @property
     def is_dropped(self) -> bool:
-        """Whether the user's cluster has been collected."""
+        """Tell whether the user's cluster has been collected."""
         return self._cluster() is None
 
     def reserve(self, wish: Reserve, timeout: float | None) -> None:

@@ -338,12 +338,12 @@ class Crew:
 
     @property
     def has_job(self) -> bool:
-        """Whether the job in which the workers were started still runs."""
+        """Tell whether the job in which the workers were started still runs."""
         return context.installed() is self._node
 
     @property
     def is_dropped(self) -> bool:
-        """Whether the user's group has been collected."""
+        """Tell whether the user's group has been collected."""
         return self.group is not None and self.group() is None
 
     def is_busy(self) -> bool:

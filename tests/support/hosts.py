@@ -105,8 +105,13 @@ class Hosts:
             self._hosts[name].drop_packets_from(self._hosts[host])
             self._hosts[host].drop_packets_from(self._hosts[name])
 
+    def cut_one_way(self, sender: str, receiver: str) -> None:
+        """Drop the packets that one host sends to another. Those in the other direction arrive."""
+        self._is_cut = True
+        self._hosts[receiver].drop_packets_from(self._hosts[sender])
+
     def heal(self) -> None:
-        """Undo every `cut`."""
+        """Undo every cut."""
         for name in filter(self.has_power, self.names):
             self._hosts[name].stop_dropping()
         self._is_cut = False
@@ -213,12 +218,17 @@ def _make_environment(host: str, added: Mapping[str, str] | None) -> dict[str, s
 
 
 @contextmanager
-def make_testbed(scratch: Path, count: int = _COUNT) -> Iterator[Hosts]:
-    """Build `count` hosts that share the folder `scratch`, and remove them afterwards."""
+def make_testbed(
+    scratch: Path, count: int = _COUNT, mounts: Collection[Path] = ()
+) -> Iterator[Hosts]:
+    """Build `count` hosts that share the folder `scratch`, and remove them afterwards.
+
+    `mounts` are the file systems that are mounted within `scratch`.
+    """
     need_root()
     for program, package in _PACKAGES.items():
         need(shutil.which(program), package)
-    shared = [ROOT, scratch]
+    shared = [ROOT, scratch, *mounts]
     if sys.prefix.startswith(("/tmp/", "/var/tmp/")):
         shared.append(Path(sys.prefix))
     rack = Rack(f"testbed-{os.getpid()}-{count}", count, shared)

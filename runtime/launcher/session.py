@@ -108,6 +108,7 @@ class Session(aio.Service):
         ]
         self._first = self._hosts[0]
         self._assignment, self.job, self._listener = self._first.assignment, job, listener
+        self._has_joined = self._assignment.node_rank < 0
         self._silence_s = self._assignment.settings.coordinator.heartbeat_timeout_ms / 1000
         self._started: set[str] = set()
         self._ours = {actor_name(*worker) for host in job.hosts for worker in host.ranks}
@@ -250,7 +251,9 @@ class Session(aio.Service):
                 for other in self._hosts[1:]:
                     other.tell("control", peer=event["peer"], address=event["address"])
                 await self._register(event)
-            case "hosts":
+            # The launcher of a host that has joined knows only that host. When that becomes
+            # master, its agent keeps the record of the whole job (`host/record.py`).
+            case "hosts" if not self._has_joined:
                 self.job = jobs.with_nodes(self.job, event["nodes"])
                 self._ours = {
                     name for name, node in event["placed"].items() if node < len(self._hosts)
@@ -261,13 +264,13 @@ class Session(aio.Service):
                 if self._voters_view < event["view"]:
                     self._voters_view, self._voters = event["view"], []
                 self._order_again()
-            case "voters" if event["view"] >= self._voters_view and self._assignment.node_rank == 0:
+            case "voters" if event["view"] >= self._voters_view and not self._has_joined:
                 self._voters_view, self._voters = event["view"], event["voters"]
                 self._maybe_end()
             case "begun" if not self._begun:
                 self._begun = True
                 self._maybe_detach()
-                if self._assignment.node_rank == 0:  # else this host has joined, and is master now
+                if not self._has_joined:  # else the job has begun long ago
                     await self._listener(Event("begun", start_text(self.job)))
             case "exited" | "message":
                 await self._listener(

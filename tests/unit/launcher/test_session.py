@@ -362,10 +362,13 @@ async def test_what_one_host_refuses_ends_the_job_with_its_name() -> None:
     assert "h2: cannot make the log directory /x: no space" in job.box
 
 
-async def test_a_joined_host_that_becomes_master_does_not_announce_a_start() -> None:
+async def test_a_joined_host_that_becomes_master_goes_on_and_announces_no_start() -> None:
     agent, events = FakeAgent(Host("h2", 1, local=True)), asyncio.Queue[Any]()
     joined = Assignment("job-1", JobSpec("train", {}), "h2", "", "/logs", "/", {}, node_rank=-1)
     record = JobEndpoint("job-1", "train", 0.0, (JobHost("h2", ""),), "")
+    first_hosts = [{"name": name, "record": {}, "started": {}, "state": "lost"} for name in "ab"]
+    agent.says("master", view=1, node=-1)
+    agent.says("hosts", nodes=first_hosts, placed={})
     agent.says("begun")
     agent.says("message", text="the master is on h2 now")
     running = asyncio.create_task(Session([agent], [joined], record, events.put).run())

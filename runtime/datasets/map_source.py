@@ -1,0 +1,62 @@
+"""`MapSource`: the samples of a map-style dataset, such as Hugging Face's, torch's or a list."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from runtime.datasets.permutation import Permutation
+from runtime.datasets.source import Source
+from runtime.errors import MisuseError
+
+
+class MapSource(Source):
+    """Reads `dataset[number]`. With a `seed`, each epoch has another order of all samples."""
+
+    def __init__(self, dataset: Any, seed: int | None) -> None:
+        self.name = type(dataset).__name__
+        self._dataset = dataset
+        self._length = _measure(dataset)
+        self._seed = seed
+        self._order: Permutation | None = None
+
+    def __len__(self) -> int:
+        return self._length
+
+    def describe(self) -> dict[str, Any]:
+        return {"samples": self._length, "seed": self._seed}
+
+    def read(self, epoch: int, positions: Sequence[int]) -> list[Any]:
+        numbers = self._find_numbers(epoch, positions)
+        # torch's DataLoader makes the same choice. One call for a batch is much faster with Arrow.
+        read_many = getattr(self._dataset, "__getitems__", None)
+        if numbers and read_many is not None:
+            return list(read_many(numbers))
+        return [self._dataset[number] for number in numbers]
+
+    def _find_numbers(self, epoch: int, positions: Sequence[int]) -> list[int]:
+        if self._seed is None:
+            return list(positions)
+        if self._order is None or self._order.epoch != epoch:
+            self._order = Permutation(self._length, self._seed, epoch)
+        return self._order.look_up(positions)
+
+
+def _measure(dataset: Any) -> int:
+    """Return the length of a map-style dataset, and refuse anything else."""
+    kind = type(dataset)
+    if isinstance(dataset, Mapping) and 0 not in dataset:
+        raise MisuseError(
+            f"a {kind.__name__} with the keys {list(dataset)!s:.100} is no dataset: "
+            "choose a split, as in dataset['train']"
+        )
+    if not (hasattr(kind, "__len__") and hasattr(kind, "__getitem__")):
+        raise MisuseError(
+            f"a {kind.__name__} is no map-style dataset, which has len() and dataset[number]. "
+            "A stream cannot be shared out by position: load it without streaming, "
+            "or register() its files"
+        )
+    length = len(dataset)
+    if length == 0:
+        raise MisuseError(f"this {kind.__name__} has no samples")
+    return length

@@ -1,0 +1,50 @@
+"""`Source`: the samples that a loader reads, in the order of an epoch.
+
+A *position* is a sample's place in that order. Cursors deal the positions out to ranks and
+steps, and know nothing else of the samples.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+class Source(ABC):
+    """Registered files, a map-style dataset, or a mix of sources.
+
+    The sample at a position follows from the epoch and the facts of `describe` alone. It is the
+    same in every process and in every release, since checkpoints store positions. Loader
+    workers get a source by fork or by pickle.
+    """
+
+    name: str
+    """What messages call this source."""
+
+    @abstractmethod
+    def __len__(self) -> int:
+        """Return the number of positions in an epoch."""
+
+    @abstractmethod
+    def describe(self) -> dict[str, Any]:
+        """Return the facts that decide which sample stands at which position.
+
+        They are saved with each position, so they are few, and made of JSON's types. The keys
+        `format`, `mode`, `epoch`, `position`, `own` and `ledger` belong to the cursors.
+        """
+
+    @abstractmethod
+    def read(self, epoch: int, positions: Sequence[int]) -> list[Any]:
+        """Return the samples at these positions of an epoch. A loader asks for ranges."""
+
+    def prepare(self) -> None:  # noqa: B027 - most sources need nothing
+        """Do in the training process what each of its loader workers would have to repeat."""
+
+    def find_differences(self, saved: Mapping[str, Any]) -> list[str]:
+        """Name each saved fact that no longer holds. Any of them voids the saved position."""
+        return [
+            f"{key} {saved.get(key)!r} (now {now!r})"
+            for key, now in self.describe().items()
+            if saved.get(key) != now
+        ]

@@ -53,10 +53,13 @@ class Storage:
 
 @dataclass(frozen=True)
 class Dataset:
-    """Samples in a shard, and how many shards are fetched from S3 before they are needed."""
+    """How datasets are cut into shards, fetched from S3, and cached."""
 
     default_shard_size: int = 10_000
     prefetch_shards: int = 2
+    cache_dir: str = ""
+    """Where indexes and converted files are kept. Empty: in the user's cache folder."""
+    cache_limit_gib: int = 50
 
 
 @dataclass(frozen=True)
@@ -148,7 +151,12 @@ _SECTIONS: dict[str, dict[str, type | tuple[str, ...]]] = {
         "keep_last_n": int,
         "compression": ("none", "gzip", "zstd", "lz4"),
     },
-    "dataset": {"default_shard_size": int, "prefetch_shards": int},
+    "dataset": {
+        "default_shard_size": int,
+        "prefetch_shards": int,
+        "cache_dir": str,
+        "cache_limit_gib": int,
+    },
     "process_group": {"start_timeout_s": int},
     "storage": {
         "backend": ("local", "s3"),

@@ -93,6 +93,14 @@ def _runtime_dir() -> Iterator[Path]:
     shutil.rmtree(path, ignore_errors=True)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _dataset_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the cache of datasets out of the user's home."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RUNTIME_DATASET_CACHE_DIR", str(tmp_path_factory.mktemp("dataset-cache")))
+        yield
+
+
 @pytest.fixture
 def directory() -> Iterator[Path]:
     """For unix sockets: their paths are short, which pytest's `tmp_path` is not."""

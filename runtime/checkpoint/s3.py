@@ -81,13 +81,21 @@ class Bucket:
         return sorted({name.partition("/")[0] for name in inside if "/" in name})
 
     def stat(self, name: str) -> Stat:
+        found = self._head(name)
+        return Stat(found["ContentLength"], found["LastModified"].timestamp())
+
+    def read_stamp(self, name: str) -> tuple[int, str]:
+        """Return an object's size and its ETag, which changes with its content."""
+        found = self._head(name)
+        return found["ContentLength"], found.get("ETag") or str(found["LastModified"])
+
+    def _head(self, name: str) -> Any:
         try:
-            found = self._client.request("head_object", Key=self._prefix + name)
+            return self._client.request("head_object", Key=self._prefix + name)
         except (FileNotFoundError, PermissionError) as error:
             # The answer to HEAD has no text. A listing tells of a missing bucket or a wrong key.
             self.exists()
             raise OSError(error.errno, error.strerror, f"{self.path}/{name}") from None
-        return Stat(found["ContentLength"], found["LastModified"].timestamp())
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         """Ranges of a large object come side by side, all of the same version."""

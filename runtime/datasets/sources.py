@@ -151,6 +151,16 @@ def opened(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
         yield file
 
 
+def read_stamp(path: str) -> tuple[int | str, ...]:
+    """Return a file's size, followed by values that change whenever it is written."""
+    with telling(path):
+        if path.startswith("s3://"):
+            bucket, key = _split(path)
+            return bucket.read_stamp(key)
+        status = os.stat(path)
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
 @contextmanager
 def telling(path: str) -> Iterator[None]:
     try:

@@ -1,17 +1,19 @@
 """The public names of the package, each imported when it is first asked for.
 
 `import runtime` must stay cheap: the launcher and the agent import it without torch and without
-zmq. So this module imports nothing but the standard library's loader; type checkers see the real
-imports below `TYPE_CHECKING`.
+zmq. So this module imports nothing but the version and the standard library's loader; type checkers
+see the real imports below `TYPE_CHECKING`.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
 
+from runtime.version import VERSION as _VERSION
+
 TYPE_CHECKING = False  # not typing's: importing that takes longer than all else here
 
-__version__ = "0.1.0"
+__version__ = _VERSION
 
 if TYPE_CHECKING:
     from runtime.builder import DLJobBuilder as DLJobBuilder

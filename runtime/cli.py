@@ -27,6 +27,7 @@ from runtime.status import jobs, logfiles, report, screens
 from runtime.status.logprint import LogPrinter
 from runtime.status.records import Ended, JobEndpoint, JobStatus, Missing
 from runtime.status.report import own_command
+from runtime.version import VERSION
 
 _TOLD_EVERY_S = 2.0
 _REASON = "stopped by `python -m runtime stop`"
@@ -57,7 +58,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog=own_command(), description="Start, see and end jobs.")
-    parser.add_argument("--version", action="version", version=sys.modules["runtime"].__version__)
+    parser.add_argument("--version", action="version", version=VERSION)
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
 
     def command(name: str, run: Callable[[argparse.Namespace], object], text: str) -> Any:

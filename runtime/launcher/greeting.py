@@ -21,7 +21,8 @@ from runtime.launcher.ssh import Failure
 from runtime.processes import spawn
 from runtime.processes.channel import Channel, Frame, Kind
 from runtime.processes.jobdir import choose_job_dir
-from runtime.wire.frames import VERSION
+from runtime.version import VERSION
+from runtime.wire import frames
 
 
 class Hello(NamedTuple):
@@ -57,8 +58,8 @@ def describe(asked: Mapping[str, Any]) -> Hello:
         hostname=socket.gethostname(),
         python=sys.version.split()[0],
         torch=_torch_version(),
-        runtime=sys.modules["runtime"].__version__,
-        protocol=VERSION,
+        runtime=VERSION,
+        protocol=frames.VERSION,
         cpu_count=len(os.sched_getaffinity(0)),
         gpu_count=around.gpu_count(),
         addresses=tuple(around.interfaces()),

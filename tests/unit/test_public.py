@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -69,5 +70,7 @@ def test_the_package_says_that_it_is_typed() -> None:
 
 
 def test_the_version_is_that_of_the_project() -> None:
-    project = (_SOURCE.parents[1] / "pyproject.toml").read_text()
-    assert f'version = "{runtime.__version__}"' in project
+    root = _SOURCE.parents[1]
+    project = tomllib.loads((root / "pyproject.toml").read_text())
+    source = root / project["tool"]["hatch"]["version"]["path"]
+    assert f'VERSION = "{runtime.__version__}"' in source.read_text()

@@ -1,0 +1,100 @@
+"""The order of a blend: which source gives the sample at each position.
+
+A blend is one endless sequence. Its sources are the leaves of a binary tree, and each fork deals
+the positions that reach it to its two sides, as evenly as whole numbers allow. So any position is
+computed directly, in as many steps as the tree is deep.
+
+Each fork rounds by half a sample at most, and a source inherits of that error only its own share
+of the fork. The tree is Huffman's, in which weights grow towards the root at least as Fibonacci's
+numbers do. So the errors add up to less than 2 samples, however many sources there are.
+
+Checkpoints store positions, so this order must be the same in every release.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from fractions import Fraction
+from typing import NamedTuple
+
+WHOLE = 10**12
+"""Shares are counted in so many parts, so that 70 : 30 and 0.7 : 0.3 are the same."""
+
+
+class _Node(NamedTuple):
+    """A source, or a fork with two `sides`. Nodes are ordered by weight, then by number."""
+
+    parts: int
+    number: int
+    sides: tuple[_Node, _Node] | None = None
+
+    def count_left(self, dealt: int) -> int:
+        """Count how many of the first `dealt` positions of this fork go to its left side."""
+        assert self.sides is not None
+        left_parts = self.sides[0].parts
+        return (2 * dealt * left_parts + self.parts) // (2 * self.parts)
+
+
+class BlendOrder:
+    """Deals positions to sources by `weights`, which are above 0. Sources count from 0."""
+
+    def __init__(self, weights: Sequence[float]) -> None:
+        total = sum(map(Fraction, weights))
+        self.parts = [max(1, round(Fraction(weight) / total * WHOLE)) for weight in weights]
+        nodes = sorted(_Node(parts, source) for source, parts in enumerate(self.parts))
+        for number in range(len(weights), 2 * len(weights) - 1):
+            lighter = heapq.heappop(nodes)
+            heavier = heapq.heappop(nodes)
+            fork = _Node(lighter.parts + heavier.parts, number, (lighter, heavier))
+            heapq.heappush(nodes, fork)
+        self._root = nodes[0]
+
+    def locate(self, position: int) -> tuple[int, int]:
+        """Return the source of a position, and how many samples that source has given before."""
+        node = self._root
+        while node.sides is not None:
+            left, right = node.sides
+            went_left = node.count_left(position)
+            if node.count_left(position + 1) > went_left:
+                node = left
+                position = went_left
+            else:
+                node = right
+                position -= went_left
+        return node.number, position
+
+    def count(self, length: int) -> list[int]:
+        """Count how many of the first `length` positions each source has."""
+        counts = [0] * len(self.parts)
+        pending = [(self._root, length)]
+        while pending:
+            node, dealt = pending.pop()
+            if node.sides is None:
+                counts[node.number] = dealt
+            else:
+                went_left = node.count_left(dealt)
+                pending.append((node.sides[0], went_left))
+                pending.append((node.sides[1], dealt - went_left))
+        return counts
+
+    def find_position(self, source: int, given: int) -> int:
+        """Find the position at which a source gives its next sample after `given` others."""
+        # The source is less than 2 samples behind its share, so the position is below `high`.
+        low = 0
+        high = (given + 3) * self._root.parts // self.parts[source] + 1
+        while low < high:
+            middle = (low + high) // 2
+            if self.count(middle + 1)[source] > given:
+                high = middle
+            else:
+                low = middle + 1
+        return low
+
+    def find_first_exhausted(self, sizes: Sequence[int]) -> int:
+        """Find the greatest length within which no source gives more samples than it has."""
+        return min(self.find_position(source, size) for source, size in enumerate(sizes))
+
+    def find_all_exhausted(self, sizes: Sequence[int]) -> int:
+        """Find the least length within which every source gives all of its samples."""
+        return 1 + max(self.find_position(source, size - 1) for source, size in enumerate(sizes))

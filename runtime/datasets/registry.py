@@ -6,14 +6,15 @@ import hashlib
 import json
 import logging
 import os
+import sys
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from runtime import config
-from runtime.coordinator.links import Link, link_to
-from runtime.datasets import sources
+from runtime.coordinator.links import JobLink, Link, link_to
+from runtime.datasets.finding import Found, find_files
 from runtime.datasets.formats import FORMATS
 from runtime.datasets.index import Index, content_of, refuse_many
 from runtime.datasets.order import shuffled
@@ -28,6 +29,8 @@ _urls: dict[str, str | None] = {}
 """By dataset, where this process has last registered it."""
 _said: dict[str, tuple[str, int]] = {}
 """By dataset, the facts that this process has last given, and how often they have changed."""
+_reported: dict[str, tuple[str, list[str]]] = {}
+"""By dataset, the facts and the warnings that this process has last reported."""
 
 
 class ShardAssignment(NamedTuple):
@@ -87,6 +90,7 @@ class DatasetRegistry:
         path: str | os.PathLike[str] | Sequence[str | os.PathLike[str]],
         format: str,
         *,
+        split: str | Sequence[str] | None = None,
         metadata: Mapping[str, Any] | None = None,
         total_samples: int | None = None,
         shard_size: int | None = None,
@@ -94,51 +98,79 @@ class DatasetRegistry:
         seed: int | None = None,
         **options: Any,
     ) -> None:
-        """Make files, folders or patterns, local or on S3, a dataset: "parquet", "csv", "jsonl", "tfrecord" or "text".
+        """Make files, folders or patterns, local or on S3, a dataset, and say what was taken.
 
-        Every rank may call it. One of them reads the files, unless `total_samples` is given, and a bad row is a
-        `DatasetError`. The same facts again change nothing; others make a new version, but ranks that disagree are a
-        `MisuseError`. `options`: `encoding`, `delimiter`, `columns`."""
-        if dataset_id == "":
-            log.warning(
-                "a dataset is registered under an empty id: give it a name, such as 'train'"
-            )
+        The formats are "jsonl" (or "json"), "csv", "text", "parquet", "arrow" and "tfrecord".
+        `split` chooses among the splits of a hub folder: a name, a list of names, or "all".
+        `options`: `encoding`, `delimiter`, `quoting`, `columns`, `field`.
+
+        Every rank may call it. One of them reads the files, unless `total_samples` is given, and a
+        bad row is a `DatasetError`. The same facts again change nothing; others make a new
+        version, but ranks that disagree are a `MisuseError`."""
         format = _checked(format, options)
-        size = (
-            config.read_config().dataset.default_shard_size
-            if shard_size is None
-            else whole("shard_size", shard_size, 1)
-        )
+        if shard_size is None:
+            shard_size = config.read_config().dataset.default_shard_size
         total = 0 if total_samples is None else whole("total_samples", total_samples, 1)
-        paths = [
-            os.fspath(one) for one in ([path] if isinstance(path, str | os.PathLike) else path)
-        ] or [""]
-        files = sources.find(paths, format, needed=not total)
+        given = [path] if isinstance(path, str | os.PathLike) else path
+        paths = [os.fspath(one) for one in given] or [""]
+        found = find_files(paths, format, split, needed=not total)
+        if dataset_id == "":
+            found.warnings.append("it is under an empty id: give it a name, such as 'train'")
+        if seed is not None and not shuffle:
+            found.warnings.append(
+                f"seed={seed!r} has no effect, and the samples come in the order of the files. "
+                "Add shuffle=True, or leave the seed out"
+            )
         index = Index(
             format=format,
-            files=list(files) or paths,
-            sizes=list(files.values()) or [1] * len(paths),
-            content=content_of(files),
+            files=list(found.files) or paths,
+            sizes=list(found.files.values()) or [1] * len(paths),
+            content=content_of(found.files),
             options=options,
             metadata=as_json(metadata),
-            shard_size=size,
+            shard_size=whole("shard_size", shard_size, 1),
             seed=whole("seed", seed or 0, 0) if shuffle else None,
             total=total,
         )
         refuse_many(index.shards)
-        facts, found = hashlib.sha256(_json(index)).hexdigest(), dict[str, Any]()
+        self._enter(dataset_id, index, found)
+        _urls[dataset_id] = self._url
+
+    def _enter(self, name: str, index: Index, found: Found) -> None:
+        """Enter a dataset in the ledger, unless another rank does, and report what was found."""
+        facts = hashlib.sha256(_json(index)).hexdigest()
+        is_our_turn = self._await_turn(name, facts)
+        # A job has one ledger, and so one rank whose turn it is. Other ledgers outlive a job, or
+        # belong to a single rank.
+        reports = is_our_turn if isinstance(self._link, JobLink) else self._link.rank == 0
+        reports = reports and _reported.get(name) != (facts, found.warnings)
+        entry: dict[str, Any] = {}
+        try:
+            if reports:
+                # They come before the scan, since they may explain why it fails.
+                for warning in found.warnings:
+                    log.warning("dataset %r: %s", name, warning)
+            if is_our_turn:
+                index = index if index.total else index.scanned()
+                entry = {"index": zlib.compress(_json(index)), "shards": index.shards}
+        finally:
+            if is_our_turn:
+                self._ask("register", dataset=name, facts=facts, **entry)
+        if reports:
+            _reported[name] = facts, found.warnings
+            samples = index.total or self._look_up(name).index.total
+            _say(f"dataset {name!r}: {found.summarize(samples)}")
+
+    def _await_turn(self, name: str, facts: str) -> bool:
+        """Wait while another process reads the files. Return whether this one has to read them."""
         # Of the first two ranks one waits at least, so the others need not log a long wait, too.
         quiet = {} if self._link.rank < 2 else {"quiet": True}
-        claim = {"dataset": dataset_id, "facts": facts, **self._round(dataset_id, facts)}
-        while (turn := self._ask("claim", **claim)) == "taken":
-            self._ask("scanned", dataset=dataset_id, **quiet)
-        if turn == "yours":
-            try:
-                index = index if total else index.scanned()
-                found = {"index": zlib.compress(_json(index)), "shards": index.shards}
-            finally:
-                self._ask("register", dataset=dataset_id, facts=facts, **found)
-        _urls[dataset_id] = self._url
+        claim = {"dataset": name, "facts": facts, **self._round(name, facts)}
+        turn = self._ask("claim", **claim)
+        while turn == "taken":
+            self._ask("scanned", dataset=name, **quiet)
+            turn = self._ask("claim", **claim)
+        return bool(turn == "yours")
 
     def get_shard(self, dataset_id: str, worker_rank: int | str, epoch: int) -> list[str]:
         """The whole files of a worker, given by rank or id. Each file has one owner, and they are balanced by samples."""
@@ -216,6 +248,13 @@ class DatasetRegistry:
         # Meanwhile this process may have joined a job, or registered as a worker.
         self._link = link_to(self._url)
         return self._link.ask("ledger", {"op": op, **values})
+
+
+def _say(line: str) -> None:
+    """Show a line that is no warning wherever warnings are shown. `log.info` would be hidden."""
+    if log.isEnabledFor(logging.WARNING) and sys.stderr is not None:
+        sys.stderr.write(f"runtime: {line}\n")
+        sys.stderr.flush()
 
 
 def _json(index: Index) -> bytes:

@@ -1,4 +1,4 @@
-"""Finds a dataset's files, and opens them: on disk or on S3."""
+"""Lists and opens files, on disk or on S3."""
 
 from __future__ import annotations
 
@@ -6,88 +6,110 @@ import glob
 import io
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from functools import cache
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from runtime import config
 from runtime.checkpoint.paths import address_of
 from runtime.checkpoint.s3 import Bucket
 from runtime.checkpoint.store import Address
-from runtime.errors import DatasetError, listed
+from runtime.datasets.braces import expand_braces
+from runtime.errors import DatasetError
 
-ENDINGS = {
-    "parquet": "parquet|parq|pq",
-    "csv": "csv|tsv",
-    "jsonl": "jsonl|ndjson",
-    "tfrecord": "tfrecords?|tfrec",
-    "text": "txt|text",
-}
+_FEW_REQUESTS = 8
+"""More members of a brace pattern than this are looked up in one listing of their bucket."""
 
 
-def find(paths: Sequence[str], format: str, *, needed: bool = True) -> dict[str, int]:
-    """Files and their sizes. Each path is a file, a pattern, or a folder, of which the files with the format's ending count."""
-    found: dict[str, int] = {}
-    for path in paths:
-        with telling(path):
-            files, is_folder = _in_bucket(path) if re.match(r"\w+:/", path) else _on_disk(path)
-        ending = re.compile(
-            rf"\.({ENDINGS[format]})(-\d+-of-\d+)?(\.(gz|zst|bz2|xz))?$", re.IGNORECASE
-        )
-        names = [name for name in files if not is_folder or ending.search(name)]
-        if needed and not names:
-            others = f", but {listed(sorted(map(os.path.basename, files)), 4)}; a pattern such as '*.json' takes other endings"
-            raise DatasetError(f"{path}: there is no {format} file{others if files else ''}", path)
-        found |= {name: files[name] for name in sorted(names, key=_naturally)}
-    return found
+class Listing(NamedTuple):
+    """The files that a path stands for, and their sizes. All of them lie below `root`."""
+
+    path: str
+    root: str
+    sizes: dict[str, int]
+    is_folder: bool
 
 
-def _naturally(name: str) -> tuple[str, str]:
-    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name), name
+def list_files(path: str) -> list[Listing]:
+    """List a file, a folder or a pattern. A brace pattern gives a listing for each member."""
+    with telling(path):
+        # A name that has braces in it means itself, if it exists.
+        literal = _list_bucket(path) if _is_url(path) else _list_disk(path)
+        if literal.sizes:
+            return [literal]
+        members = expand_braces(path)
+        if members == [path]:
+            return [literal]
+        if not _is_url(path):
+            return [_list_disk(member) for member in members]
+        keys = None
+        shared = _before_wildcards(path.partition("{")[0])
+        if len(members) > _FEW_REQUESTS and re.match(r"\w+:/+[^/]+/", shared):
+            bucket, prefix = _split(shared)
+            keys = bucket.sizes(prefix)
+        return [_list_bucket(member, keys) for member in members]
 
 
-def _is_hidden(below: str) -> bool:
-    """As Spark's _temporary, Jupyter's copies and Excel's lock files."""
-    return any(part.startswith((".", "_", "~$")) for part in below.split("/"))
+def _is_url(path: str) -> bool:
+    return re.match(r"\w+:/", path) is not None
 
 
-def _on_disk(given: str) -> tuple[dict[str, int], bool]:
+def _before_wildcards(pattern: str) -> str:
+    return re.split(r"[*?\[]", pattern)[0]
+
+
+def _list_disk(given: str) -> Listing:
     path = given if os.path.exists(given) else os.path.expandvars(os.path.expanduser(given))
-    if is_folder := os.path.isdir(path):
-        names = [
-            os.path.join(path, name)
-            for name in glob.glob("**", root_dir=path, recursive=True)
-            if not _is_hidden(name)
-        ]
+    is_folder = os.path.isdir(path)
+    if is_folder:
+        root = path
+        below = glob.glob("**", root_dir=path, recursive=True)
+        names = [os.path.join(path, name) for name in below]
+    elif os.path.exists(path):
+        root = os.path.dirname(path)
+        names = [path]
     else:
-        names = [path] if os.path.exists(path) else glob.glob(path, recursive=True)
-    return {
-        os.path.abspath(name): os.path.getsize(name) for name in names if not os.path.isdir(name)
-    }, is_folder
+        root = os.path.dirname(_before_wildcards(path))
+        names = glob.glob(path, recursive=True)
+    sizes = {os.path.abspath(name): _size_of(name) for name in names if not os.path.isdir(name)}
+    return Listing(given, os.path.abspath(root), sizes, is_folder)
 
 
-def _in_bucket(url: str) -> tuple[dict[str, int], bool]:
+def _size_of(path: str) -> int:
+    try:
+        return os.path.getsize(path)
+    except FileNotFoundError:
+        # A link to nowhere, or a file that has just gone. Opening it tells, if it is data at all.
+        return 0
+
+
+def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
+    """List a path on S3. `keys` is a listing that includes it, if there is one already."""
     if not url.lower().startswith("s3"):
         raise DatasetError(
             f"{url}: write the path of local or mounted files, or s3://bucket/prefix", url
         )
     bucket, key = _split(url)
-    fixed, folder = re.split(r"[*?\[]", key)[0], f"{key.rstrip('/')}/".lstrip("/")
-    sizes = bucket.sizes(fixed)
-    is_literal = key == fixed or any(name.startswith(folder) for name in sizes)  # as "run[1]"
-    if is_folder := is_literal and key not in sizes:
-        names = [
-            name
-            for name in sizes
-            if name.startswith(folder) and not _is_hidden(name[len(folder) :])
-        ]
-    elif key in sizes:
+    fixed = _before_wildcards(key)
+    if keys is None:
+        keys = bucket.sizes(fixed)
+
+    folder = f"{key.rstrip('/')}/".lstrip("/")
+    is_folder = False
+    if key in keys:
+        root = key.rpartition("/")[0]
         names = [key]
+    elif key == fixed or any(name.startswith(folder) for name in keys):  # such as "run[1]"
+        is_folder = True
+        root = folder
+        names = [name for name in keys if name.startswith(folder)]
     else:
-        names = [name for name in sizes if _matches(name.split("/"), key.split("/"))]
-    return {f"{bucket.path}/{name}": sizes[name] for name in names}, is_folder
+        root = fixed.rpartition("/")[0]
+        names = [name for name in keys if _matches(name.split("/"), key.split("/"))]
+    sizes = {f"{bucket.path}/{name}": keys[name] for name in names}
+    return Listing(url, f"{bucket.path}/{root}".rstrip("/"), sizes, is_folder)
 
 
 def _matches(parts: list[str], pattern: list[str]) -> bool:

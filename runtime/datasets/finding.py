@@ -1,0 +1,401 @@
+"""Chooses a dataset's files among those that its paths stand for, and notes what is doubtful.
+
+Stored positions hold only for the same files. So a doubtful file, such as a README among texts or
+a second link to the same data, is taken with a warning instead of being dropped. For the same
+reason the `_FALLBACK_ENDINGS` count only in a folder that has no file with a usual ending.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from runtime.datasets import sources
+from runtime.datasets.sources import Listing
+from runtime.datasets.splits import Split, find_splits
+from runtime.errors import DatasetError, MisuseError, listed, nearest
+
+_ENDINGS = {
+    "arrow": "arrows?|feather|ipc",
+    "csv": "csv|tsv",
+    "jsonl": "jsonl|ndjson",
+    "parquet": "parquet|parq|pq",
+    "text": "txt|text",
+    "tfrecord": "tfrecords?|tfrec",
+}
+_FALLBACK_ENDINGS = {"jsonl": "json"}
+_COMPRESSED = "gz|zst|bz2|xz"
+_FALLBACK_COMPRESSED = "gzip|zstd"
+_SIDE_FILE = re.compile(
+    r"(config|dataset_dict|dataset_infos?|state)\.json|cache-[0-9a-f]{16}.*\.arrow"
+)
+"""What Hugging Face's `datasets` writes beside the data."""
+_DOCUMENT = re.compile(
+    r"(readme|licen[cs]e|copying|notice|changelog|citation|requirements)(\.(txt|md|rst))?",
+    re.IGNORECASE,
+)
+_ABOUT_A_FILE = re.compile(r"\.(crc|idx|index|lock|md5|metadata|sha\d+)$", re.IGNORECASE)
+_SHOWN = 4
+"""A message names so many files."""
+
+
+@dataclass
+class Found:
+    """The files of a dataset with their sizes, in their order."""
+
+    files: dict[str, int] = field(default_factory=dict)
+    left_out: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    """The other files, by the reason, which reads on from "2 files"."""
+    warnings: list[str] = field(default_factory=list)
+
+    def summarize(self, samples: int) -> str:
+        """Say in one line what was taken, and what was left out."""
+        summary = _count(samples, "sample")
+        if self.files:
+            summary += f" in {_count(len(self.files), 'file')} ({_name_files(self.files)})"
+        for reason, files in self.left_out.items():
+            summary += f"; left out {_count(len(files), 'file')} {reason} ({_name_files(files)})"
+        return summary
+
+
+def find_files(
+    paths: Sequence[str],
+    format: str,
+    split: str | Sequence[str] | None = None,
+    *,
+    needed: bool = True,
+) -> Found:
+    """Find the files of a format that `paths` stand for: files, folders and patterns.
+
+    Raises `DatasetError` for a path that has none, unless they are not `needed` yet.
+    """
+    wanted = _check_split(split)
+    needed = needed or wanted is not None
+    found = Found()
+    listings = [listing for path in paths for listing in _list_members(path)]
+    candidates = [_find_candidates(listing, format, found) for listing in listings]
+    for listing, files in zip(listings, candidates, strict=True):
+        if files:
+            continue
+        if needed:
+            raise DatasetError(_explain_absence(listing, format), listing.path)
+        if any(candidates):
+            found.warnings.append(_explain_absence(listing, format))
+
+    splits = _find_all_splits(listings, candidates)
+    if wanted is not None and wanted != ["all"]:
+        _refuse_missing_splits(wanted, splits, paths)
+        if splits:
+            candidates = [_keep_splits(files, splits, wanted, found) for files in candidates]
+
+    times_listed = Counter[str]()
+    for listing, files in zip(listings, candidates, strict=True):
+        if listing.is_folder:
+            files = _prefer_usual_endings(files, format, found)
+            _warn_of_configs(listing, files, splits, found)
+        found.files.update({file: listing.sizes[file] for file in files})
+        times_listed.update(files)
+
+    _forget_taken(found)
+    if wanted is None:
+        _warn_of_mixed_splits(splits, found)
+    _warn_of_files_left_out(format, found)
+    _warn_of_doubtful_files(times_listed, found)
+    return found
+
+
+# -- which files have the format --------------------------------------------------------------
+
+
+def _list_members(path: str) -> list[Listing]:
+    listings = sources.list_files(path)
+    missing = [listing.path for listing in listings if not listing.sizes]
+    if 0 < len(missing) < len(listings):
+        raise DatasetError(
+            f"{path} lacks {len(missing)} of its {len(listings)} members: "
+            f"{listed(missing, _SHOWN)}",
+            missing[0],
+        )
+    return listings
+
+
+def _find_candidates(listing: Listing, format: str, found: Found) -> list[str]:
+    """Find the files that may be data, in natural order. Those of a pattern all count."""
+    files = sorted(listing.sizes, key=_pad_numbers)
+    if not listing.is_folder:
+        return files
+    ending = _compile_ending(format, fallbacks=True)
+    saved = _read_saved_files(listing) if format == "arrow" else {}
+    candidates = []
+    for file in files:
+        folder, name = os.path.split(file)
+        parts = _below(listing.root, file).split("/")
+        if any(part.startswith(".") for part in parts):
+            continue  # Nobody takes `.git` for data, and on disk it is not even listed.
+        if any(part.startswith(("_", "~$")) for part in parts):
+            # Spark's `_temporary` and Excel's lock files are such.
+            found.left_out["with a hidden name"].append(file)
+        elif _SIDE_FILE.fullmatch(name):
+            found.left_out["of metadata or caches"].append(file)
+        elif not ending.search(name):
+            found.left_out["with another ending"].append(file)
+        elif folder in saved and name not in saved[folder]:
+            found.left_out["that state.json does not list"].append(file)
+        else:
+            candidates.append(file)
+    return candidates
+
+
+def _pad_numbers(name: str) -> tuple[str, str]:
+    """Make the key by which `part-9` comes before `part-10`."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name), name
+
+
+def _compile_ending(format: str, *, fallbacks: bool) -> re.Pattern[str]:
+    endings = _ENDINGS[format]
+    compressed = _COMPRESSED
+    if fallbacks:
+        endings += "|" + _FALLBACK_ENDINGS.get(format, endings)
+        compressed += "|" + _FALLBACK_COMPRESSED
+    return re.compile(rf"\.({endings})(-\d+-of-\d+)?(\.({compressed}))?$", re.IGNORECASE)
+
+
+def _read_saved_files(listing: Listing) -> dict[str, set[str]]:
+    """Read which files `save_to_disk` wrote last, by folder. It leaves earlier ones lying."""
+    saved = {}
+    for path, size in listing.sizes.items():
+        folder, name = os.path.split(path)
+        if name != "state.json" or f"{folder}/dataset_info.json" not in listing.sizes:
+            continue
+        with sources.opened(path, size) as file:
+            try:
+                saved[folder] = {entry["filename"] for entry in json.load(file)["_data_files"]}
+            except (ValueError, KeyError, TypeError):
+                raise DatasetError(
+                    f"{path} does not list the files as save_to_disk does: save the dataset "
+                    "again, or name its files by a pattern",
+                    path,
+                ) from None
+        missing = sorted(name for name in saved[folder] if f"{folder}/{name}" not in listing.sizes)
+        if missing:
+            raise DatasetError(f"{path} lists files that are missing: {listed(missing)}", path)
+    return saved
+
+
+def _prefer_usual_endings(files: list[str], format: str, found: Found) -> list[str]:
+    ending = _compile_ending(format, fallbacks=False)
+    usual = [file for file in files if ending.search(file)]
+    if not usual:
+        return files
+    found.left_out["with another ending"] += [file for file in files if not ending.search(file)]
+    return usual
+
+
+def _explain_absence(listing: Listing, format: str) -> str:
+    message = f"{listing.path}: there is no {format} file"
+    if not listing.sizes:
+        return message
+    others = _name_files(sorted(listing.sizes))
+    for other in _ENDINGS:
+        ending = _compile_ending(other, fallbacks=False)
+        if other not in (format, "text") and any(map(ending.search, listing.sizes)):
+            return f"{message}, but {others}; is the format {other!r}?"
+    return f"{message}, but {others}; a pattern such as '*.data' takes files with any ending"
+
+
+def _forget_taken(found: Found) -> None:
+    """Keep as left out only what no other path has brought in."""
+    for reason, files in list(found.left_out.items()):
+        found.left_out[reason] = [file for file in dict.fromkeys(files) if file not in found.files]
+        if not found.left_out[reason]:
+            del found.left_out[reason]
+
+
+# -- splits -----------------------------------------------------------------------------------
+
+
+def _check_split(split: object) -> list[str] | None:
+    if split is None:
+        return None
+    # `datasets.Split.TRAIN` is no string, but prints as one.
+    given = split if isinstance(split, list | tuple) else str(split).split("+")
+    names = [str(name).strip() for name in given]
+    if not names or not all(re.fullmatch(r"[\w.-]+", name) for name in names):
+        raise MisuseError(
+            f"split={split!r}: give a name such as 'train', a list of names, or 'all'. For a part "
+            "of a split, load it with Hugging Face's datasets and give that to runtime.data.loader"
+        )
+    return names
+
+
+def _find_all_splits(listings: list[Listing], candidates: list[list[str]]) -> dict[str, Split]:
+    """Find the split of each file that has one.
+
+    Folders above a path count only where the path's own names tell nothing, and only as far as
+    the paths differ: `a/train` and `a/test` are two splits, but `/home/dev` makes none.
+    """
+    files_by_root = defaultdict[str, list[str]](list)
+    beside_by_root = defaultdict[str, set[str]](set)
+    for listing, files in zip(listings, candidates, strict=True):
+        files_by_root[listing.root] += files
+        beside_by_root[listing.root].update(_below(listing.root, file) for file in listing.sizes)
+
+    def find_below(root: str, files: list[str]) -> dict[str, Split]:
+        by_name = {_below(root, file): file for file in files}
+        named = find_splits(list(by_name), beside_by_root[root])
+        return {by_name[name]: split for name, split in named.items()}
+
+    common_root = _find_common_folder([f"{root}/" for root in files_by_root])
+    splits = {}
+    untold = []
+    for root, files in files_by_root.items():
+        told = find_below(root, files)
+        splits.update(told)
+        if not told:
+            untold += files
+    return splits | find_below(common_root, untold)
+
+
+def _refuse_missing_splits(
+    wanted: list[str], splits: dict[str, Split], paths: Sequence[str]
+) -> None:
+    # As on the hub, files without any splits are all for training.
+    present = sorted({split.name for split in splits.values()}) or ["train"]
+    for name in wanted:
+        if name in present:
+            continue
+        there = f"there are {listed(present)}" if splits else "no name of a file tells of a split"
+        raise DatasetError(
+            f"{listed(list(paths), _SHOWN)} has no split {name!r}{nearest(name, present)}: {there}",
+            paths[0],
+        )
+
+
+def _keep_splits(
+    files: list[str], splits: dict[str, Split], wanted: list[str], found: Found
+) -> list[str]:
+    kept = []
+    for file in files:
+        if file not in splits:
+            found.left_out["of no split"].append(file)
+        elif splits[file].name not in wanted:
+            found.left_out["of another split"].append(file)
+        else:
+            kept.append(file)
+    return kept
+
+
+# -- warnings ---------------------------------------------------------------------------------
+
+
+def _warn_of_mixed_splits(splits: dict[str, Split], found: Found) -> None:
+    files_by_split = defaultdict[str, list[str]](list)
+    for file in found.files:
+        files_by_split[splits[file].name if file in splits else "no split"].append(file)
+    if len(files_by_split) < 2 or set(files_by_split) == {"train", "no split"}:
+        return
+    parts = [f"{name} ({_name_files(files, 2)})" for name, files in files_by_split.items()]
+    names = sorted(set(files_by_split) - {"no split"})
+    example = "train" if "train" in names else names[0]
+    found.warnings.append(
+        f"its files are of several splits, and all are taken: {listed(parts, 8)}. Choose with "
+        f"split={example!r}, or write split='all' if you mean that"
+    )
+
+
+def _warn_of_configs(
+    listing: Listing, files: list[str], splits: dict[str, Split], found: Found
+) -> None:
+    configs = sorted({splits[file].config or "." for file in files if file in splits})
+    if len(configs) > 1:
+        found.warnings.append(
+            f"{listing.path} has several configs, and all are taken: {listed(configs, 8)}. "
+            "Give the folder of one, or a list of those that you mean"
+        )
+
+
+def _warn_of_files_left_out(format: str, found: Found) -> None:
+    endings = _ENDINGS[format] + "|" + _FALLBACK_ENDINGS.get(format, _ENDINGS[format])
+    near_ending = re.compile(rf"\.({endings})(?![a-z])", re.IGNORECASE)
+    near = [
+        file
+        for file in found.left_out.get("with another ending", ())
+        if near_ending.search(os.path.basename(file)) and not _ABOUT_A_FILE.search(file)
+    ]
+    if near:
+        found.warnings.append(
+            f"files that look like data are left out for their ending: {_name_files(near)}. "
+            "A pattern or a list takes exactly the files that it names"
+        )
+    unnamed = found.left_out.get("of no split")
+    if unnamed:
+        found.warnings.append(
+            f"files whose names tell of no split are left out: {_name_files(unnamed)}. "
+            "To take them, name the files that you mean, without split="
+        )
+
+
+def _warn_of_doubtful_files(times_listed: Counter[str], found: Found) -> None:
+    repeated = [file for file, times in times_listed.items() if times > 1]
+    if repeated:
+        found.warnings.append(
+            f"files that are listed more than once count once: {_name_files(repeated)}. "
+            "runtime.data.blend gives some data more weight"
+        )
+    no_data = [file for file in found.files if _is_no_data(os.path.basename(file))]
+    if no_data:
+        found.warnings.append(
+            f"files that seem to be no data are read as samples: {_name_files(no_data)}. "
+            "Give a pattern that leaves them out"
+        )
+    doubles = [_name_files(pair) for pair in _find_doubles(found.files)]
+    if doubles:
+        found.warnings.append(
+            "some data seems to be taken twice, through a link or a compressed copy: "
+            f"{'; '.join(doubles[:2])}{'; and more' if len(doubles) > 2 else ''}. "
+            "Give a folder or a pattern that has it once"
+        )
+
+
+def _is_no_data(name: str) -> bool:
+    return bool(_DOCUMENT.fullmatch(name) or _SIDE_FILE.fullmatch(name))
+
+
+def _find_doubles(files: dict[str, int]) -> Iterable[list[str]]:
+    """Find pairs of names for the same data."""
+    files_of_size = Counter(files.values())
+    first_names: dict[str, str] = {}
+    for file, size in files.items():
+        # Following links is slow on a network's disk, and needless for a size that occurs once.
+        may_be_linked = files_of_size[size] > 1 and os.path.isabs(file)
+        target = os.path.realpath(file) if may_be_linked else file
+        unpacked = re.sub(rf"\.({_COMPRESSED}|{_FALLBACK_COMPRESSED})$", "", target)
+        first = first_names.setdefault(unpacked, file)
+        if first != file:
+            yield [first, file]
+
+
+# -- names in messages ------------------------------------------------------------------------
+
+
+def _below(root: str, file: str) -> str:
+    return file.removeprefix(root).lstrip("/")
+
+
+def _find_common_folder(files: Iterable[str]) -> str:
+    # `commonpath` would spoil the two slashes of a URL.
+    return os.path.commonprefix(list(files)).rpartition("/")[0]  # noqa: RUF071
+
+
+def _name_files(files: Collection[str], limit: int = _SHOWN) -> str:
+    """Name some of the files, without the folder that they have in common."""
+    folder = _find_common_folder(files)
+    return listed([_below(folder, file) for file in files], limit)
+
+
+def _count(number: int, thing: str) -> str:
+    return f"{number:,} {thing}{'' if number == 1 else 's'}"

@@ -1,0 +1,107 @@
+"""Tells the split of a file from its name, by the layouts of the Hugging Face hub.
+
+The words and patterns are those of `datasets.data_files`. Unlike there, case does not count, a file
+is never in two splits, and `training_data/test.jsonl` is no training data.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Callable, Collection, Sequence
+from posixpath import basename, dirname, join
+from typing import NamedTuple
+
+_SPLIT_OF_WORD = {
+    "train": "train",
+    "training": "train",
+    "validation": "validation",
+    "valid": "validation",
+    "dev": "validation",
+    "val": "validation",
+    "test": "test",
+    "testing": "test",
+    "eval": "test",
+    "evaluation": "test",
+}
+_BETWEEN_WORDS = re.compile(r"[-._ 0-9]")
+_SHARD = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*\..*")
+
+
+class Split(NamedTuple):
+    """A split. Its `config` is the folder in which it lies beside the other splits."""
+
+    name: str
+    config: str
+
+
+_Layout = Callable[[str], Split | None]
+
+
+def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str, Split]:
+    """Find the splits of data files, leaving out the files whose names tell of none.
+
+    All names are relative to one folder. `beside` are the folder's other files.
+    """
+
+    def by_dataset_dict(name: str) -> Split | None:
+        config, folder = posixpath.split(dirname(name))
+        if folder and join(config, "dataset_dict.json") in beside:
+            return Split(folder, config)
+        return None
+
+    def count_splits(layout: _Layout) -> int:
+        return len({split.name for split in map(layout, names) if split})
+
+    layouts: list[_Layout] = [_by_hub_shard, _by_folder, _by_file]
+    # A word that all files have in common, as that of `training_data/`, tells least.
+    layouts.sort(key=lambda layout: count_splits(layout) < 2)
+    layouts.insert(0, by_dataset_dict)
+    if count_splits(_by_any_shard) > 1:
+        layouts.append(_by_any_shard)
+
+    splits = {}
+    for name in names:
+        candidates = (layout(name) for layout in layouts)
+        split = next(filter(None, candidates), None)
+        if split is not None:
+            splits[name] = split
+    return splits
+
+
+def _by_any_shard(name: str) -> Split | None:
+    """Read the split from a name such as `math-00000-of-00004.parquet`."""
+    shard = _SHARD.fullmatch(basename(name))
+    return Split(shard[1], dirname(name)) if shard else None
+
+
+def _by_hub_shard(name: str) -> Split | None:
+    """Do the same, but only where it is surely a split: `part-00000-of-00004.jsonl` has none."""
+    split = _by_any_shard(name)
+    if split and (split.config == "data" or _find_word(split.name)):
+        return split
+    return None
+
+
+def _by_folder(name: str) -> Split | None:
+    """Read the split from the innermost folder that names one, as in `en/train/0.jsonl`."""
+    folders = name.split("/")[:-1]
+    for depth in reversed(range(len(folders))):
+        split = _find_word(folders[depth])
+        if split:
+            return Split(split, "/".join(folders[:depth]))
+    return None
+
+
+def _by_file(name: str) -> Split | None:
+    """Read the split from a name such as `gsm8k_test.jsonl`."""
+    split = _find_word(basename(name))
+    return Split(split, dirname(name)) if split else None
+
+
+def _find_word(text: str) -> str | None:
+    """Find the split that the last telling word stands for: `code_eval_train` is for training."""
+    for word in reversed(_BETWEEN_WORDS.split(text.lower())):
+        if word in _SPLIT_OF_WORD:
+            return _SPLIT_OF_WORD[word]
+    return None

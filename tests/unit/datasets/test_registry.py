@@ -1,0 +1,35 @@
+"""What `register` says, and which rank says it."""
+
+import pytest
+
+from runtime import DatasetRegistry
+from runtime.coordinator import links
+
+
+@pytest.fixture
+def rows(tmp_path):
+    path = tmp_path / "rows.jsonl"
+    path.write_text("1\n2\n3\n")
+    return path
+
+
+def test_it_says_once_what_it_took(rows, capsys, caplog):
+    for _ in range(2):
+        DatasetRegistry().register("told", rows, "jsonl", shuffle=True, seed=3)
+    assert capsys.readouterr().err == "runtime: dataset 'told': 3 samples in 1 file (rows.jsonl)\n"
+    assert not caplog.text
+
+
+def test_a_seed_without_shuffle_warns_also_if_the_dataset_is_known(rows, caplog):
+    DatasetRegistry().register("told", rows, "jsonl")
+    DatasetRegistry().register("told", rows, "jsonl", seed=0)
+    assert "dataset 'told': seed=0 has no effect" in caplog.text
+
+
+def test_of_ranks_that_share_no_ledger_only_the_first_reports(rows, capsys, caplog, monkeypatch):
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    link = links.OwnLink()
+    monkeypatch.setattr(links, "_own", lambda: link)
+    DatasetRegistry().register("told", rows, "jsonl", seed=3)
+    assert not capsys.readouterr().err + caplog.text

@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 from runtime import config
 from runtime.coordinator.links import JobLink, Link, link_to
 from runtime.datasets.finding import Found, find_files
-from runtime.datasets.formats import FORMATS
+from runtime.datasets.formats import check_options
 from runtime.datasets.index import Index, content_of, refuse_many
 from runtime.datasets.order import shuffled
 from runtime.datasets.ring import checked_weight
 from runtime.datasets.shares import Changes, id_of, share_of
-from runtime.errors import MisuseError, nearest
+from runtime.errors import MisuseError
 from runtime.given import as_json, whole
 
 log = logging.getLogger(__name__)
@@ -102,12 +102,13 @@ class DatasetRegistry:
 
         The formats are "jsonl" (or "json"), "csv", "text", "parquet", "arrow" and "tfrecord".
         `split` chooses among the splits of a hub folder: a name, a list of names, or "all".
-        `options`: `encoding`, `delimiter`, `quoting`, `columns`, `field`.
+        `options`: `field`, `lines`, `orient`, `delimiter`, `quoting`, `columns`, `encoding` and
+        `split_at_cr`.
 
         Every rank may call it. One of them reads the files, unless `total_samples` is given, and a
         bad row is a `DatasetError`. The same facts again change nothing; others make a new
         version, but ranks that disagree are a `MisuseError`."""
-        format = _checked(format, options)
+        format = check_options(format, options)
         if shard_size is None:
             shard_size = config.read_config().dataset.default_shard_size
         total = 0 if total_samples is None else whole("total_samples", total_samples, 1)
@@ -259,30 +260,3 @@ def _say(line: str) -> None:
 
 def _json(index: Index) -> bytes:
     return json.dumps(vars(index), sort_keys=True).encode()
-
-
-def _checked(given: str, options: Mapping[str, Any]) -> str:
-    name = str(given).lower().strip(". ")
-    name = {
-        "txt": "text",
-        "tsv": "csv",
-        "json": "jsonl",
-        "ndjson": "jsonl",
-        "tfrecords": "tfrecord",
-    }.get(name, name)
-    if name not in FORMATS:
-        raise MisuseError(
-            f"format={given!r}{nearest(name, FORMATS)}: allowed are {', '.join(FORMATS)}"
-        )
-    for key, value in options.items():
-        if key not in FORMATS[name].options:
-            raise MisuseError(
-                f"{key}: no option of {name}, which has {', '.join(FORMATS[name].options) or 'none'}"
-            )
-        if not isinstance(value, list | tuple if key == "columns" else str) or (
-            key == "delimiter" and len(value) != 1
-        ):
-            raise MisuseError(
-                f"{key}={value!r}: columns is a list of names, encoding a name, delimiter one character"
-            )
-    return name

@@ -1,0 +1,182 @@
+"""Finds the samples in data files, and decodes them.
+
+`scan` checks a file once and yields its *marks*: the byte offset before the first sample, and the
+one after each sample. A file whose samples have no byte ranges of their own, such as a compressed
+file or a table, is converted to a *copy* that has them. A decoder makes a sample of the bytes
+between two marks.
+"""
+
+from __future__ import annotations
+
+import codecs
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from io import BytesIO
+from typing import IO, Any, NamedTuple
+
+from runtime.datasets.formats import arrow, compression, csv, json, parquet, tables, text, tfrecord
+from runtime.datasets.formats.by_shard import FORMATS as FORMATS
+from runtime.datasets.formats.by_shard import PACKED as PACKED
+from runtime.datasets.formats.scanning import Decoder, How, Scan
+from runtime.errors import DatasetError, MisuseError, nearest
+
+log = logging.getLogger(__name__)
+
+VERSION = 1
+"""Raise this when marks, copies or notes change, so that cached scans are made anew."""
+
+_MOST_WARNINGS = 5
+
+
+class Format(NamedTuple):
+    """The functions of a format, and the options of `register` that it takes.
+
+    Tables have no `rescan`, since their samples have no byte ranges in the file itself.
+    """
+
+    scan: Callable[[Scan], Iterator[int]]
+    rescan: Callable[[Scan, int], Iterator[int]] | None
+    make_decoder: Callable[[How], Decoder]
+    options: tuple[str, ...] = ()
+
+
+_FORMATS = {
+    "jsonl": Format(
+        json.scan, json.rescan, json.make_decoder, ("encoding", "field", "lines", "orient")
+    ),
+    "csv": Format(
+        csv.scan, csv.rescan, csv.make_decoder, ("encoding", "delimiter", "columns", "quoting")
+    ),
+    "text": Format(text.scan, text.rescan, text.make_decoder, ("encoding", "split_at_cr")),
+    "parquet": Format(parquet.scan, None, tables.make_decoder, ("columns",)),
+    "arrow": Format(arrow.scan, None, tables.make_decoder, ("columns",)),
+    "tfrecord": Format(tfrecord.scan, tfrecord.rescan, tfrecord.make_decoder),
+}
+_ALIASES = {
+    "json": "jsonl",
+    "ndjson": "jsonl",
+    "tsv": "csv",
+    "txt": "text",
+    "feather": "arrow",
+    "ipc": "arrow",
+    "tfrecords": "tfrecord",
+}
+
+
+def check_options(format: str, options: Mapping[str, Any]) -> str:
+    """Return the format's usual name. Raise `MisuseError` for a wrong format or option."""
+    name = str(format).lower().strip(". ")
+    name = _ALIASES.get(name, name)
+    if name not in _FORMATS:
+        allowed = ", ".join(["json", *_FORMATS])
+        raise MisuseError(f"format={format!r}{nearest(name, _FORMATS)}: allowed are {allowed}")
+
+    known = _FORMATS[name].options
+    for option, value in options.items():
+        if option not in known:
+            raise MisuseError(
+                f"{option}: no option of {name}, which has {', '.join(known) or 'none'}"
+            )
+        is_valid, expected = _OPTIONS[option]
+        if not is_valid(value):
+            raise MisuseError(f"{option}={value!r}: write {expected}")
+
+    layouts = [option for option in ("field", "lines", "orient") if option in options]
+    if len(layouts) > 1:
+        raise MisuseError(f"{layouts[0]}= and {layouts[1]}= exclude each other: give one of them")
+    return name
+
+
+def _is_encoding(value: Any) -> bool:
+    try:
+        codecs.lookup(value or "utf-8")
+    except (LookupError, TypeError):
+        return False
+    return True
+
+
+def _is_list_of_names(value: Any) -> bool:
+    return isinstance(value, list | tuple) and all(isinstance(name, str | int) for name in value)
+
+
+_SWITCH = (lambda value: isinstance(value, bool), "True or False")
+_OPTIONS: dict[str, tuple[Callable[[Any], bool], str]] = {
+    "columns": (_is_list_of_names, "a list of names"),
+    "delimiter": (lambda value: isinstance(value, str) and len(value) == 1, "one character"),
+    "encoding": (_is_encoding, "the name of an encoding, such as 'cp1252'"),
+    "field": (lambda value: isinstance(value, str), "the key of the rows, such as 'data'"),
+    "lines": _SWITCH,
+    "orient": (lambda value: value in json.ORIENTS, f"one of {json.ORIENTS}"),
+    "quoting": _SWITCH,
+    "split_at_cr": _SWITCH,
+}
+"""For each option, the test of its value, and what to write instead."""
+
+
+def scan(
+    format: str, file: IO[bytes], path: str, how: How, create_copy: Callable[[], IO[bytes]]
+) -> Iterator[int]:
+    """Check a file and yield its marks. Raise `DatasetError` with file, row and cause.
+
+    `how` begins as the options of `register`. When the scan has ended, it also holds what the
+    decoder needs. If the file must be converted, `create_copy` is called once, before the first
+    mark, for an empty file to write and read. The marks are then offsets in that copy.
+    """
+    current = Scan(file, path, how, create_copy)
+    current.refuse_other_content()
+    codec = compression.detect(current.read_head())
+    if codec and format in ("parquet", "arrow"):
+        raise current.error(f"is compressed with {codec} as a whole: unpack it")
+    if codec:
+        compression.unpack(current, codec)
+    yield from _FORMATS[format].scan(current)
+
+
+def rescan(format: str, file: IO[bytes], path: str, how: How, start: int) -> Iterator[int]:
+    """Yield the marks after the mark `start` again, for a file whose scan made no copy.
+
+    `how` is what that scan has left. Nothing before `start` is read, and `file` may end at a mark.
+    """
+    find_marks = _FORMATS[format].rescan
+    assert find_marks is not None
+    try:
+        yield from find_marks(Scan(file, path, how | {"warnings": []}, BytesIO), start)
+    except DatasetError as error:
+        # Its row is counted from `start`, and would mislead.
+        problem = f"is damaged after byte {start}, or has changed since it was registered"
+        raise DatasetError(f"{path} {problem}", path) from error
+
+
+def make_decoder(format: str, how: How) -> Decoder:
+    """Return the function that makes a sample of its bytes. That raises `ValueError` for damage."""
+    return _FORMATS[format].make_decoder(how)
+
+
+def reconcile(paths: Sequence[str], hows: Sequence[How]) -> None:
+    """Check that scanned files make one dataset, and log the warnings of their scans."""
+    tables.hide_uneven_index(hows)
+    _refuse_different_columns(paths, hows)
+    json.refuse_mixed_lists(paths, hows)
+
+    warnings = [warning for how in hows for warning in how.get("warnings", ())]
+    for warning in warnings[:_MOST_WARNINGS]:
+        log.warning("%s", warning)
+    if len(warnings) > _MOST_WARNINGS:
+        log.warning(
+            "the files of this dataset have %d more warnings", len(warnings[_MOST_WARNINGS:])
+        )
+
+
+def _refuse_different_columns(paths: Sequence[str], hows: Sequence[How]) -> None:
+    path_by_columns: dict[frozenset[str], str] = {}
+    for path, how in zip(paths, hows, strict=True):
+        if how.get("columns"):
+            columns = frozenset(how["columns"]) - {"", *how.get("hidden", ())}
+            path_by_columns.setdefault(columns, path)
+    if len(path_by_columns) > 1:
+        (columns, path), (other_columns, other_path), *_ = path_by_columns.items()
+        difference = sorted(columns ^ other_columns)
+        raise DatasetError(
+            f"{path} and {other_path} have different columns: only one has {difference!s:.100}",
+            other_path,
+        )

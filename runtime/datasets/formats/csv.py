@@ -1,0 +1,287 @@
+"""Reads csv and tsv as people and spreadsheets save them. Python's `csv` splits the rows."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from array import array
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+
+from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, Lines
+from runtime.datasets.formats.scanning import Decoder, How, Scan
+from runtime.errors import DatasetError
+
+_HEAD_LINES = 200
+_MOST_TITLES = 20
+_NO_NAMES_ADVICE = "register with columns=[...]"
+
+
+class _QuoteError(Exception):
+    """The quotes of the row that begins at `row` break the rules of csv."""
+
+    def __init__(self, reason: str, row: int) -> None:
+        super().__init__(reason)
+        self.row = row
+
+
+def scan(current: Scan) -> Iterator[int]:
+    """Yield the marks of the rows, and note delimiter, quoting and columns."""
+    quoting = current.how.get("quoting")
+    table = _Table(current, quoting=quoting is not False)
+    may_fall_back = quoting is None and table.delimiter == "\t"
+    try:
+        # While the file may have to be read again, no mark can be given out.
+        yield from array("q", table.scan()) if may_fall_back else table.scan()
+    except _QuoteError as error:
+        refusal = current.error(
+            f'has a quote that is not closed, or text after it ({error}); within quotes write "". '
+            "If quotes mean nothing in this file, register it with quoting=False",
+            error.row,
+        )
+        if not may_fall_back:
+            raise refusal from None
+        doubt = (
+            "has a quote that csv does not allow, so all quotes of this file are read as text. "
+            "quoting=False confirms that"
+        )
+        current.warn("quoting", doubt, error.row)
+        table = _Table(current, quoting=False)
+        try:
+            yield from table.scan()
+        except DatasetError:
+            raise refusal from None
+    current.how.update(delimiter=table.delimiter, quoting=table.quoting, columns=table.columns)
+
+
+def rescan(current: Scan, start: int) -> Iterator[int]:
+    """Yield the marks after the mark `start`."""
+    lines = Lines(current, start)
+    try:
+        for _ in _split_rows(lines, current.how["delimiter"], current.how["quoting"]):
+            yield lines.end
+    except csv.Error as error:
+        raise lines.error(str(error)) from None
+
+
+def make_decoder(how: How) -> Decoder:
+    """Return the decoder of a row. Of the columns without a name, only the first is kept."""
+    encoding = how["encoding"]
+    columns = how["columns"]
+    kept = [(number, name) for number, name in enumerate(columns) if name or number == 0]
+
+    def decode(data: bytes) -> dict[str, str]:
+        lines = io.StringIO(data.decode(encoding), newline="")
+        try:
+            (row,) = _split_rows(lines, how["delimiter"], how["quoting"])
+        except csv.Error as error:
+            raise ValueError(str(error)) from None
+        return {name: row[number] for number, name in kept if number < len(row)}
+
+    return decode
+
+
+def _split_rows(lines: Iterable[str], delimiter: str, quoting: bool) -> Iterator[list[str]]:
+    """Yield the rows, without the empty ones that spreadsheets leave."""
+    if csv.field_size_limit() < LONGEST_ROW:
+        csv.field_size_limit(LONGEST_ROW)
+    rule = csv.QUOTE_MINIMAL if quoting else csv.QUOTE_NONE
+    for row in csv.reader(lines, delimiter=delimiter, quoting=rule, strict=True):  # type: ignore[arg-type]
+        if "".join(row).strip(BLANK):
+            yield row
+
+
+def _split_head(head: list[str], delimiter: str, quoting: bool) -> list[list[str]]:
+    rows: list[list[str]] = []
+    with suppress(csv.Error):  # The head may end within quotes.
+        rows.extend(_split_rows(head, delimiter, quoting))
+    return rows
+
+
+def _detect_delimiter(head: list[str], candidates: str, quoting: bool) -> tuple[str, int]:
+    """Return the delimiter that gives most rows the same number of cells, and that number.
+
+    The number is 1 if all cells but the first of each row are empty.
+    """
+    best = (0.0, 1, candidates[0])
+    for delimiter in candidates:
+        rows = _split_head(head, delimiter, quoting)
+        widths = Counter(len(row) for row in rows if len(row) > 1)
+        if not widths:
+            continue
+        width, count = widths.most_common(1)[0]
+        fits_first_row = len(rows[0]) == width
+        if fits_first_row or 2 * count > len(rows):
+            votes = count + fits_first_row / 2
+            has_one_column = not any(any(row[1:]) for row in rows)
+            best = max(best, (votes, 1 if has_one_column else width, delimiter))
+    _, width, delimiter = best
+    return delimiter, width
+
+
+class _Table:
+    """One reading of a file, with or without quoting."""
+
+    def __init__(self, current: Scan, *, quoting: bool) -> None:
+        self._scan = current
+        self.quoting = quoting
+        self.columns: list[str] = list(current.how.get("columns") or ())
+        self._has_given_columns = bool(self.columns)
+
+        # Excel reads a first line such as "sep=;" as the delimiter.
+        head = list(islice(Lines(current), _HEAD_LINES))
+        announced = re.fullmatch(r'"?sep=(.)"?[\r\n]*', "".join(head[:1]), re.IGNORECASE)
+        self._skipped_lines = 1 if announced else 0
+        self._head = head[self._skipped_lines :]
+
+        if current.how.get("delimiter"):
+            candidates = current.how["delimiter"]
+        elif announced:
+            candidates = announced[1]
+        else:
+            candidates = "\t" if current.has_ending(".tsv") else ",;\t|"
+        self.delimiter, self._width = _detect_delimiter(self._head, candidates, quoting)
+
+        self._lines = Lines(current)
+        self._row_lines: list[str] = []  # The lines of the row that is being read,
+        self._first_row = 1  # and the number of the first of them.
+
+    def scan(self) -> Iterator[int]:
+        """Find the columns, check each row, and yield the marks."""
+        lines = iter(self._lines)
+        for _ in range(self._skipped_lines):
+            next(lines)
+        rows = _split_rows(self._remember(lines), self.delimiter, self.quoting)
+        try:
+            self.columns = self.columns or self._read_names(rows)
+            self._row_lines.clear()
+            yield self._lines.end
+
+            unnamed = [number for number, name in enumerate(self.columns) if number and not name]
+            for number, row in enumerate(rows):
+                self._check_lines()
+                self._check_cells(row, unnamed, is_first=number == 0)
+                self._row_lines.clear()
+                yield self._lines.end
+        except csv.Error as error:
+            raise _QuoteError(str(error), self._first_row) from None
+
+    def _remember(self, lines: Iterator[str]) -> Iterator[str]:
+        for line in lines:
+            if not self._row_lines:
+                self._first_row = self._lines.row
+            if line.strip(BLANK):
+                self._row_lines.append(line)
+            yield line
+
+    def _check_lines(self) -> None:
+        """Warn if a stray quote may have joined rows, or a stray CR may have split one."""
+        if self._has_stray_return():
+            doubt = "has a carriage return, which ends a row here; if it is text, put it in quotes"
+            self._scan.warn("line ends", doubt, self._lines.row)
+
+        # Between commas, quotes are the standard, and lines of prose often look like rows.
+        if len(self._row_lines) < 2 or self.delimiter == "," or "quoting" in self._scan.how:
+            return
+        outer_lines = (self._row_lines[0], self._row_lines[-1])
+        if all(line.count(self.delimiter) >= len(self.columns) - 1 for line in outer_lines):
+            doubt = (
+                f"a quote makes one sample of all lines up to row {self._lines.row}, though they "
+                "look like rows of their own. If quotes mean nothing in this file, register it "
+                "with quoting=False; quoting=True confirms this reading"
+            )
+            self._scan.warn("joined rows", doubt, self._first_row)
+
+    def _has_stray_return(self) -> bool:
+        # Some programs end each line with CR CR LF, so the file's first line sets the rule.
+        ends_with_cr = self._lines.ends_with_cr or self._head[0].endswith("\r")
+        return not ends_with_cr and self._row_lines[-1].endswith("\r")
+
+    def _check_cells(self, row: list[str], unnamed: list[int], *, is_first: bool) -> None:
+        columns = self.columns
+        if row == columns and (len(row) > 1 or (is_first and self._has_given_columns)):
+            advice = ", or leave columns= out" if self._has_given_columns else ""
+            raise self._lines.error(f"has the names of the columns: remove the row{advice}")
+
+        if any(row[number].strip(BLANK) for number in unnamed if number < len(row)):
+            raise self._lines.error(
+                f"has a value in a column without a name: {columns!s:.100}. "
+                "If that is a title, remove it"
+            )
+
+        if any(row[len(columns) :]) or any(columns[len(row) :]):
+            if self._has_stray_return():
+                advice = "It ends at a carriage return; text with one goes in quotes"
+            elif len(self._row_lines) > 1:
+                advice = f"A quote in row {self._first_row} goes on to here; see quoting=False"
+            else:
+                advice = f"Text with {self.delimiter!r} goes in quotes; delimiter= chooses another"
+            raise self._lines.error(
+                f"has {len(row)} cells, but there are {len(columns)} columns: {columns!s:.100}. "
+                + advice
+            )
+
+    def _read_names(self, rows: Iterator[list[str]]) -> list[str]:
+        """Skip the titles, and return the names of the columns."""
+        for titles, row in enumerate(islice(rows, _MOST_TITLES + 1)):
+            names = [cell.strip(BLANK) for cell in row]
+            is_alone = self._width > 1 and not any(names[1:])
+            is_comment = names[0].startswith("#") and len(names) != self._width
+            if is_alone or is_comment:
+                doubt = (
+                    f"{names[0]!r:.60} is taken for a title, and left out; "
+                    "if it names the only column, give delimiter="
+                )
+                self._scan.warn(f"title {titles}", doubt, self._lines.row)
+                continue
+
+            is_prose = titles > 0 and any(cell.startswith(" ") for cell in row)
+            if is_prose or names[0].startswith('{"'):
+                raise self._lines.error(
+                    f"{row!s:.80} are no names of columns. "
+                    "For one column, or JSON, give delimiter= or another format"
+                )
+            self._check_names(names)
+            return names
+
+        if self._width > 1 or next(rows, None):
+            raise self._lines.error(f"no row up to here names the columns; {_NO_NAMES_ADVICE}")
+        return []
+
+    def _check_names(self, names: list[str]) -> None:
+        """Refuse names that must be a sample, and warn of those that may be one."""
+        named = [name for name in names if name]
+        has_numbers = any(re.fullmatch(r"-?\d+([.,]\d+)?", name) for name in named)
+        is_counted = named == [str(number) for number in range(len(named))]  # pandas does this.
+        if (has_numbers and not is_counted) or len(set(named)) < len(named):
+            raise self._lines.error(
+                f"{names!s:.100} has numbers, or a name twice: is it the names of the columns? "
+                f"Rename them; for a file without names, {_NO_NAMES_ADVICE}"
+            )
+
+        if self._width == 1 and not re.fullmatch(r"[\w.-]+", names[0]):
+            doubt = (
+                f"{names[0]!r:.60} is taken for the name of the only column. "
+                f"If it is a title, remove it; if it is a sample, {_NO_NAMES_ADVICE}"
+            )
+            self._scan.warn("names", doubt, self._lines.row)
+        elif self._width > 1 and self._look_like_sample(names):
+            doubt = (
+                f"{names!s:.100} is taken for the names of the columns, but looks like a sample. "
+                f"If it is one, {_NO_NAMES_ADVICE}"
+            )
+            self._scan.warn("names", doubt, self._lines.row)
+
+    def _look_like_sample(self, names: list[str]) -> bool:
+        """Tell whether a name is a sentence, or comes again in its column, as labels do."""
+        if any(len(name.split()) > 4 or re.search(r"\w{3}[.!?]$|[。！？]", name) for name in names):
+            return True
+        rows = _split_head(self._head, self.delimiter, self.quoting)
+        for number, name in enumerate(names):
+            column = [row[number] for row in rows if number < len(row)]
+            if name and not name.isdigit() and column.count(name) > 1:
+                return True
+        return False

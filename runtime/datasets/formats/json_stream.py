@@ -1,0 +1,206 @@
+"""Walks through JSON of any size, and holds one value at a time.
+
+Python's `json` parses each value, so a sample equals what `json.load` gives. This module only
+steps over the brackets, commas and colons around the values. The streaming libraries that could
+do that do not tell byte offsets.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, make_encoding_error, open_text
+from runtime.datasets.formats.scanning import Scan
+from runtime.errors import DatasetError
+
+_CHUNK_CHARACTERS = 1 << 18
+_LONGEST_TOKEN = 16
+"""This close to the buffer's end, a number, an escape or "-Infinity" may be cut in two."""
+
+_match_blank = re.compile(f"[{BLANK}]*").match
+_parse = json.JSONDecoder().raw_decode
+
+
+class JsonStream:
+    """A position in a JSON file, which begins at the file's start or at a mark, and goes forward."""
+
+    def __init__(self, scan: Scan, start: int | None = None) -> None:
+        self._scan = scan
+        self._file, self._offset = open_text(scan, start)
+        self._encoding: str = scan.how["encoding"]
+        self._has_ended = False
+
+        self._buffer = ""
+        self._position = 0
+        self._measured = 0  # `_offset` is the byte offset of this place in the buffer.
+        self._first_row = 1  # The buffer begins in this row,
+        self._first_column = 1  # and in this column.
+
+        self.has_passed_line_end = False
+        """Set when a line ends between two values or signs. The caller may reset it."""
+
+    def tell(self) -> int:
+        """Return the byte offset of the position."""
+        try:
+            passed = self._buffer[self._measured : self._position].encode(self._encoding)
+        except UnicodeEncodeError as error:
+            row, _ = self._locate(self._measured + error.start)
+            raise make_encoding_error(self._scan, row) from None
+        self._offset += len(passed)
+        self._measured = self._position
+        return self._offset
+
+    def peek(self) -> str:
+        """Skip blanks and return the next character, or "" at the end of the file."""
+        while True:
+            blank = _match_blank(self._buffer, self._position)
+            assert blank is not None
+            if "\n" in blank[0] or "\r" in blank[0]:
+                self.has_passed_line_end = True
+            self._position = blank.end()
+            if self._position < len(self._buffer):
+                return self._buffer[self._position]
+            if self._has_ended:
+                return ""
+            self._read_more()
+
+    def read_value(self) -> Any:
+        """Parse the value that `peek` has stopped at, as a whole."""
+        while True:
+            try:
+                value, end = _parse(self._buffer, self._position)
+            except json.JSONDecodeError as error:
+                if self._has_ended or not self._may_be_incomplete(error.pos):
+                    raise self._make_syntax_error(error) from None
+            except (ValueError, RecursionError) as error:
+                raise self.error(f"has JSON that Python cannot read: {error}") from None
+            else:
+                if self._has_ended or end + _LONGEST_TOKEN < len(self._buffer):
+                    self._position = end
+                    return value
+            self._read_more()
+
+    def read_items(self) -> Iterator[Any]:
+        """Enter the array at the position, and return an iterator over its items."""
+        self._take("[")
+        return (self.read_value() for _ in self._visit_members("]"))
+
+    def read_remaining_values(self) -> Iterator[Any]:
+        """Yield the values up to the end of the array or file, with or without commas between."""
+        while (sign := self.peek()) not in ("]", ""):
+            if sign == ",":
+                self._position += 1
+            else:
+                yield self.read_value()
+
+    def read_keys(self) -> Iterator[str]:
+        """Yield the keys of the object at the position. The caller reads or skips each value."""
+        self._take("{")
+        for _ in self._visit_members("}"):
+            if self.peek() != '"':
+                raise self._make_surprise_error("a key in double quotes")
+            key = self.read_value()
+            self._take(":")
+            yield key
+
+    def skip_value(self) -> None:
+        """Check the value at the position and step over it, without holding all of it."""
+        first = self.peek()
+        if first == "[":
+            for _ in self.read_items():
+                pass
+        elif first == "{":
+            for _ in self.read_keys():
+                self.skip_value()
+        else:
+            self.read_value()
+
+    def error(self, problem: str) -> DatasetError:
+        """Return an error about the row of the position."""
+        row, _ = self._locate(self._position)
+        return self._scan.error(problem, row)
+
+    def _visit_members(self, closing: str) -> Iterator[None]:
+        """Stop before each member of an array or object, and step over its closing bracket."""
+        if self.peek() == closing:
+            self._position += 1
+            return
+        yield
+        while self._take("," + closing) == ",":
+            self.peek()
+            yield
+
+    def _take(self, signs: str) -> str:
+        sign = self.peek()
+        if not sign or sign not in signs:
+            raise self._make_surprise_error(" or ".join(map(repr, signs)))
+        self._position += 1
+        return sign
+
+    def _may_be_incomplete(self, failure: int) -> bool:
+        """Tell whether parsing may have failed at this place only because the buffer ends."""
+        if failure + _LONGEST_TOKEN >= len(self._buffer):
+            return True
+        if self._buffer[failure] != '"':
+            return False
+        # A string without an end is reported at its beginning.
+        try:
+            _parse(self._buffer, failure)
+        except json.JSONDecodeError as error:
+            return error.pos == failure
+        return False
+
+    def _read_more(self) -> None:
+        """Drop what has been passed, and at least double the rest."""
+        held = len(self._buffer) - self._position
+        if held > LONGEST_ROW + _LONGEST_TOKEN:
+            raise self.error(
+                f"has a JSON value of more than {LONGEST_ROW >> 20} MiB. If an array in it holds "
+                "the rows, give its key as field=. Save a DataFrame with orient='records'"
+            )
+
+        self.tell()
+        dropped = self._position
+        if self._buffer.endswith("\r", 0, dropped):
+            dropped -= 1  # CRLF must stay together, to count as one line end.
+        self._first_row, self._first_column = self._locate(dropped)
+        self._buffer = self._buffer[dropped:]
+        self._position -= dropped
+        self._measured = self._position
+
+        room = LONGEST_ROW - held
+        try:
+            more = self._file.read(max(_CHUNK_CHARACTERS, min(held, room)))
+        except UnicodeError:
+            raise make_encoding_error(self._scan, self._first_row) from None
+        self._buffer += more
+        self._has_ended = not more
+
+    def _locate(self, place: int) -> tuple[int, int]:
+        """Return the row and the column of a place in the buffer."""
+        before = self._buffer[:place]
+        line_ends = before.count("\n")
+        if "\r" in before:
+            line_ends += before.count("\r") - before.count("\r\n")
+        if not line_ends:
+            return self._first_row, self._first_column + place
+        last_line_end = max(before.rfind("\n"), before.rfind("\r"))
+        return self._first_row + line_ends, place - last_line_end
+
+    def _make_syntax_error(self, error: json.JSONDecodeError) -> DatasetError:
+        row, column = self._locate(error.pos)
+        beginning = re.split(r"[\r\n]", self._buffer[self._position : self._position + 40])[0]
+        problem = f"{beginning!r} is no JSON ({error.msg}: row {row}, column {column})"
+        if error.pos == len(self._buffer) or self._may_be_incomplete(error.pos):
+            problem += "; is the file cut off?"
+        return self.error(problem)
+
+    def _make_surprise_error(self, expected: str) -> DatasetError:
+        _, column = self._locate(self._position)
+        found = self._buffer[self._position : self._position + 20]
+        if not found:
+            return self.error(f"the file ends where JSON needs {expected}; is it cut off?")
+        return self.error(f"has {found!r} in column {column}, where JSON needs {expected}")

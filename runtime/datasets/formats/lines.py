@@ -1,0 +1,106 @@
+"""Reads text in any encoding and with any line ends, and keeps count of rows and bytes."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import json
+import re
+from collections.abc import Iterator
+
+from runtime.datasets.formats.scanning import Scan
+from runtime.errors import DatasetError
+
+LONGEST_ROW = 64 << 20
+
+BLANK = " \t\r\n\ufeff\x1a\xa0"
+"""A row of only these is empty: besides spaces, the byte order mark and the end mark of DOS."""
+
+_MARKED_ENCODINGS = ("utf-8", "utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
+"""The byte order mark of utf-32-le begins like that of utf-16-le, so it is tried first."""
+
+_HEAD_BYTES = 1 << 16
+
+
+class _BorrowedText(io.TextIOWrapper):
+    def close(self) -> None:
+        """Leave the file open."""
+
+
+def open_text(scan: Scan, start: int | None) -> tuple[io.TextIOWrapper, int]:
+    """Return the text from a mark on, or else all text, and the offset at which it begins.
+
+    Wrong bytes become surrogates, so they fail when their row is encoded again to measure it.
+    """
+    if start is None:
+        scan.how["encoding"], start = _detect_encoding(scan)
+    scan.file.seek(start)
+    return _BorrowedText(scan.file, scan.how["encoding"], "surrogateescape", newline=""), start
+
+
+def _detect_encoding(scan: Scan) -> tuple[str, int]:
+    """Return the file's encoding, and the length of its byte order mark."""
+    head = scan.read_head(4)
+    for encoding in _MARKED_ENCODINGS:
+        byte_order_mark = "\ufeff".encode(encoding)
+        if head.startswith(byte_order_mark):
+            return encoding, len(byte_order_mark)
+
+    given = codecs.lookup(scan.how.get("encoding") or "utf-8").name
+    if given.startswith("utf"):
+        return json.detect_encoding(head), 0
+    return given, 0
+
+
+def _detect_cr_ends(scan: Scan) -> bool:
+    """Tell whether most lines at the file's beginning end with a CR alone."""
+    encoding, _ = _detect_encoding(scan)
+    head = scan.read_head(_HEAD_BYTES).decode(encoding, "replace")
+    lone_returns = len(re.findall(r"\r(?![\r\n])", head))
+    return lone_returns > head.count("\n")
+
+
+def make_encoding_error(scan: Scan, row: int) -> DatasetError:
+    """Return the error for a row that is not in the file's encoding."""
+    if scan.how["encoding"].startswith(("utf-16", "utf-32")):
+        advice = "if it is text at all, save it as UTF-8"
+    else:
+        advice = "save it as UTF-8, or register it with encoding=, such as 'cp1252'"
+    return scan.error(f"is not {scan.how['encoding']}; {advice}", row)
+
+
+class Lines:
+    """The lines of a file with their ends, split at LF, CRLF and CR.
+
+    `row` is the number of the line that was given last, and `end` the offset after it. In a file
+    whose lines end with LF, the parts around a stray CR have the same `row`, as in an editor.
+    """
+
+    def __init__(self, scan: Scan, start: int | None = None) -> None:
+        if start is None:
+            scan.how["ends_with_cr"] = scan.how.get("split_at_cr", _detect_cr_ends(scan))
+        self.ends_with_cr: bool = scan.how["ends_with_cr"]
+        self._scan = scan
+        self._text, self.end = open_text(scan, start)
+        self.row = 0
+
+    def __iter__(self) -> Iterator[str]:
+        encoding = self._scan.how["encoding"]
+        next_row = self.row + 1
+        try:
+            while line := self._text.readline(LONGEST_ROW):
+                self.row = next_row
+                self.end += len(line.encode(encoding))
+                if "\0" in line:
+                    raise self.error("has zero bytes; is this text?")
+                if len(line) == LONGEST_ROW:
+                    raise self.error(f"has more than {LONGEST_ROW >> 20} MiB; is this text?")
+                if self.ends_with_cr or line[-1] == "\n":
+                    next_row += 1
+                yield line
+        except UnicodeError:
+            raise make_encoding_error(self._scan, next_row) from None
+
+    def error(self, problem: str) -> DatasetError:
+        """Return an error about the line that was given last."""
+        return self._scan.error(problem, self.row)

@@ -1,0 +1,94 @@
+"""Reads parquet files with pyarrow, in small batches, and checks the checksums of their pages."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from functools import cache
+from io import BytesIO
+from itertools import accumulate, islice
+from typing import IO, Any
+
+from runtime.datasets.formats import tables
+from runtime.datasets.formats.scanning import How, Scan, import_package
+
+log = logging.getLogger(__name__)
+
+_READ_BYTES = 1 << 20
+_MOST_BATCH_ROWS = 1024
+"""The sizes in the footer are those after dictionary encoding, so rows may be far larger."""
+
+
+def scan(current: Scan) -> Iterator[int]:
+    """Convert the file to a copy, and yield the marks of its rows."""
+    parquet_file = _open(current)
+    groups = range(parquet_file.num_row_groups)
+    batches = (batch for group in groups for batch in _read_group(current, parquet_file, group))
+    yield from tables.write_copy(current, tables.read_rows(current, batches))
+
+
+def count_rows(file: IO[bytes], path: str, how: How) -> int:
+    """Return the number of rows, and note the columns and the `ends` of the row groups.
+
+    This reads only the footer.
+    """
+    current = Scan(file, path, how, BytesIO)
+    current.refuse_other_content()
+    counts = _count_by_group(_open(current))
+    how["ends"] = list(accumulate(counts))
+    return sum(counts)
+
+
+def read_rows(file: IO[bytes], path: str, how: How, start: int, end: int) -> Iterator[Any]:
+    """Yield a range of rows without a copy. Their row groups are read from the beginning."""
+    current = Scan(file, path, how | {"warnings": []}, BytesIO)
+    parquet_file = _open(current)
+    group_start = 0
+    for group, count in enumerate(_count_by_group(parquet_file)):
+        if group_start < end and start < group_start + count:
+            batches = _read_group(current, parquet_file, group, skip=max(0, start - group_start))
+            first = max(start, group_start)
+            yield from islice(tables.read_rows(current, batches, first + 1), end - first)
+        group_start += count
+    for warning in current.how["warnings"]:
+        _warn_once(warning)
+
+
+@cache
+def _warn_once(warning: str) -> None:
+    log.warning("%s", warning)
+
+
+def _open(current: Scan) -> Any:
+    parquet = import_package("pyarrow.parquet")
+    with tables.reporting_damage(current, "it as parquet"):
+        parquet_file = parquet.ParquetFile(
+            current.file, buffer_size=_READ_BYTES, pre_buffer=False, page_checksum_verification=True
+        )
+        tables.choose_columns(current, parquet_file.schema_arrow.names)
+    return parquet_file
+
+
+def _count_by_group(parquet_file: Any) -> list[int]:
+    """Return the rows of each row group. Some writers leave the footer's own total at 0."""
+    groups = range(parquet_file.num_row_groups)
+    return [parquet_file.metadata.row_group(group).num_rows for group in groups]
+
+
+def _read_group(current: Scan, parquet_file: Any, group: int, skip: int = 0) -> Iterator[Any]:
+    """Yield the record batches of a row group, without its first `skip` rows."""
+    facts = parquet_file.metadata.row_group(group)
+    fitting_rows = tables.BATCH_BYTES * facts.num_rows // max(1, facts.total_byte_size)
+    batches = parquet_file.iter_batches(
+        batch_size=min(max(1, fitting_rows), _MOST_BATCH_ROWS),
+        row_groups=[group],
+        columns=current.how["columns"],
+        use_threads=False,
+    )
+    count = 0
+    for batch in batches:
+        if count + len(batch) > skip:
+            yield batch.slice(max(0, skip - count))
+        count += len(batch)
+    if count != facts.num_rows:
+        raise ValueError(f"row group {group} has {count} rows, but should have {facts.num_rows}")

@@ -1,0 +1,92 @@
+"""Holds what the scans of all formats share: the open file, its copy, errors and warnings."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from importlib import import_module
+from typing import IO, Any
+
+from runtime.errors import ConfigError, DatasetError
+
+How = dict[str, Any]
+"""How one file is read: the options of `register`, and the notes of its scan. It fits in JSON."""
+
+Decoder = Callable[[bytes], Any]
+
+_OTHER_CONTENT = {
+    b"version https://git-lfs": "is only a pointer: run `git lfs pull`",
+    b"PK\x03\x04": "is a zip archive or a workbook: unpack it, or save it as csv",
+}
+
+
+class Scan:
+    """One pass over one file."""
+
+    def __init__(
+        self, file: IO[bytes], path: str, how: How, create_copy: Callable[[], IO[bytes]]
+    ) -> None:
+        self.file = file
+        self.path = path
+        self.how = how
+        self._create_copy = create_copy
+        self._copy: IO[bytes] | None = None
+        self._warned: set[str] = set()
+
+    def read_head(self, size: int = 32) -> bytes:
+        """Return the file's first bytes, and go back to its beginning."""
+        self.file.seek(0)
+        head = self.file.read(size)
+        self.file.seek(0)
+        return head
+
+    def refuse_other_content(self) -> None:
+        """Refuse what people often have in the place of a data file."""
+        head = self.read_head()
+        for beginning, problem in _OTHER_CONTENT.items():
+            if head.startswith(beginning):
+                raise DatasetError(f"{self.path} {problem}", self.path)
+
+    def has_ending(self, ending: str) -> bool:
+        """Tell whether the name has this ending, such as ".tsv", also before that of a codec."""
+        name, last = os.path.splitext(self.path.lower())
+        is_unpacked = self.file is self._copy
+        return last == ending or (is_unpacked and name.endswith(ending))
+
+    def write_copy(self, records: Iterable[bytes]) -> Iterator[int]:
+        """Append records to the copy, and yield their marks."""
+        copy = self.open_copy()
+        mark = copy.seek(0, os.SEEK_END)
+        yield mark
+        for record in records:
+            copy.write(record)
+            mark += len(record)
+            yield mark
+
+    def open_copy(self) -> IO[bytes]:
+        """Return the copy, which is created at the first call."""
+        if self._copy is None:
+            self._copy = self._create_copy()
+        return self._copy
+
+    def error(self, problem: str, row: int | None = None) -> DatasetError:
+        """Return an error that names the file and the row."""
+        place = self.path if row is None else f"{self.path}, row {row}"
+        return DatasetError(f"{place}: {problem}", self.path, row)
+
+    def warn(self, kind: str, doubt: str, row: int | None = None) -> None:
+        """Note a warning, unless the file has one of this kind already."""
+        if kind not in self._warned:
+            self._warned.add(kind)
+            self.how.setdefault("warnings", []).append(str(self.error(doubt, row)))
+
+
+def import_package(name: str, extra: str = "data") -> Any:
+    """Import an optional package, or say how to install it."""
+    try:
+        return import_module(name)
+    except ImportError:
+        package = name.partition(".")[0]
+        raise ConfigError(
+            f"this file needs {package}: pip install 'peer-runtime[{extra}]'"
+        ) from None

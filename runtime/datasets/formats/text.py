@@ -1,0 +1,69 @@
+"""Reads plain text: each line that is not empty is a sample."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from itertools import islice
+
+from runtime.datasets.formats.lines import BLANK, Lines
+from runtime.datasets.formats.scanning import Decoder, How, Scan
+
+
+def scan(current: Scan) -> Iterator[int]:
+    """Yield the marks of the lines."""
+    return _mark_lines(current, Lines(current))
+
+
+def rescan(current: Scan, start: int) -> Iterator[int]:
+    """Yield the marks after the mark `start`."""
+    return islice(_mark_lines(current, Lines(current, start)), 1, None)
+
+
+def _mark_lines(current: Scan, lines: Lines) -> Iterator[int]:
+    is_guessed = "split_at_cr" not in current.how
+
+    # A mark is held back until the next row begins, since a row may go on after a stray CR.
+    mark = lines.end
+    marked_row = 0
+    for line in lines:
+        if not line.strip(BLANK):
+            continue
+        if lines.row != marked_row:
+            yield mark
+        elif is_guessed:
+            doubt = (
+                "has a carriage return within the line, which stays in the sample. "
+                "split_at_cr=True ends a line there, and split_at_cr=False confirms this reading"
+            )
+            current.warn("line ends", doubt, lines.row)
+        if is_guessed and lines.ends_with_cr and line[-1] == "\n":
+            doubt = (
+                "ends with a line feed, but most lines end with a carriage return, and both end a "
+                "sample. With split_at_cr=False only line feeds do"
+            )
+            current.warn("line ends", doubt, lines.row)
+        mark = lines.end
+        marked_row = lines.row
+    yield mark
+
+
+def make_decoder(how: How) -> Decoder:
+    """Return the decoder of a line, which drops its end and the empty lines before it."""
+    encoding = how["encoding"]
+
+    def decode(data: bytes) -> str:
+        line = data.decode(encoding).strip("\r\n")
+        if "\n" in line or "\r" in line:
+            line = _drop_empty_lines(line)
+        if "\n" in line:
+            raise ValueError("one line has become several")
+        return line
+
+    return decode
+
+
+def _drop_empty_lines(text: str) -> str:
+    blank_length = len(text) - len(text.lstrip(BLANK))
+    indent = re.split(r"[\r\n]", text[:blank_length])[-1]
+    return indent + text[blank_length:]

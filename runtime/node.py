@@ -29,11 +29,14 @@ logger = logging.getLogger(__name__)
 
 _CLOSE_S = 2.0
 _LEAVE_S = 1.0
+_ONE_HOST_PATIENCE_S = 3.0
 _CLOSED = "the node of this process has been closed: nobody can be reached any more"
 
 
 class Identity(NamedTuple):
-    """Who a node is in its job. `control`: where the control plane listens; `actors`: all, as of the news `version`."""
+    """Who a node is in its job. `control`: where the control plane listens; `actors`: all, as of the news `version`.
+
+    `lost` are the processes that had been declared lost by then."""
 
     me: ActorInfo
     incarnation: int
@@ -41,6 +44,7 @@ class Identity(NamedTuple):
     actors: Sequence[ActorInfo]
     version: int = 0
     home: tuple[str, str, float] | None = None
+    lost: Sequence[str] = ()
 
 
 class Node(Service):
@@ -62,16 +66,21 @@ class Node(Service):
         me = identity.me
         super().__init__(f"node {me.name}", close_timeout=_CLOSE_S)
         self._transport = transport
+        patience_s = identity.home[2] if identity.home else _ONE_HOST_PATIENCE_S
         self.endpoint = Endpoint(
             transport, role=me.role, rank=me.rank, runner=runner, prepare=prepare
         )
+        # A master that is elected meanwhile counts the heartbeat timeout anew.
+        self.endpoint.verdict_s = 3 * patience_s
+        for peer in identity.lost:
+            self.endpoint.fence(peer)
         self.control = ControlClient(
             self.endpoint,
             identity.control,
             me=me,
             version=identity.version,
             actors=identity.actors,
-            patience=identity.home[2] if identity.home else 3.0,
+            patience=patience_s,
         )
         self._home = identity.home
         self.endpoint.directory = self.control
@@ -96,7 +105,7 @@ class Node(Service):
         agent_host = spec.agent_host or spec.info.host
         control = PeerAddress(spec.agent_peer, spec.agent_address, "@agent", 0, agent_host)
         identity = Identity(
-            spec.info, spec.incarnation, control, spec.actors, spec.version, spec.home
+            spec.info, spec.incarnation, control, spec.actors, spec.version, spec.home, spec.lost
         )
         local = spec.transport == "auto"
         pool = Pool.of(spec.arena) if local else None

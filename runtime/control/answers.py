@@ -61,14 +61,17 @@ def wanted(job: Roster, message: Message) -> Any:
 
 
 def layout(job: Roster, message: Message) -> dict[str, Any]:
-    """By role, the host of each rank; None for a role that has not changed `since` that version."""
+    """By role, the host of each rank; None for a role that has not changed `since` that version.
+
+    `lost` are the processes that were declared lost since then."""
     since = whole(message, "since", -1)
     roles = {
         name: [actor.host for actor in role.actors] if role.version > since else None
         for name, role in job.roles.items()
         if role.actors
     }
-    return {"version": job.version, "roles": roles}
+    lost = [peer for peer, version in job.lost.items() if version > since]
+    return {"version": job.version, "roles": roles, "lost": lost}
 
 
 def news(job: Roster, message: Message) -> Any:

@@ -1,7 +1,7 @@
 """What a process knows of its job, and its way to the control plane.
 
 `ControlClient` joins its process to the job, hears of ended processes and of changed roles by one long poll,
-tells the endpoint who is dead, and is the `Directory` that calls by name go through. The functions that
+tells the endpoint who is dead or lost, and is the `Directory` that calls by name go through. The functions that
 users call (`barrier`, `kv`, …) stand in `control.public`.
 """
 
@@ -244,6 +244,9 @@ class ControlClient(Service):
             else ranks_of(role, hosts, old[role][0].spec if role in old else None)
             for role, hosts in news["roles"].items()
         }
+        for peer in news["lost"]:
+            if peer != self._peer:
+                self._endpoint.fence(peer)
         for peer, cause in news["ended"].items():
             self._causes[peer] = cause
             name = peer.rpartition(".")[0]

@@ -33,7 +33,7 @@ from runtime.errors import MisuseError, listed
 from runtime.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
 
 _FENCED_KEPT = 4096
-"""Lost processes that are remembered; the oldest are forgotten first."""
+"""So many processes that have exited are remembered; the oldest are forgotten first."""
 _LISTENERS = ("barrier", "commits")
 """The machines that are told of each "member" event."""
 
@@ -91,6 +91,8 @@ class Plane:
         self._listeners = [name for name in _LISTENERS if name in machines]
         self._clients: dict[str, _Client] = {}
         self._fenced: dict[str, str] = {}
+        self._may_still_run: set[str] = set()
+        """The agents and workers of lost hosts. They stay fenced for ever."""
         self._stamp = 0.0
         self.agents: dict[str, dict[str, Any]] = {}
         """Those that are not lost, each with the event "agent" that told of it."""
@@ -161,6 +163,7 @@ class Plane:
             "is_over": self.is_over,
             "clients": clients,
             "fenced": dict(self._fenced),
+            "may_still_run": sorted(self._may_still_run),
             "machines": {name: machine.dump() for name, machine in self._machines.items()},
         }
 
@@ -168,6 +171,7 @@ class Plane:
         self._stamp = state["stamp"]
         self.agents, self.is_over = dict(state["agents"]), state["is_over"]
         self._fenced = dict(state["fenced"])
+        self._may_still_run = set(state["may_still_run"])
         self._clients = {}
         for name, (newest, still_open, waiting, answers) in state["clients"].items():
             kept = {number: list(answer) for number, answer in answers.items()}
@@ -259,10 +263,12 @@ class Plane:
         if peer in self._fenced:
             return []
         self._fenced[peer] = cause
-        if len(self._fenced) > _FENCED_KEPT:
-            del self._fenced[next(iter(self._fenced))]
+        if self.agents.pop(peer, None) is not None:
+            self._may_still_run.add(peer)
+        if len(self._fenced) > _FENCED_KEPT + len(self._may_still_run):
+            oldest = next(other for other in self._fenced if other not in self._may_still_run)
+            del self._fenced[oldest]
         self._clients.pop(peer, None)
-        self.agents.pop(peer, None)
         effects: list[Effect] = []
         for machine in self._machines.values():
             effects += self._sift(machine.lost(peer, cause, now), now)
@@ -301,6 +307,8 @@ class Plane:
         self.is_over |= event.get("kind") == "ended"
         if event.get("kind") == "agent":
             self.agents[event["peer"]] = dict(event)
+        if event.get("kind") == "may still run":
+            self._may_still_run.add(event["peer"])
         if event.get("kind") == "lost":
             return self._apply_lost(str(event["peer"]), str(event["cause"]), now)
         effects: list[Effect] = []

@@ -74,6 +74,7 @@ def lose(job: Roster, number: int, cause: str) -> None:
     for actor in job.actors():
         if actor.node == number:
             if actor.want or actor.live:
+                job.declare_lost(actor)
                 ended(
                     job,
                     actor,

@@ -227,6 +227,8 @@ class Roster:
     """Counts the news that every process hears: ends of processes, and changes of where a role's actors are."""
     ended: dict[str, list[Any]] = field(default_factory=dict)
     """By process: [version, cause], oldest first."""
+    lost: dict[str, int] = field(default_factory=dict)
+    """The processes of lost hosts, which may still run, each with the version of that news."""
     removed: dict[str, str] = field(default_factory=dict)
     """By name, why an actor is no part of the job any more."""
     additions: int = 0
@@ -363,6 +365,11 @@ class Roster:
             self.ended[actor.peer] = [self.announce(), cause]
             self.out.append(Emit({"kind": "lost", "peer": actor.peer, "cause": cause}))
 
+    def declare_lost(self, actor: Actor) -> None:
+        """Have every process refuse the calls of this actor's process, which may still run."""
+        self.lost[actor.peer] = self.announce()
+        self.out.append(Emit({"kind": "may still run", "peer": actor.peer}))
+
     def drop_claims(self, peer: str) -> None:
         """Forget the waiting requests and the reservations of a process that has ended."""
         self.requests = [request for request in self.requests if request.call.client != peer]
@@ -385,7 +392,7 @@ class Roster:
                 0, Emit({"kind": "hosts", "nodes": list(map(asdict, self.nodes)), "placed": placed})
             )
         kept = _KEPT + sum(len(role.actors) for role in self.roles.values())
-        for table in (self.ended, self.removed):
+        for table in (self.ended, self.lost, self.removed):
             while len(table) > kept:
                 del table[next(iter(table))]
         out, self.out, self._touched, self._hosts_changed = self.out, [], {}, False

@@ -4,7 +4,7 @@ Items of a `get` are handed to the caller when the owner has been told that they
 where it goes by a unix socket, else when it is answered. If the caller gave up in that very moment, they are sent back.
 
 When the owner dies, what it had not answered goes to the next one. When only the connection breaks, a put fails: whether its items
-went in is not known.
+went in is not known. So a put whose connection breaks waits until it is known which of the two it is.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FIND_S = 2.0
 """How long a request that must not wait for anything else may take to find the owner."""
 _LOOK_AGAIN_S = 0.05
 _FLUSH_S = 0.001
-_RAW = CallOptions(raw=True)
+_PUT = CallOptions(raw=True, awaits_verdict=True)
 _TOLD = CallOptions(raw=True, within="a queue")  # it is never held back
 
 Lookup = Callable[[], Awaitable[PeerAddress]]
@@ -133,7 +133,7 @@ class Client:
             caller, owner = self.endpoint.caller, self._owner
             assert owner is not None
             # Only puts wait for room: it is gets that make some.
-            options = _RAW if operation == "put" else _TOLD
+            options = _PUT if operation == "put" else _TOLD
             request.call = caller.call(owner, self._method, parcel, request.told, options)
         except RuntimeFault as error:
             request.future.settle(error=error)

@@ -124,7 +124,7 @@ class Adopted(aio.Service):
                 self._control,
                 who[info.name],
                 self._everyone,
-                wanted["layout"]["version"],
+                wanted["layout"],
             )
             spec = replace(spec, arena=self._arena.spec(place) if self._arena else None)
             self._watch(_Rank(spec, pid, _open(pid), place))

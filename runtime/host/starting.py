@@ -114,7 +114,7 @@ class Starting:
         address, port = wanted["master"] or (None, None)
         prepared: list[Prepared] = []
         for name, worker in workers.items():
-            spec = basic_spec(assignment, self._control, worker, actors, layout["version"])
+            spec = basic_spec(assignment, self._control, worker, actors, layout)
             info, colour = spec.info, list(layout["roles"]).index(role.name)
             capture = self._outputs.capture(
                 Source(info.role, info.rank, info.local_rank, info.host, spec.incarnation, colour)
@@ -188,10 +188,10 @@ def basic_spec(
     control: Control,
     who: Mapping[str, Any],
     actors: Sequence[ActorInfo],
-    version: int,
+    layout: Mapping[str, Any],
 ) -> WorkerSpec:
     """What a process is told however it is started. `who`: its name, peer and incarnation; `actors`: those of the job
-    as of the news `version`."""
+    as of `layout`, which is an answer of the control plane."""
     job = assignment.job
     info = next(info for info in actors if info.name == who["name"])
     info = replace(info, restart_count=who["incarnation"])
@@ -202,7 +202,8 @@ def basic_spec(
         entry=job.roles[info.role].entry if info.role in job.roles else Entry("script", "-"),
         env={},
         actors=tuple(actors),
-        version=version,
+        version=layout["version"],
+        lost=tuple(layout["lost"]),
         peer=who["peer"],
         address=f"ipc://{assignment.job_dir}/{info.rank}.{secrets.token_hex(4)}",
         agent_peer=control.address.peer,

@@ -112,7 +112,7 @@ class Views(aio.Service):
     async def _attach(self, host: str, owner: bool) -> WorkerSpec:
         who = await self._ask("actors", {"op": "attach", "host": host, "owner": owner})
         actors = placed_actors(self._assignment.job, who["layout"]["roles"])
-        spec = basic_spec(self._assignment, self._control, who, actors, who["layout"]["version"])
+        spec = basic_spec(self._assignment, self._control, who, actors, who["layout"])
         arena = self._supervisor.arena
         return replace(spec, arena=arena.take() if arena else None)
 

@@ -3,7 +3,8 @@
 A call is settled by its answer, its deadline, its caller's cancel, or the end of its connection; whatever comes after that finds
 nobody waiting. When a connection ends, the directory is asked what became of the process, so that the error says "SIGKILL"
 and not only "connection lost". No call is sent twice to one process: what had not been sent goes by the next connection, and
-`idempotent` calls to the callee's next start, where it has died.
+`idempotent` calls to the callee's next start, where it has died. These wait for the master's verdict
+on a process that cannot be reached.
 
 How calls wait for room, and for a broadcast before them, stands in `routes`.
 """
@@ -24,20 +25,21 @@ from runtime.errors import (
     Full,
     MisuseError,
     PeerLostError,
+    RuntimeFault,
     Timeout,
     WireError,
 )
 from runtime.peer import pending
 from runtime.peer.decoding import Decoder
 from runtime.peer.directory import PeerAddress
-from runtime.peer.finding import Finder
+from runtime.peer.finding import FATE_S, PING, Finder
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import is_internal
 from runtime.peer.outgoing import DEFAULT, CallOptions, Outgoing, Waiter, size_of
 from runtime.peer.routes import Connect, Route, Routes, Spawn, Target
 from runtime.peer.running import current_handler
 from runtime.peer.timers import Timers
-from runtime.transport.base import Link
+from runtime.transport.base import Lane, Link
 from runtime.wire import codec, messages
 from runtime.wire.codec import Encoded
 
@@ -95,9 +97,12 @@ class Caller:
         self.decoder = decoder
         self._decoding: dict[Outgoing, None] = {}
         """The calls whose answers are with the decoder."""
+        self._in_doubt: set[Outgoing] = set()
+        """The calls that wait for the verdict on their callee."""
         self._mailbox = mailbox
         self._loop = mailbox.loop
         self._finder = finder
+        self._fence = finder.fence
         self._spawn = spawn
         self._timers = Timers[Outgoing](mailbox.loop, self._due)
         self.routes = Routes(
@@ -151,7 +156,7 @@ class Caller:
         """Find the way, or say that there is none to a process that is dead."""
         address = route.address
         if address is not None and route.fixed and self.died(address.peer):
-            fail = self._bury(address.peer, [route], (), "")
+            fail = self._bury(address.peer, [route], [], "")
             route.task = self._spawn(fail, f"calls of {address.peer}")
         else:
             self.routes.reach(route)
@@ -219,6 +224,11 @@ class Caller:
             return (
                 "its answer, or an earlier one, is being unpickled here, which may import modules"
             )
+        if call in self._in_doubt:
+            return (
+                f"the connection to {call.target} has ended, and it is not known yet whether "
+                "that process lives"
+            )
         if call.link is None:
             return f"{call.route.why(call)}; the call was not sent"
         for_s = self._loop.time() - call.started
@@ -252,15 +262,28 @@ class Caller:
         deadline, parcel = call.deadline, call.parcel
         assert parcel is not None
         left = None if deadline is None else max(0.0, deadline - self._loop.time())
+        if call.route.losses_told != self._fence.count:
+            self._tell_losses(call.route, link)
+        options = call.options
         try:
             if call.staging is not None:
                 parcel = pending.complete(parcel)  # blocks only for casts that `close` sends
-            message = messages.Call(call.id, call.method, left, call.options.how, *parcel)
+            message = messages.Call(
+                call.id, call.method, left, options.how, options.origin, *parcel
+            )
             link.send(messages.encode(message))
         except MisuseError as error:  # larger than any peer would accept, or the GPU has failed
             self._loop.call_soon(self._fail, call, error)
         else:
             call.link = link
+
+    def _tell_losses(self, route: Route, link: Link) -> None:
+        """Name the lost processes that the callee may not have heard of yet."""
+        # Agents need not be told: the control plane has a fence of its own.
+        if link.lane is not Lane.CONTROL:
+            for peer in self._fence.list_since(route.losses_told):
+                link.send(messages.encode(messages.Lost(peer)))
+        route.losses_told = self._fence.count
 
     # -- answers --------------------------------------------------------------------------------
 
@@ -341,19 +364,63 @@ class Caller:
             self.link_lost(link, cause)
 
     async def _bury(
-        self, peer: str, routes: Iterable[Route], calls: Iterable[Outgoing], reason: str
+        self, peer: str, routes: list[Route], calls: list[Outgoing], reason: str
     ) -> None:
-        """The connection of `calls` has ended: say why, and make again what may be, and what had not been sent."""
+        """Settle the `calls` whose connection has ended, and let their `routes` go on."""
         cause = await self._finder.fate(peer)
-        again = {c for c in calls if cause and c.retry and c.waiter and not c.route.fixed}
-        for call in again:
-            del self._calls[call.id]
-            call.id, call.link, call.retry = next(self._ids), None, call.retry - 1
-            self._calls[call.id] = call
-        lost = [call for call in calls if call not in again]
+        in_doubt = [call for call in calls if cause is None and _depends_on_verdict(call)]
+        if not in_doubt:
+            self._resume(peer, routes, calls, cause, reason)
+            return
+
+        # A route that may have to send calls again stays closed, or later calls would overtake them.
+        self._in_doubt.update(in_doubt)
+        held = {call.route for call in in_doubt if not call.route.fixed}
+        free = [route for route in routes if route not in held]
+        others = [call for call in calls if call not in self._in_doubt]
+        address = in_doubt[0].route.address
+        self._resume(peer, free, others, None, reason)
+
+        cause = await self._finder.wait_for_verdict(
+            peer,
+            ping=partial(self._ping, address),
+            is_wanted=lambda: any(call.waiter is not None for call in in_doubt),
+        )
+        self._in_doubt.difference_update(in_doubt)
+        self._resume(peer, held, in_doubt, cause, reason)
+
+    async def _ping(self, address: PeerAddress) -> bool:
+        """Tell whether a process answers on a new connection."""
+        try:
+            await self.future(address, PING, codec.encode_arguments((), None), CallOptions(FATE_S))
+        except RuntimeFault:
+            return False
+        return True
+
+    def _resume(
+        self,
+        peer: str,
+        routes: Iterable[Route],
+        calls: list[Outgoing],
+        cause: str | None,
+        reason: str,
+    ) -> None:
+        """Fail the `calls` or send them again, and then what waits on the `routes`.
+
+        `cause` is that of the callee's death. It is None if only the connection is known to be lost.
+        """
+        again = []
+        lost = []
+        for call in calls:
+            if cause is not None and _may_retry(call):
+                self._renew(call)
+                again.append(call)
+            else:
+                lost.append(call)
+
         for route in routes:
             route.task = None
-            route.put_back(call for call in calls if call in again and call.route is route)
+            route.put_back(call for call in again if call.route is route)
             if route.fixed and cause is not None:
                 lost += route.withdraw_all()
             if route.waiting:
@@ -362,6 +429,14 @@ class Caller:
                 self.routes.forget(route)
         for call in lost:
             self._fail(call, _lost(call, peer, cause, reason))
+
+    def _renew(self, call: Outgoing) -> None:
+        """Spend one retry of `call`, which then counts as not sent."""
+        del self._calls[call.id]
+        call.id = next(self._ids)
+        call.link = None
+        call.retry -= 1
+        self._calls[call.id] = call
 
     def _fail(self, call: Outgoing, error: Exception) -> None:
         waiter = call.waiter
@@ -405,6 +480,15 @@ class Caller:
             self._deliver(call, (Closed(f"{call!r}: this process closed its endpoint"), None))
         for link in links:
             link.close()
+
+
+def _may_retry(call: Outgoing) -> bool:
+    """Tell whether `call` goes to the next process if its callee has died."""
+    return call.retry > 0 and call.waiter is not None and not call.route.fixed
+
+
+def _depends_on_verdict(call: Outgoing) -> bool:
+    return _may_retry(call) or (call.options.awaits_verdict and call.waiter is not None)
 
 
 def _decode_answer(

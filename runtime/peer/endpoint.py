@@ -4,8 +4,9 @@ An `Endpoint` owns a transport and is its receiver: every record is decoded once
 (answers to ours) or `serving` (calls of others). A record that is not our protocol ends the link
 that it came by, is counted, and touches nothing else.
 
-Names are looked up in a `Directory`; the control plane tells `lose` who is dead. Everything here belongs to
-the loop's thread; `future`, `group` and `proxy` are the doors for other threads.
+Names are looked up in a `Directory`; the control plane tells `lose` who is dead, and `fence` who
+was declared lost. Everything here belongs to the loop's thread;
+`future`, `group` and `proxy` are the doors for other threads.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ from runtime.peer.calls import Caller
 from runtime.peer.decoding import Decoder
 from runtime.peer.directory import Directory, PeerAddress
 from runtime.peer.execution import Venues
+from runtime.peer.fence import Fence
+from runtime.peer.finding import PING as PING
 from runtime.peer.finding import Finder
 from runtime.peer.loopback import Loopback
 from runtime.peer.mailbox import Mailbox
-from runtime.peer.method import RESERVED, Exports, method_of, rpc_methods
+from runtime.peer.method import Exports, method_of, rpc_methods
 from runtime.peer.outgoing import DEFAULT, CallOptions, size_of
 from runtime.peer.pending import Stager
 from runtime.peer.relay import RELAY, Relay
@@ -41,8 +44,6 @@ from runtime.wire import codec, messages
 from runtime.wire.frames import LIMITS
 
 logger = logging.getLogger(__name__)
-
-PING = RESERVED + "ping"
 
 
 class EndpointStatistics(NamedTuple):
@@ -100,6 +101,10 @@ class Endpoint(Service):
         self._own_runner = None if runner else ThreadRunner("rpc-handlers")
         self._plain_runner: PlainRunner = runner or self._own_runner  # type: ignore[assignment]
         self._prepare = prepare
+        self.verdict_s = 0.0
+        """Set it before `start` to how long the job may take to declare a silent host lost. Calls
+        with `retry` whose connection breaks wait so long for that."""
+        self._fence = Fence()
         self.has_user_loop = False
         """Set it before `start` to keep the user's code off this endpoint's loop. Async handlers
         then run on the user loop, and answers are unpickled on threads."""
@@ -134,13 +139,15 @@ class Endpoint(Service):
         self._caller = Caller(
             self._connect,
             self._mailbox,
-            Finder(self.directory, self.lose),
+            Finder(self.directory, self.lose, self._fence, self.verdict_s),
             self.spawn,
             control_only=self.peer.startswith("@"),
             decoder=Decoder(self._mailbox) if self.has_user_loop else None,
         )
         venues = Venues(self._plain_runner, self._prepare, self.has_user_loop)
-        self._serving = Serving(self._exports, self._mailbox, self._caller, venues, self.stage)
+        self._serving = Serving(
+            self._exports, self._mailbox, self._caller, venues, self.stage, self._fence
+        )
         self._exports.add(RELAY, Relay(self._caller, self.stage).relay, raw=True)
         self._to_self = Loopback(self.peer, loop, self.received)
         await self._transport.start(self)
@@ -231,6 +238,12 @@ class Endpoint(Service):
         for mourner in self._mourners:
             mourner(peer, cause)
 
+    def fence(self, peer: str) -> None:
+        """Refuse all calls of a process that was declared lost, also those that wait here already."""
+        is_news = self._fence.add(peer)
+        if is_news and self._mailbox is not None:
+            self._serving.drop_calls_of_lost()
+
     def on_lost(self, mourner: Callable[[str, str], None]) -> None:
         """Call `mourner(peer, cause)` on the loop for each process that `lose` is told of. From any thread."""
         self._mourners.append(mourner)
@@ -268,6 +281,8 @@ class Endpoint(Service):
             self._serving.call(link, message)
         elif isinstance(message, messages.Cancel):
             self._serving.cancel(link, message)
+        elif isinstance(message, messages.Lost):
+            self.fence(message.peer)
         else:
             self._caller.received(link, message)
 

@@ -8,24 +8,40 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from runtime.peer.directory import Directory, PeerAddress
+from runtime.peer.fence import Fence
+from runtime.peer.method import RESERVED
 
 logger = logging.getLogger(__name__)
 
 FATE_S = 2.0
 """How long a broken link's calls wait for the cause of the process's death."""
 
+PING = RESERVED + "ping"
+"""The method that every process answers at once."""
+
 _LOOK_AGAIN_S = 0.05
 _KEPT = 4096
 
 
 class Finder:
-    """Finds living processes. `lost(peer, cause)` is told of a death that was found out here."""
+    """Finds living processes. `lost(peer, cause)` is told of a death that was found out here.
 
-    def __init__(self, directory: Directory | None, lost: Callable[[str, str], None]) -> None:
+    `verdict_s` is how long the job may take to declare a silent host lost.
+    """
+
+    def __init__(
+        self,
+        directory: Directory | None,
+        lost: Callable[[str, str], None],
+        fence: Fence,
+        verdict_s: float,
+    ) -> None:
         self.directory = directory
+        self.fence = fence
+        self._verdict_s = verdict_s
         self._lost = lost
         self._dead: dict[str, str] = {}
         self._doubtful: dict[str, asyncio.Event] = {}
@@ -73,6 +89,23 @@ class Finder:
         finally:
             del self._doubtful[peer]
             known.set()
+        return self._dead.get(peer)
+
+    async def wait_for_verdict(
+        self, peer: str, ping: Callable[[], Awaitable[bool]], is_wanted: Callable[[], bool]
+    ) -> str | None:
+        """Wait until a process whose link broke is declared dead, and return the cause.
+
+        A host that reboots resets its connections long before its heartbeats are missed. Return
+        None if the process answers a `ping`, if the verdict is overdue, or is not wanted any more.
+        """
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._verdict_s
+        while peer not in self._dead and clock() < deadline and is_wanted():
+            if await ping():
+                return None
+            if await self.fate(peer) is None:
+                await asyncio.sleep(_LOOK_AGAIN_S)  # Both may have failed at once.
         return self._dead.get(peer)
 
     async def _ask(self, peer: str) -> None:

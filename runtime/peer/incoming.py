@@ -15,11 +15,12 @@ QUEUED, RUNNING, OVER = range(3)
 class Incoming:
     """One call. `how`: see `messages.Call`. `tells`: its caller is told when it begins. `timed`: its deadline is watched. `lane`
     is None for handlers that nothing bounds. `stream` has the items of a generator. `waits` are the calls that its
-    handler waits for, by wait (each a sequence that fills as the calls are made)."""
+    handler waits for, by wait (each a sequence that fills as the calls are made).
+    `origin`: see `messages.Call`."""
 
     __slots__ = (
-        "_waits", "blocked", "deadline", "exported", "how", "id", "lane", "link", "parcel", "state", "stream",
-        "task", "tells", "timed",
+        "_waits", "blocked", "deadline", "exported", "how", "id", "lane", "link", "origin", "parcel",
+        "state", "stream", "task", "tells", "timed",
     )  # fmt: skip
 
     def __init__(
@@ -33,6 +34,7 @@ class Incoming:
     ) -> None:
         self.link, self.id, self.exported, self.how = link, id, exported, how
         self.parcel, self.blocked = parcel, blocked
+        self.origin = ""
         self.state = QUEUED
         self.tells = self.timed = False
         self.deadline: float | None = None

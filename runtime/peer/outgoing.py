@@ -23,6 +23,9 @@ class CallOptions(NamedTuple):
     (the handler may be what these wait for). `first`: what the same caller calls of the callee afterwards is
     sent when this call is answered. `how`: see `messages.Call`. `raw`: the answer is given as `Encoded`.
     `unpack`: makes the result of an answer that has several encoded values, off the peer loop.
+    `origin`: the process for which the call is only passed on; if that is lost, the callee refuses.
+    `awaits_verdict`: as with `retry`, a broken connection fails the call only once it is known
+    whether the callee lives.
     """
 
     timeout: float | None = None
@@ -33,6 +36,8 @@ class CallOptions(NamedTuple):
     how: int = messages.ONE
     raw: bool = False
     unpack: Callable[[Encoded], Any] | None = None
+    origin: str = ""
+    awaits_verdict: bool = False
 
 
 DEFAULT = CallOptions()

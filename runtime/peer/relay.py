@@ -34,7 +34,7 @@ class Relay:
         deadline, clock = current_call().deadline, asyncio.get_running_loop().time
         staged = await asyncio.to_thread(self._stage, parcel)
         left = None if deadline is None else max(0.0, deadline - clock())
-        options = CallOptions(left, retry, idempotent, raw=True)
+        options = CallOptions(left, retry, idempotent, raw=True, origin=current_call().peer)
         calls = [self._caller.future(name, method, staged, options) for name in names]
         try:
             await asyncio.wait(calls)

@@ -51,6 +51,8 @@ class Route:
         """Finds the actor, or out what became of it."""
         self.on_way = self.waiting = 0
         """Bytes that were sent and not begun, and bytes that wait here."""
+        self.losses_told = 0
+        """How many of the fence's lost processes were named on `link`."""
         self._transmit = transmit
         self._limit: float = LIMIT_BYTES
         self._queue: dict[Outgoing, None] = {}
@@ -67,7 +69,9 @@ class Route:
 
     def open(self, link: Link, *, limited: bool) -> None:
         """Send by `link` from now on."""
-        self.link, self._limit = link, LIMIT_BYTES if limited else float("inf")
+        self.link = link
+        self.losses_told = 0
+        self._limit = LIMIT_BYTES if limited else float("inf")
         self._pump()
         # A handler's calls do not wait for room, or its later ones would overtake these.
         for call in list(self._queue):

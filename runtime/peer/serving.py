@@ -1,6 +1,7 @@
 """The calls that come in: found, run once, answered to whoever made them, over when nobody waits any more.
 
-    over when ── answered, cancelled by the caller, past its deadline, or its connection has ended
+    over when ── answered, cancelled by the caller, past its deadline, its connection has ended,
+                 or its caller was declared lost
 
 How handlers run stands in `execution`.
 """
@@ -18,6 +19,7 @@ from runtime.errors import MisuseError, NotExposedError, PeerLostError, RuntimeF
 from runtime.peer.calls import Caller
 from runtime.peer.cycles import ASK, CycleWatch
 from runtime.peer.execution import Execution, Refused, Venues
+from runtime.peer.fence import Fence
 from runtime.peer.incoming import OVER, Incoming
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import Exports
@@ -45,11 +47,15 @@ class Serving:
         caller: Caller,
         venues: Venues,
         stage: Callable[[codec.Encoded], codec.Encoded],
+        fence: Fence,
     ) -> None:
         self._exports = exports
+        self._fence = fence
         self._loop = mailbox.loop
         self._timers = Timers(mailbox.loop, self.give_up)
         self._calls: dict[Link, dict[int, Incoming]] = {}
+        self._casts: dict[Incoming, None] = {}
+        """The one-way calls that run or queue. They outlive their links."""
         self._execution = Execution(exports.owner, mailbox, venues, stage, self)
         self._cycles = CycleWatch(
             exports.owner, self._execution.plain, caller, mailbox, self._fail_queued
@@ -71,8 +77,10 @@ class Serving:
             self._over(self._replied.popleft())
         if self._closed:
             return  # its caller is told by the end of the link
-        id, method, deadline_s, how, body, buffers = message
+        id, method, deadline_s, how, origin, body, buffers = message
         self.received += 1
+        if self._fence.count and self._refuse_if_lost(link, message):
+            return
         calls = self._calls.get(link)
         if calls is None:
             calls = self._calls[link] = {}
@@ -87,8 +95,10 @@ class Serving:
             self._refuse(link, id, how, error)
             return
         call = Incoming(link, id, exported, how, (body, buffers), self._cycles.blocked)
+        call.origin = origin
         if how == messages.CAST:  # runs even when its caller is gone by then
             call.tells = True
+            self._casts[call] = None
             self._execution.take(call)
             return
         if id in calls:
@@ -107,6 +117,15 @@ class Serving:
                 self._loop.call_later(SOON_S, self._take_longer)
             self._large.append(call)
         self._execution.take(call)
+
+    def _refuse_if_lost(self, link: Link, message: messages.Call) -> bool:
+        """Refuse a call that comes from a lost process. Return whether it does."""
+        lost = self._fence.find_lost(link.peer, message.origin)
+        if lost is None:
+            return False
+        logger.info("a call of %s() is refused: %s was declared lost", message.method, lost)
+        self._refuse(link, message.id, message.how, _not_heard(lost))
+        return True
 
     def _take_longer(self) -> None:
         """Those large calls that are not over have been here for a while."""
@@ -162,6 +181,15 @@ class Serving:
         """The process `peer` is dead, though its link may not have ended."""
         for link in [link for link in self._calls if link.peer == peer]:
             self.lost(link)
+
+    def drop_calls_of_lost(self) -> None:
+        """End the calls of all processes behind the fence, one-way and relayed ones included."""
+        awaited = [call for calls in self._calls.values() for call in calls.values()]
+        for call in [*awaited, *self._casts]:
+            lost = self._fence.find_lost(call.peer, call.origin)
+            if lost is not None and call.state != OVER:
+                self.give_up(call)
+                self._refuse(call.link, call.id, call.how, _not_heard(lost))
 
     def give_up(self, call: Incoming) -> None:
         """Nobody awaits `call` any more: a queued one never starts, an async handler is cancelled."""
@@ -255,7 +283,10 @@ class Serving:
     def _over(self, call: Incoming) -> None:
         """`call` needs no answer from now on."""
         call.state = OVER
-        self._calls.get(call.link, {}).pop(call.id, None)
+        if call.how == messages.CAST:
+            self._casts.pop(call, None)
+        else:
+            self._calls.get(call.link, {}).pop(call.id, None)
         if call.timed:
             self._timers.forget(call)
 
@@ -271,3 +302,7 @@ class Serving:
         if call.lane is not None and call.lane.claim(call):
             self._over(call)
             self._refuse(call.link, call.id, call.how, error)
+
+
+def _not_heard(peer: str) -> MisuseError:
+    return MisuseError(f"{peer} was declared lost; it is not heard")

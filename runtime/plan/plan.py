@@ -114,6 +114,8 @@ class WorkerSpec:
     """If the master can move: this host's agent, which tells where to, its address, and the heartbeat timeout."""
     version: int = 0
     """Of the control plane's news that `actors` are from."""
+    lost: tuple[str, ...] = ()
+    """The processes that had been declared lost by that version."""
 
 
 @dataclass(frozen=True)

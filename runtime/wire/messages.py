@@ -25,12 +25,16 @@ ONE, CAST, STREAM = range(3)
 
 
 class Call(NamedTuple):
-    """Do `method`. `deadline_s`: how long the caller will still wait, None for ever."""
+    """Do `method`. `deadline_s`: how long the caller will still wait, None for ever.
+
+    `origin` is the process for which the sender only passes the call on, or "".
+    """
 
     id: int
     method: str
     deadline_s: float | None
     how: int
+    origin: str
     body: Buffer
     buffers: Sequence[Buffer] = ()
 
@@ -64,15 +68,25 @@ class Taken(NamedTuple):
     id: int
 
 
-Message = Call | Result | Error | Cancel | Taken
+class Lost(NamedTuple):
+    """The job has declared the process `peer` lost. See `peer.fence`."""
+
+    peer: str
+
+
+Message = Call | Result | Error | Cancel | Taken | Lost
 
 
 def _is_id(id: object) -> bool:
     return type(id) is int and 0 <= id < 2**63
 
 
-def _is_call(id: object, method: object, left: object, how: object) -> bool:
-    named = type(method) is str and 0 < len(method) <= MAX_NAME
+def _is_peer(peer: object) -> bool:
+    return type(peer) is str and 0 < len(peer) <= MAX_NAME
+
+
+def _is_call(id: object, method: object, left: object, how: object, origin: object) -> bool:
+    named = type(method) is str and 0 < len(method) <= MAX_NAME and type(origin) is str
     # Written so that NaN fails, too.
     timed = left is None or ((type(left) is float or type(left) is int) and 0 <= left <= 1e9)
     return _is_id(id) and named and timed and type(how) is int and ONE <= how <= STREAM
@@ -84,6 +98,7 @@ _DECLARED: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
     3: (Error, _is_id, True),
     4: (Cancel, _is_id, False),
     5: (Taken, _is_id, False),
+    6: (Lost, _is_peer, False),
 }
 """By its number: a kind, the check of its fields before the body, and whether it has a body."""
 _BY_TYPE = {kind: (number, has_body) for number, (kind, _, has_body) in _DECLARED.items()}

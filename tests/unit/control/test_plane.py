@@ -205,6 +205,18 @@ def test_memory_of_the_lost_is_bounded() -> None:
     assert len(plane.dump()["fenced"]) == 4096
 
 
+def test_the_processes_of_a_lost_host_are_news_and_are_never_forgotten() -> None:
+    plane = _plane()
+    plane.lost("agent", "host unreachable", 0)
+    for number in range(5000):
+        plane.lost(f"x.{number}", "exit 0", 0)
+    assert plane.refusal(Call("agent", 2))
+    assert plane.refusal(Call(_A, 1))
+    (news,) = _ask(plane, "other", 1, "actors", {"op": "news", "since": 0})
+    assert isinstance(news, Reply)
+    assert _A in news.value["lost"]
+
+
 @pytest.mark.parametrize(
     "error",
     [MisuseError("no"), VersionConflict("no", "k", 1, 2), BarrierBroken("no", "x", ["t-1"])],

@@ -32,7 +32,7 @@ def spec() -> WorkerSpec:
         Control(lambda: first, _ask),
         {"name": "w-3", "peer": "w-3.2", "incarnation": 2},
         [INFO],
-        0,
+        {"version": 0, "lost": []},
     )
 
 

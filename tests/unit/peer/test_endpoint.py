@@ -461,7 +461,9 @@ async def test_an_answer_to_nobody_and_a_cancel_of_nothing_do_no_harm() -> None:
         inbound.send(messages.encode(messages.Result(4711, *codec.encode(1))))
         inbound.send(messages.encode(messages.Error(4711, b"\xc1")))
         link.send(messages.encode(messages.Cancel(4711)))
-        link.send(messages.encode(messages.Call(1, "hang", None, 0, b"")))  # an id that is in use
+        link.send(
+            messages.encode(messages.Call(1, "hang", None, 0, "", b""))
+        )  # an id that is in use
         await settle()
         assert a.statistics().late_answers == 2
         assert b.statistics().running == 1

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from runtime.errors import MisuseError, WireError
 from runtime.wire import messages
 from runtime.wire.frames import Record
-from runtime.wire.messages import Call, Cancel, Error, Result, Taken
+from runtime.wire.messages import Call, Cancel, Error, Lost, Result, Taken
 
 ids = st.integers(0, 2**63 - 1)
 names = st.text(
@@ -24,11 +24,12 @@ bodies = st.binary(max_size=50) | st.just(bytes(100_000))
 buffers = st.lists(st.binary(max_size=5), max_size=3).map(tuple)
 deadlines = st.none() | st.floats(0, 1e9)
 some_messages = (
-    st.builds(Call, ids, names, deadlines, st.integers(0, 2), bodies, buffers)
+    st.builds(Call, ids, names, deadlines, st.integers(0, 2), st.just("") | names, bodies, buffers)
     | st.builds(Result, ids, bodies, buffers)
     | st.builds(Error, ids, bodies, buffers)
     | st.builds(Cancel, ids)
     | st.builds(Taken, ids)
+    | st.builds(Lost, names)
 )
 
 
@@ -52,7 +53,7 @@ def test_a_method_name_that_no_peer_accepts_is_refused(name: str) -> None:
         messages.check_name(name)
 
 
-_GOOD: list[Any] = [1, 5, "m", None, 0, b""]
+_GOOD: list[Any] = [1, 5, "m", None, 0, "", b""]
 
 
 @pytest.mark.parametrize(
@@ -62,10 +63,11 @@ _GOOD: list[Any] = [1, 5, "m", None, 0, b""]
         *([*_GOOD[:place], wrong, *_GOOD[place + 1 :]] for place, wrong in [
             (1, -1), (1, 2**63), (1, "5"), (1, True), (1, None), (2, ""), (2, "x" * 513), (2, b"m"),
             (3, -0.5), (3, math.nan), (3, math.inf), (3, "1"), (3, True), (3, 1e300),
-            (4, 3), (4, -1), (4, None), (4, True), (5, "text"), (5, None), (5, 1), (5, [b""]),
+            (4, 3), (4, -1), (4, None), (4, True), (5, None), (5, b"a"),
+            (6, "text"), (6, None), (6, 1), (6, [b""]),
         ]),
         _GOOD[:-1], [*_GOOD, 1], [2, 1], [2, -1, b""], [2, 1, None], [3, "1", b""], [4], [4, -1],
-        [4, 1, 1], [5, None], [5, 1, b""],
+        [4, 1, 1], [5, None], [5, 1, b""], [6], [6, ""], [6, 1],
     ],
 )  # fmt: skip
 def test_wrong_fields_are_refused(fields: object) -> None:

@@ -25,6 +25,7 @@ import pickle
 import pkgutil
 import sys
 import threading
+import time
 import traceback
 import types
 from collections.abc import Callable, Iterator
@@ -356,6 +357,7 @@ def report_error(
 ) -> None:
     """Print the error as an uncaught one, without our own frames, and write the error file. `final`: no
     restart would help."""
+    ours = {"step": step, "final": final, "monotonic": time.monotonic()}
     if isinstance(error, SystemExit):
         text = message = f"{error.code}"
         with contextlib.suppress(OSError, ValueError):  # stderr may be closed
@@ -368,7 +370,7 @@ def report_error(
             sys.excepthook(type(error), error, frames)
         except Exception:  # noqa: BLE001 - the hook may be the program's own, and stderr closed
             sys.__excepthook__(type(error), error, frames)
-    record = error_file, type(error), message, text, {"step": step, "final": final}
+    record = error_file, type(error), message, text, ours
     writer = threading.Thread(target=_write_error_file, args=record, daemon=True)
     try:
         writer.start()
@@ -423,7 +425,7 @@ def _write_error_file(
 ) -> None:
     if not path:
         return
-    # The shape is torchelastic's, which tools around torchrun read; `type`, `step` and `final` are ours.
+    # The shape is torchelastic's, which tools around torchrun read. We add `type` and `ours`.
     extra = {"py_callstack": text, "timestamp": str(int(datetime.now(UTC).timestamp()))}
     record = {
         "message": {"message": message, "extraInfo": extra},

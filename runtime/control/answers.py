@@ -7,7 +7,7 @@ from dataclasses import asdict
 from itertools import takewhile
 from typing import Any
 
-from runtime.control.failures import root_of
+from runtime.control.failures import in_order, root_of
 from runtime.control.messages import text, whole
 from runtime.control.roster import Actor, Roster
 from runtime.errors import MisuseError, PeerLostError, listed
@@ -178,7 +178,7 @@ def _waiting(job: Roster) -> str:
 def _end(job: Roster) -> dict[str, Any]:
     current = [f for f in job.failures if not f.recovered and job.code is None]
     first = root_of(current, job.failures)
-    others = [f for f in sorted(current, key=lambda f: f.happened) if f is not first]
+    others = [f for f in in_order(current) if f is not first]
     return {
         "code": first.exit_code if first else job.code,
         "reason": job.reason,

@@ -1,21 +1,38 @@
 """The record of a worker's death, and which of several deaths was the first. Pure.
 
-Times are wall clock, from the workers' own error reports where there are any: a worker that raised first
-may well exit last. A death by signal is taken to be a moment earlier than it was seen, since the errors
-that it causes can be reported before it is. An error that only tells of another worker's death
-(`PeerLostError` and the like) is a consequence of it.
+The clocks of two hosts are never compared. Deaths are ordered by this evidence:
+
+1. Their kind. A lost host or a kill explains the errors of others, and is not caused by them. An
+   error that only tells of another worker's death (`PeerLostError` and the like) comes last.
+2. On one host, that host's monotonic clock. The moment of raising counts, since a worker that
+   raised first may well exit last.
+3. Between hosts, when the reports reached the master, less how old each failure was by then.
 """
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from typing import Any
 
 USAGE, HOST_LOST, TIMED_OUT, STOPPED = 2, 69, 124, 143
 """Exit codes of a job that are no worker's own."""
 SIGNAL_HEAD_START_S = 0.1
+"""The errors that a death by signal causes can be written down before that death is seen."""
+_SELF_INFLICTED = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
+"""Native code ends with these when it loses a connection, so they may be cause or consequence."""
 _CONSEQUENCES = ("PeerLostError", "BarrierBroken", "WorkerFailureError")
+
+
+class Kind(IntEnum):
+    """The kinds of death, from the likeliest cause to the surest consequence."""
+
+    HOST_LOST = 0
+    KILLED = 1
+    FAILED = 2
+    CONSEQUENCE = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +51,7 @@ class Death:
     signal: int = 0
     cause: str = ""
     at: float = 0.0
-    """By the launcher's wall clock; 0: not known."""
+    """The time of day, for people only; 0: not known."""
     error: dict[str, Any] = field(default_factory=dict)
     """From its error file: type, message, traceback, and `final` if no restart would help."""
     step: int | None = None
@@ -42,6 +59,12 @@ class Death:
     evidence: str = ""
     last_lines: list[str] = field(default_factory=list)
     log_dir: str = ""
+    lost: bool = False
+    """It was lost with its host."""
+    host_time: float | None = None
+    """When it raised or died, by the monotonic clock of its host; None if that is not known."""
+    job_time: float = 0.0
+    """The same moment by the master's clock. It is late by the time that the report travelled."""
 
     @classmethod
     def of(cls, message: Mapping[str, Any]) -> Death:
@@ -64,9 +87,15 @@ class Death:
         return not self.error and (bool(self.signal) or 128 < self.code < 160)
 
     @property
-    def happened(self) -> float:
-        """When, for putting failures in order."""
-        return self.at - (SIGNAL_HEAD_START_S if self.signal and not self.error else 0.0)
+    def kind(self) -> Kind:
+        """Tell how likely this death is to have caused others."""
+        if self.lost:
+            return Kind.HOST_LOST
+        if self.killed and self.exit_code not in _SELF_INFLICTED:
+            return Kind.KILLED
+        if self.blames() is not None:
+            return Kind.CONSEQUENCE
+        return Kind.FAILED
 
     def blames(self) -> str | None:
         """The text of an error that tells of somebody else's death; None when it is of its own."""
@@ -75,9 +104,30 @@ class Death:
         return None
 
 
+def in_order(failures: Sequence[Death]) -> list[Death]:
+    """Sort deaths so that causes come before their consequences. Ties keep their order."""
+    # The report that travelled fastest tells best how a host's clock relates to the master's.
+    # One offset for each host keeps the order of its own deaths exact.
+    offsets: dict[str, float] = {}
+    for death in failures:
+        if death.host_time is not None:
+            offset = death.job_time - death.host_time
+            offsets[death.host] = min(offset, offsets.get(death.host, offset))
+
+    def find_place(death: Death) -> tuple[Kind, float]:
+        moment = death.job_time
+        if death.host_time is not None:
+            moment = death.host_time + offsets[death.host]
+        if death.killed:
+            moment -= SIGNAL_HEAD_START_S
+        return death.kind, moment
+
+    return sorted(failures, key=find_place)
+
+
 def first_of(failures: Sequence[Death]) -> Death | None:
-    """The earliest that is no consequence; if all are, the earliest."""
-    return min(failures, key=lambda f: (f.blames() is not None, f.happened), default=None)
+    """Return the death that is likeliest to have caused the others."""
+    return in_order(failures)[0] if failures else None
 
 
 def root_of(current: Sequence[Death], known: Sequence[Death]) -> Death | None:
@@ -89,8 +139,8 @@ def root_of(current: Sequence[Death], known: Sequence[Death]) -> Death | None:
         causes = [f for f in known if f not in passed and _names(blamed, f.name)]
         if not causes:
             break
-        # Of several deaths of that name, the last one before; clocks of hosts may differ.
-        before = [f for f in causes if f.happened <= first.happened]
+        # Of several deaths of that name, take the last one before.
+        before = [f for f in causes if f.job_time <= first.job_time]
         first = before[-1] if before else causes[0]
     return first
 

@@ -14,17 +14,14 @@ Which failure was the first is decided when all are known (`failures.py`).
 from __future__ import annotations
 
 from dataclasses import asdict, replace
-from math import inf
 
 from runtime.control import placing
-from runtime.control.failures import HOST_LOST, SIGNAL_HEAD_START_S, Death, first_of
-from runtime.control.messages import mapping, whole
+from runtime.control.failures import HOST_LOST, Death, first_of
 from runtime.control.roster import Actor, Role, Roster
 from runtime.errors import listed
 from runtime.job import WITNESS
 from runtime.machine import Changed, Emit, Message
 
-_SIGTERM = 15
 _SAME_FAILURES = 3
 _FAILURES_KEPT = 256
 _RESTART_GRACE_S = 2.0
@@ -32,12 +29,14 @@ _RESTART_GRACE_S = 2.0
 
 
 def ended(job: Roster, actor: Actor, report: Message) -> None:
-    """A process has ended. `report`: fields of a `Death`, and `seen`, `stopped`, `lost`."""
-    role, want, seen = job.roles[actor.role], actor.want, float(report.get("seen") or 0.0)
-    who = {key: getattr(actor, key) for key in ("name", "role", "rank", "host", "incarnation")}
-    death = Death.of(
-        {**report, **who, "attempt": actor.incarnation, "at": report.get("at") or seen}
-    )
+    """Take the report that a process has ended.
+
+    `report` has fields of a `Death`, and two more. `stopped` says that the end is its agent's
+    doing. `sent` is when the report was made, by the same clock as `host_time`.
+    """
+    role = job.roles[actor.role]
+    want = actor.want
+    death = _read_death(job, actor, report)
     actor.want, actor.code = "", death.exit_code
     job.fence(actor, death.cause)
     if not death.exit_code or role.policy == "none":
@@ -47,11 +46,9 @@ def ended(job: Roster, actor: Actor, report: Message) -> None:
         job.reason = f"{actor.name} could not save at the end of the job"
     elif want != "run":
         dismissed = job.stage == "running" and not actor.due
-        if dismissed or _only_obeyed(role, report, want == "kill"):
+        if dismissed or _only_obeyed(job, role, report):
             return
     job.failures.append(death)
-    if role.stop_seen is None:
-        role.stop_seen = job.seen = seen or death.at
     if want != "run":
         return
     if role.policy == "never" or death.error.get("final"):
@@ -59,6 +56,14 @@ def ended(job: Roster, actor: Actor, report: Message) -> None:
     else:
         role.restarting |= role.policy == "gang"
         job.set_due(role.actors if role.restarting else [actor], True)
+
+
+def _read_death(job: Roster, actor: Actor, report: Message) -> Death:
+    who = {key: getattr(actor, key) for key in ("name", "role", "rank", "host", "incarnation")}
+    age_s = 0.0
+    if report.get("host_time") is not None:
+        age_s = report["sent"] - report["host_time"]
+    return Death.of({**report, **who, "attempt": actor.incarnation, "job_time": job.now - age_s})
 
 
 def lose(job: Roster, number: int, cause: str) -> None:
@@ -103,7 +108,8 @@ def lose(job: Roster, number: int, cause: str) -> None:
 def renew(job: Roster, role: Role, why: str, grace_s: float | None = None) -> None:
     """Start all actors of a role anew, though none has failed."""
     if not role.restarting and not role.removing:
-        role.restarting, role.stop_seen = True, 0.0  # no end from now on is a failure
+        role.restarting = True
+        role.renewing = True
         job.set_due(role.actors, True)
         job.stop(role, why, grace_s)
 
@@ -133,7 +139,7 @@ def stop_job(
     job.enter(stage)
     job.reason, job.code = reason, code
     for role in job.roles.values():
-        role.until, role.stop_seen = None, job.seen if role.stop_seen is None else role.stop_seen
+        role.until = None
         job.set_due(role.actors, False)
         job.stop(
             role,
@@ -236,13 +242,15 @@ def _restart(
             # The job's count includes other roles' restarts, and those that use up none.
             spent = f"{first.name} has used up its restarts (max = {role.max})"
             return _give_up(job, role, actors, spent if 0 < role.max < job.restarts else "")
-        if reason := _hopeless(role, counter, first):
+        if reason := _hopeless(role, counter, first, failures):
             return _give_up(job, role, actors, reason)
         counter.restarts += 1
     _forgive(job, failures)
     if places and places != [(actor.node, actor.devices) for actor in actors]:
         job.lay_out(role, places, "its role has fewer hosts now")
-    role.restarting, role.stop_seen, role.port = False, None, 0
+    role.restarting = False
+    role.renewing = False
+    role.port = 0
     job.restarts += 1
     event = {"kind": "restarting", "role": role.name, "names": [actor.name for actor in actors]}
     event |= {"hosts": list(dict.fromkeys(actor.host for actor in actors))}
@@ -253,9 +261,9 @@ def _restart(
         job.run(actor, attempt if role.policy == "gang" else actor.incarnation + 1)
 
 
-def _hopeless(role: Role, counter: Actor, failure: Death) -> str:
-    """Note the failure, and say why a restart would not help; "" if it may."""
-    if role.only_killed and not failure.killed:
+def _hopeless(role: Role, counter: Actor, failure: Death, failures: list[Death]) -> str:
+    """Note the first `failure`, and say why a restart would not help; "" if it may."""
+    if role.only_killed and not any(death.killed for death in failures):
         return f"{failure.name} is not restarted, since it was not killed; restart = {{ max = 3 }} in its role restarts after errors, too"
     error = failure.error
     signature = [error.get("type"), error.get("message"), error.get("traceback"), failure.step]
@@ -317,15 +325,11 @@ def _forgive(job: Roster, failures: list[Death]) -> None:
     job.failures = past[-_FAILURES_KEPT:] + current
 
 
-def _only_obeyed(role: Role, report: Message, killed: bool) -> bool:
-    """Whether a worker that was asked to stop has ended because of that."""
-    error, number = mapping(report, "error", {}), whole(report, "signal", 0)
-    terminated = number == _SIGTERM or report.get("code") == 128 + _SIGTERM
-    if report.get("stopped") and terminated and not error:
-        return True  # its agent had asked it: no need to compare the clocks of two hosts
-    if role.stop_seen is None or report.get("lost"):  # a lost host may have caused the stop
-        return False
-    # It has failed if it ended before the stop could reach it, or by somebody else's signal a moment later.
-    foreign = not error and number not in (0, _SIGTERM) and not killed
-    when = float((error and report.get("at")) or report.get("seen") or inf)
-    return when >= role.stop_seen + (SIGNAL_HEAD_START_S if foreign else 0.0)
+def _only_obeyed(job: Roster, role: Role, report: Message) -> bool:
+    """Tell whether a worker that was to stop has ended because of that."""
+    if report.get("lost"):
+        return False  # The loss of its host may have caused the stop.
+    # Where no failure has begun the stop, one worker's obedience may be another one's error.
+    if role.renewing or job.code is not None:
+        return True
+    return bool(report.get("stopped"))

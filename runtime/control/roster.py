@@ -134,8 +134,8 @@ class Role:
     """Its entry only answers calls: it never returns."""
     until: float | None = None
     """It waits for a host until then."""
-    stop_seen: float | None = None
-    """Wall clock when its actors were asked to stop, in this attempt."""
+    renewing: bool = False
+    """It is restarted though none has failed. How its actors end from now on is no failure."""
     stop: dict[str, Any] = field(default_factory=dict)
     """How they were asked: grace_s, why."""
 
@@ -220,8 +220,6 @@ class Roster:
     code: int | None = None
     reason: str = ""
     failures: list[Death] = field(default_factory=list)
-    seen: float = 0.0
-    """Wall clock of the report on the latest failure."""
     restarts: int = 0
     version: int = 0
     """Counts the news that every process hears: ends of processes, and changes of where a role's actors are."""

@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import re
+import time
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -17,10 +18,26 @@ from runtime.plan.plan import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
+_PF_EXITING = 0x4
+"""Among the kernel's flags of a process, which are the 9th field of /proc/PID/stat."""
+
 
 def wall_clock() -> float:
-    """Seconds since the epoch: to be compared with the times of files, and told to people."""
+    """Return the seconds since the epoch, by this host's clock."""
     return datetime.now(UTC).timestamp()
+
+
+def is_exiting(pid: int) -> bool:
+    """Tell whether the kernel is already ending a process.
+
+    That takes long for a large one, and others can see its connections close before it is gone.
+    """
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
+    except OSError:
+        return True
+    after_name = stat.rpartition(b")")[2].split()
+    return bool(int(after_name[6]) & _PF_EXITING)
 
 
 def with_error_file(death: Death, path: str) -> Death:
@@ -28,8 +45,7 @@ def with_error_file(death: Death, path: str) -> Death:
     try:
         with open(path, "rb") as file:
             record = json.load(file)
-            # The file's own time: the one inside has whole seconds only, as torchelastic's.
-            at = os.fstat(file.fileno()).st_mtime
+            modified = os.fstat(file.fileno()).st_mtime
         message = record["message"]
         if isinstance(message, str):
             message = {"message": message}
@@ -41,12 +57,34 @@ def with_error_file(death: Death, path: str) -> Death:
         }
         error |= {"final": True} if record.get("final") else {}
         step = record.get("step")
-        return replace(death, at=at, error=error, step=step if isinstance(step, int) else None)
+        death = replace(death, error=error, step=step if isinstance(step, int) else None)
+        if "monotonic" in record:
+            return _backdate(death, float(record["monotonic"]))
+        if "timestamp" in extra:
+            return _backdate(death, _estimate_moment(float(extra["timestamp"]), modified))
+        return death
     except FileNotFoundError:
         return death
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as problem:
         logger.warning("cannot read %s: %s", path, problem)
         return death
+
+
+def _estimate_moment(timestamp: float, modified: float) -> float:
+    """Return when torchelastic's `record` wrote an error file, by the monotonic clock.
+
+    Its `timestamp` is by this host's clock, but has whole seconds only. The time at which the
+    file was `modified` may be a file server's, so it only places the error within that second.
+    """
+    written = min(max(modified, timestamp), timestamp + 1)
+    return time.monotonic() - (wall_clock() - written)
+
+
+def _backdate(death: Death, raised: float) -> Death:
+    """Return `death` with the moment at which its error was `raised`, in place of its exit's."""
+    if death.host_time is None or raised >= death.host_time:
+        return death
+    return replace(death, host_time=raised, at=death.at - (death.host_time - raised))
 
 
 def oom_kills() -> int:

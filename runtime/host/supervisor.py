@@ -4,8 +4,8 @@ Who restarts, and when the job ends, is decided in `control/restart.py`. Here "r
 process; "stop" becomes SIGTERM, and SIGKILL after a while; an exit, seen through a pidfd, becomes a report with what the
 worker wrote about its error.
 
-Exits that are seen in one pass of the event loop are told in the order in which they must have happened:
-deaths by signal first, then by the time of their error files. So the first failure is the true one.
+Exits that are seen in one pass of the event loop are told with causes before their consequences.
+Each report says whether the worker failed before it was asked to stop, which only its host can know.
 """
 
 from __future__ import annotations
@@ -21,9 +21,15 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from runtime import aio
-from runtime.control.failures import Death
+from runtime.control.failures import Death, in_order
 from runtime.errors import RuntimeFault
-from runtime.host.exits import above_memory_limit, oom_kills, wall_clock, with_error_file
+from runtime.host.exits import (
+    above_memory_limit,
+    is_exiting,
+    oom_kills,
+    wall_clock,
+    with_error_file,
+)
 from runtime.host.leftovers import Leftovers
 from runtime.host.ports import PortChooser
 from runtime.host.progress import read, reported
@@ -59,8 +65,18 @@ class _Process:
     killed_for: str = ""
     dismissed: bool = False
     """True once the process has been asked to stop, or killed."""
-    seen: float = 0.0
-    """Wall clock when its end was seen."""
+    stopped_at: float | None = None
+    """The monotonic time at which the master's stop reached it, unless it was ending by then."""
+
+    def note_stop(self) -> None:
+        """Remember that whatever the process does from now on is the stop's doing."""
+        if self.stopped_at is None and not is_exiting(self.watch.pid):
+            self.stopped_at = time.monotonic()
+
+    def has_obeyed(self, death: Death) -> bool:
+        """Tell whether the process raised or died only after the stop had reached it."""
+        assert death.host_time is not None
+        return self.stopped_at is not None and self.stopped_at <= death.host_time
 
 
 class Supervisor(aio.Service):
@@ -228,6 +244,7 @@ class Supervisor(aio.Service):
         if process := self._processes.get(name):
             process.dismissed = True
             if process.watch.exit is None:
+                process.note_stop()
                 note = f"{time.monotonic() + grace_s} {code}"
                 with suppress(OSError):
                     os.symlink(note, deadline_link(process.spec.address))
@@ -255,6 +272,8 @@ class Supervisor(aio.Service):
     def _kill(self, name: str) -> None:
         if process := self._processes.get(name):
             process.dismissed = True
+            if process.watch.exit is None and not process.killed_for:
+                process.note_stop()
             process.family.kill()
             process.asked = ()
         elif task := self._starts.get(name):
@@ -276,11 +295,20 @@ class Supervisor(aio.Service):
         self._starting.release(process.spec)
         if not self._seen:
             asyncio.get_running_loop().call_soon(self._report_seen)
-        info, process.seen = process.spec.info, wall_clock()
+        info = process.spec.info
         death = Death(
-            info.name, info.role, info.rank, info.host, watch.pid, incarnation=process.spec.incarnation,
-            code=exit.code, signal=exit.signal, cause=process.killed_for or exit.cause, at=process.seen,
-        )  # fmt: skip
+            info.name,
+            info.role,
+            info.rank,
+            info.host,
+            watch.pid,
+            incarnation=process.spec.incarnation,
+            code=exit.code,
+            signal=exit.signal,
+            cause=process.killed_for or exit.cause,
+            at=wall_clock() - self._ahead_s,
+            host_time=time.monotonic(),
+        )
         if exit.signal == signal.SIGKILL and oom_kills() > process.oom_kills:
             death = replace(death, evidence="out of memory: the cgroup's oom_kill count rose")
         self._seen.append((process, death))
@@ -302,15 +330,15 @@ class Supervisor(aio.Service):
                 await self._finish(item)
                 continue
             ended = await asyncio.gather(*(_with_error(*end) for end in item))
-            for end in sorted(ended, key=lambda end: (end[1].signal == 0, end[1].at)):
-                await self._tell(*end)
+            processes = {death.name: process for process, death in ended}
+            for death in in_order([death for _, death in ended]):
+                await self._tell(processes[death.name], death)
 
     async def _tell(self, process: _Process, death: Death) -> None:
         if self._left:
             return
         name, incarnation, cause = death.name, death.incarnation, death.cause
-        report = {"op": "exited", **asdict(death), "stopped": process.kill_timer is not None}
-        report |= {"at": death.at - self._ahead_s, "seen": process.seen - self._ahead_s}
+        report = {"op": "exited", **asdict(death), "stopped": process.has_obeyed(death)}
         report["peer"] = process.spec.peer
         ending = None
         if death.exit_code or process.dismissed:
@@ -327,12 +355,15 @@ class Supervisor(aio.Service):
             self.spawn(self._tell_after(ending, report), f"report of {name}")
         else:
             # A failure is told at once, since others wait for it. The next start waits instead.
-            await self._ask("actors", report)
+            await self._send_report(report)
 
     async def _tell_after(self, ending: asyncio.Task[None], report: dict[str, Any]) -> None:
         await asyncio.wait([ending])
         if not self._left:
-            await self._ask("actors", report)
+            await self._send_report(report)
+
+    async def _send_report(self, report: dict[str, Any]) -> None:
+        await self._ask("actors", report | {"sent": time.monotonic()})
 
     async def _last_output(self, capture: Capture) -> None:
         await capture.wait(_LAST_OUTPUT_S)
@@ -346,7 +377,7 @@ class Supervisor(aio.Service):
             how = {"code": 127 if isinstance(error, FileNotFoundError) else 126}
         how |= {
             "cause": str(error or "stopped before it was started"),
-            "seen": wall_clock() - self._ahead_s,
+            "at": wall_clock() - self._ahead_s,
         }
         for worker in workers if self.running and not self._left else ():
             self.spawn(

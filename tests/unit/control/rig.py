@@ -104,9 +104,21 @@ class Rig:
         return self.sent(self.machine.tick(self.now))
 
     def exits(self, name, at=None, **how) -> list[dict[str, Any]]:
+        """Report an end a second from now. `at` is when it failed by itself, if that was earlier.
+
+        The clocks of any two hosts are far apart.
+        """
         self.now += 1.0
-        report = {"at": at or self.now, "seen": self.now, "pid": 77, **how}
-        return self.tell(op="exited", peer=self.peers[name], **report)
+        peer = self.peers[name]
+        ahead_s = -1000.0 * self.machine._job.find(name).node
+        report = {
+            "at": (at or self.now) + ahead_s,
+            "host_time": (at or self.now) + ahead_s,
+            "sent": self.now + ahead_s,
+            "stopped": at is None and self._wanted[peer] != "run",
+            "pid": 77,
+        }
+        return self.tell(op="exited", peer=peer, **report | how)
 
     def raises(
         self, name: str, kind: str = "ValueError", text: str = "bad", **more: Any

@@ -1,19 +1,20 @@
-"""Which failure was the first: by time, with consequences last."""
+"""Which failure was the first: by kind, then by time."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from runtime.control.failures import SIGNAL_HEAD_START_S, Death, first_of, root_of
+from runtime.control.failures import SIGNAL_HEAD_START_S, Death, first_of, in_order, root_of
 
 
 def failure(name: str, at: float, *, signal: int = 0, kind: str = "", text: str = "") -> Death:
     error: dict[str, Any] = {"type": kind, "message": text} if kind else {}
     role, _, rank = name.rpartition("-")
     code = 0 if signal else 1
-    return Death(name, role, int(rank), "here", 7, 0, 0, code, signal, "cause", at, error)
+    return Death(name, role, int(rank), code=code, signal=signal, error=error, job_time=at)
 
 
 def lost(name: str, at: float, text: str) -> Death:
@@ -30,8 +31,8 @@ def test_the_earliest_is_the_first_in_whatever_order_they_are_known() -> None:
     assert first_of([late, early]) is early
 
 
-def test_a_signal_goes_before_an_error_of_the_moment_before_but_not_of_long_before() -> None:
-    killed = failure("a-0", 10.0, signal=9)
+def test_an_abort_goes_before_an_error_of_the_moment_before_but_not_of_long_before() -> None:
+    killed = failure("a-0", 10.0, signal=6)
     just_before = failure("a-1", 10.0 - SIGNAL_HEAD_START_S / 2, kind="RuntimeError")
     long_before = failure("a-2", 10.0 - 2 * SIGNAL_HEAD_START_S, kind="RuntimeError")
     assert first_of([just_before, killed]) is killed
@@ -40,7 +41,22 @@ def test_a_signal_goes_before_an_error_of_the_moment_before_but_not_of_long_befo
 
 def test_a_signal_with_an_error_report_counts_by_the_report() -> None:
     raised = failure("a-0", 10.0, signal=6, kind="ValueError")
-    assert raised.happened == 10.0
+    before = failure("a-1", 10.0 - SIGNAL_HEAD_START_S / 2, kind="RuntimeError")
+    assert first_of([raised, before]) is before
+
+
+def test_a_kill_goes_before_every_error_and_a_lost_host_before_that() -> None:
+    raised = failure("a-0", 1.0, kind="RuntimeError")
+    killed = failure("a-1", 5.0, signal=9)
+    gone = replace(failure("a-2", 9.0), lost=True)
+    assert in_order([raised, killed, gone]) == [gone, killed, raised]
+
+
+def test_the_order_on_one_host_holds_though_a_report_travelled_long() -> None:
+    delayed = replace(failure("a-0", 13.0, kind="ValueError"), host_time=500.0)
+    prompt = replace(failure("a-1", 10.2, kind="RuntimeError"), host_time=500.2)
+    elsewhere = replace(failure("a-2", 10.1, kind="RuntimeError"), host="far", host_time=7.0)
+    assert in_order([prompt, elsewhere, delayed]) == [delayed, elsewhere, prompt]
 
 
 def test_an_error_about_anothers_death_comes_after_all_others() -> None:

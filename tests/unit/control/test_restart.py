@@ -98,14 +98,6 @@ def test_policy_never_ends_the_job_with_the_failing_code() -> None:
     assert (end["code"], end["first"]["name"], end["others"]) == (3, "w-1", [])
 
 
-def test_who_was_stopped_is_no_failure_even_if_the_clock_of_its_host_is_behind() -> None:
-    rig = Rig(role("w", 2, policy="never", most=0))
-    rig.exits("w-1", code=3, signal=0, cause="exit 3")
-    stopped = {"code": 0, "signal": 15, "cause": "SIGTERM", "seen": 1.0, "stopped": True}
-    end = end_of(rig.exits("w-0", at=1.0, **stopped))
-    assert (end["code"], end["first"]["name"], end["others"]) == (3, "w-1", [])
-
-
 def test_the_earliest_error_is_the_first_failure_not_the_first_exit() -> None:
     rig = Rig(role("w", 2, policy="never"))
     rig.raises("w-1", text="connection closed", at=90.5)
@@ -116,33 +108,24 @@ def test_the_earliest_error_is_the_first_failure_not_the_first_exit() -> None:
 
 def test_a_death_by_signal_goes_before_an_error_of_the_same_moment() -> None:
     rig = Rig(role("w", 2, policy="never"))
-    rig.raises("w-1", at=90.00, seen=90.01)
-    end = end_of(rig.exits("w-0", at=90.05, seen=90.05, **KILLED))
+    rig.raises("w-1", at=90.00)
+    end = end_of(rig.exits("w-0", at=90.05, **KILLED))
     assert (end["first"]["name"], end["code"]) == ("w-0", 137)
     assert [other["name"] for other in end["others"]] == ["w-1"]
 
 
-@pytest.mark.parametrize(("code", "signal"), [(0, 15), (3, 0)])
-def test_an_exit_or_the_signal_of_the_stop_is_the_stops_own_however_soon(
-    code: int, signal: int
-) -> None:
+@pytest.mark.parametrize(("code", "signal"), [(0, 15), (3, 0), (0, 6), (0, 9)])
+def test_an_end_that_the_agent_brought_about_is_no_failure(code: int, signal: int) -> None:
     rig = Rig(role("w", 2, policy="never"))
-    rig.raises("w-1", at=90.00, seen=90.01)
-    end = end_of(rig.exits("w-0", at=90.05, seen=90.05, code=code, signal=signal, cause="x"))
-    assert (end["first"]["name"], end["others"]) == ("w-1", [])
-
-
-def test_a_kill_long_after_the_stop_is_the_stops_own() -> None:
-    rig = Rig(role("w", 2, policy="never"))
-    rig.raises("w-1", at=90.00, seen=90.01)
-    end = end_of(rig.exits("w-0", at=100.01, seen=100.01, **KILLED))
+    rig.raises("w-1", at=90.00)
+    end = end_of(rig.exits("w-0", at=90.05, code=code, signal=signal, stopped=True))
     assert (end["first"]["name"], end["others"]) == ("w-1", [])
 
 
 def test_an_error_that_tells_of_anothers_death_is_its_consequence() -> None:
     rig = Rig(role("w", 11, policy="never", most=0))
     gone = "runtime.errors.PeerLostError"
-    rig.raises("w-2", kind=gone, text="w-10 on here is gone", at=90.0, seen=90.6)
+    rig.raises("w-2", kind=gone, text="w-10 on here is gone", at=90.0)
     for rank in (0, 1, *range(3, 10)):
         rig.exits(f"w-{rank}", code=0, signal=15, cause="SIGTERM")
     end = end_of(rig.raises("w-10", at=90.2))
@@ -291,7 +274,7 @@ def test_after_a_restart_it_counts_again_what_fails_before_the_next_stop(policy:
         rig.exits("w-1", code=0, signal=15, cause="SIGTERM")
     before = rig.now + 0.5
     rig.exits("w-0", **KILLED)
-    end = end_of(rig.raises("w-1", at=before, seen=rig.now + 0.1))
+    end = end_of(rig.raises("w-1", at=before))
     assert {f["name"] for f in (end["first"], *end["others"])} == {"w-0", "w-1"}
 
 
@@ -323,16 +306,16 @@ def test_who_is_stopped_for_a_restart_when_the_job_finishes_is_not_started_again
 
 def test_an_exit_code_before_the_stop_is_a_failure_of_its_own() -> None:
     rig = Rig(role("w", 2, policy="never"))
-    rig.raises("w-0", kind="PeerLostError", text="w-1 is gone: exit 3", at=90.2, seen=90.3)
-    end = end_of(rig.exits("w-1", at=90.1, seen=90.1, code=3, signal=0, cause="exit 3"))
+    rig.raises("w-0", kind="PeerLostError", text="w-1 is gone: exit 3", at=90.2)
+    end = end_of(rig.exits("w-1", at=90.1, code=3, signal=0, cause="exit 3"))
     assert (end["first"]["name"], end["code"]) == ("w-1", 3)
 
 
 def test_one_that_was_told_to_be_killed_is_not_the_first_failure() -> None:
     rig = Rig(role("w", 2, policy="never"))
-    rig.raises("w-0", at=90.00, seen=90.01)
+    rig.raises("w-0", at=90.00)
     rig.tell(op="kill", reason="Ctrl-C", code=130)
-    end = end_of(rig.exits("w-1", at=90.05, seen=90.05, **KILLED))
+    end = end_of(rig.exits("w-1", **KILLED))
     assert (end["first"]["name"], end["others"]) == ("w-0", [])
 
 
@@ -376,7 +359,23 @@ def test_by_default_what_was_killed_is_restarted_and_what_raised_is_not(policy):
     assert "not killed" in end_of(rig.raises("a-0"))["reason"]
 
 
-def test_a_gang_is_restarted_though_the_error_that_a_kill_caused_is_heard_first():
-    rig = Rig(role("a", 2) | {"only_killed": True})
+@pytest.mark.parametrize("signal", [9, 11, 6])
+@pytest.mark.parametrize("later_s", [-5.0, 0.0, 0.9])
+def test_a_gang_in_which_any_rank_was_killed_restarts_whatever_the_order(signal, later_s):
+    rig = Rig(spread("a") | {"only_killed": True})
     assert ops(rig.raises("a-0", "RuntimeError", "connection reset")) == ["stop"]
-    assert ops(rig.exits("a-1", at=rig.now, seen=rig.now, **KILLED)) == ["start"]
+    assert ops(rig.exits("a-1", at=rig.now + later_s, signal=signal)) == ["start"]
+
+
+def test_a_rank_that_aborts_when_it_is_stopped_does_not_restart_a_gang_that_raised():
+    rig = Rig(spread("a") | {"only_killed": True})
+    rig.raises("a-0")
+    end = end_of(rig.exits("a-1", signal=6))
+    assert (end["first"]["name"], end["code"], end["others"]) == ("a-0", 1, [])
+
+
+@pytest.mark.parametrize(("cause", "consequence"), [("a-0", "a-1"), ("a-1", "a-0")])
+def test_who_raised_first_is_the_first_failure_whichever_clock_is_ahead(cause, consequence):
+    rig = Rig(spread("a", "never"))
+    rig.raises(consequence, at=100.5)
+    assert end_of(rig.raises(cause, at=100.4))["first"]["name"] == cause

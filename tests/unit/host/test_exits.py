@@ -7,38 +7,49 @@ import logging
 import os
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from runtime.control.failures import Death
-from runtime.host.exits import oom_kills, wall_clock, with_error_file
+from runtime.host.exits import is_exiting, oom_kills, wall_clock, with_error_file
 
 DEATH = Death("a-0", "a", 0)
 
 
 def written(path: Path, record: Any) -> str:
     path.write_text(record if isinstance(record, str) else json.dumps(record))
-    os.utime(path, (100.25, 100.25))
     return str(path)
 
 
-def test_the_report_has_the_error_the_step_and_the_time_of_the_file(tmp_path: Path) -> None:
+def test_the_report_has_the_error_the_step_and_the_moment_of_raising(tmp_path: Path) -> None:
     extra = {"py_callstack": "line 3", "timestamp": "99"}
-    record = {
-        "message": {"message": "bad", "extraInfo": extra}, "type": "ValueError", "step": 7,
-    }  # fmt: skip
+    record = {"message": {"message": "bad", "extraInfo": extra}, "type": "ValueError"}
+    path = written(tmp_path / "e", record | {"step": 7, "monotonic": 48.0})
     error = {"type": "ValueError", "message": "bad", "traceback": "line 3"}
-    assert with_error_file(DEATH, written(tmp_path / "e", record)) == replace(
-        DEATH, at=100.25, error=error, step=7
-    )
+    found = with_error_file(replace(DEATH, at=1000.0, host_time=50.0), path)
+    assert found == replace(DEATH, at=998.0, host_time=48.0, error=error, step=7)
+
+
+@pytest.mark.parametrize(("modified", "raised"), [(100.25, 0.25), (7.0, 0.0), (3700.0, 1.0)])
+def test_a_file_servers_clock_moves_an_error_of_torchelastic_within_its_second_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, modified: float, raised: float
+) -> None:
+    monkeypatch.setattr("runtime.host.exits.wall_clock", lambda: 150.0)
+    monkeypatch.setattr("runtime.host.exits.time", SimpleNamespace(monotonic=lambda: 50.0))
+    path = written(tmp_path / "e", {"message": {"extraInfo": {"timestamp": "100"}}})
+    os.utime(path, (modified, modified))
+    assert with_error_file(replace(DEATH, host_time=50.0), path).host_time == raised
+
+
+def test_a_process_that_runs_is_not_exiting() -> None:
+    assert not is_exiting(os.getpid())
 
 
 def test_torchelastics_short_form_is_read(tmp_path: Path) -> None:
     found = with_error_file(DEATH, written(tmp_path / "e", {"message": "bad"}))
-    assert found == replace(
-        DEATH, at=100.25, error={"type": "", "message": "bad", "traceback": ""}, step=None
-    )
+    assert found == replace(DEATH, error={"type": "", "message": "bad", "traceback": ""}, step=None)
 
 
 def test_no_file_is_no_report(tmp_path: Path) -> None:

@@ -111,9 +111,10 @@ class Several:
 
     async def exits(self, rank: int, **how: Any) -> None:
         """The worker of that host has ended."""
-        report = {"op": "exited", "peer": self.hands[rank].told[-1]["peer"], "at": 1.0}
+        told = self.hands[rank].told[-1]
+        report = {"op": "exited", "peer": told["peer"], "stopped": told["op"] != "start"}
         ask = self.followers[rank].ask if rank else self.conductor.ask
-        await ask("actors", {**report, "seen": 1.0, **how})
+        await ask("actors", report | how)
         await asyncio.sleep(0.01)
 
     def part(self, rank: int) -> None:
@@ -265,7 +266,7 @@ async def test_workers_that_end_as_their_host_shuts_down_are_lost_with_it(how) -
         ending = job.conductor.spawn(job.followers[1].terminated("SIGTERM", 0.2), "signal")
         job.conductor.spawn(job.exits(1, **how), "report")
         await asyncio.sleep(0.1)
-        await job.exits(0, **WELL if how is WELL else how | {"stopped": True, "seen": 9.0})
+        await job.exits(0, **WELL if how is WELL else how | {"stopped": True})
         await ending
         assert not job.hands[0].ended.done()
         assert job.hands[0].told[-1]["incarnation"] == 1

@@ -260,10 +260,7 @@ class Actors:
         """{role}: stop its workers, then forget it. Gives whether the caller is one of them."""
         (role,) = self._roles(text(message, "role"))
         if self._job.stage == "running":
-            role.removing, role.driver = True, False
-            restart.dismiss(
-                self._job, role, role.actors, "its role is removed", message.get("grace_s")
-            )
+            restart.remove(self._job, role, "its role is removed", message.get("grace_s"))
         return any(actor.peer == call.client for actor in role.actors)
 
     def _reserve(self, message: Message, call: Call) -> None:

@@ -116,7 +116,7 @@ def reserve(job: Roster, message: Message, call: Call) -> None:
     except ConfigError as error:
         if not _may_get_room(job, wish):
             raise ResourceInsufficientError(str(error)) from None
-        if not wish.wait:
+        if not wish.wait and not _has_orphaned_group(job):
             raise ResourceInsufficientError(f"{error}; wait=True waits for room") from None
         job.requests.append(Request(call, dict(message), str(error)))
         return
@@ -188,6 +188,13 @@ def _choose_bundles(
         bundles = sorted(bundle for _, bundle in by_load[:count])
         chosen += [(node, [bundle]) for bundle in bundles]
     return chosen
+
+
+def _has_orphaned_group(job: Roster) -> bool:
+    """Tell whether a group is still ending whose cluster is gone. A restarted driver needs its GPUs."""
+    return any(
+        role.reservation and role.reservation not in job.reservations for role in job.roles.values()
+    )
 
 
 def _may_get_room(job: Roster, wish: Reserve) -> bool:

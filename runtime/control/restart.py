@@ -162,7 +162,25 @@ def advance(job: Roster) -> None:
             job.wake(node)
 
 
+def remove(job: Roster, role: Role, why: str, grace_s: float | None = None) -> None:
+    """Stop the workers of a role. It is forgotten when they have ended."""
+    role.removing = True
+    role.driver = False
+    dismiss(job, role, role.actors, why, grace_s)
+
+
+def _remove_orphaned_groups(job: Roster) -> None:
+    """Remove the worker groups whose cluster has ended, as it does with the process that made it.
+
+    Nobody could restart or shut down such a group, and its GPUs would be lost to the job."""
+    for role in job.roles.values():
+        is_orphaned = role.reservation and role.reservation not in job.reservations
+        if is_orphaned and not role.removing:
+            remove(job, role, "the process that made its group has ended")
+
+
 def _advance_roles(job: Roster) -> None:
+    _remove_orphaned_groups(job)
     for role in [role for role in job.roles.values() if role.removing and not role.busy]:
         job.lay_out(role, [], "its role was removed")
         del job.roles[role.name]
@@ -217,6 +235,9 @@ def _wait_for_host(job: Roster, role: Role, stuck: list[Actor]) -> None:
         role.until = None
         return
     names = listed([actor.name for actor in stuck if job.homeless(actor)], 4)
+    if role.reservation:
+        # A host that joins has none of the group's bundles, so there is nothing to wait for.
+        return _give_up(job, role, stuck, f"the host of {names} is lost")
     limit = role.join_timeout_s or job.settings.join_timeout_s
     if role.until is None:
         role.until = job.now + limit

@@ -179,3 +179,17 @@ def test_clusters_and_roles_share_gpus_by_fractions_and_wait_for_room(run):
     assert found == [0]
     """,
     )
+
+
+def test_a_restarted_driver_gets_the_gpus_of_its_old_group(write, shell):
+    driver = """
+        group = WorkerGroup(VirtualCluster([2]), Worker)
+        print("attempt", os.environ["TORCHELASTIC_RESTART_COUNT"], gpus(group), flush=True)
+        if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+            os.kill(os.getpid(), 9)
+    """
+    write("driver.py", HEAD + dedent(driver))
+    variables = " ".join(f"{name}='{value}'" for name, value in standin_env(2).items())
+    output = shell(f"{variables} python -m runtime.launch -n 1 --max-restarts 1 driver.py")
+    assert "attempt 0 [0, 1]" in output
+    assert "attempt 1 [0, 1]" in output

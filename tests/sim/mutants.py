@@ -68,6 +68,8 @@ MUTANTS = {
     "a role takes reserved devices": (placing._compute_taken_shares, "reserved.node == node", "False"),
     "a group gives its devices up with its cluster": (placing._is_covered, " in job.reservations", ""),
     "a reservation outlives its owner": (Roster.drop_claims, "one.owner != peer", "True"),
+    "a group outlives its cluster": (restart._remove_orphaned_groups, "not role.removing", "False"),
+    "a group waits for a host": (restart._wait_for_host, "if role.reservation:", "if False:"),
     "a move splits a group": (placing._bundles, "// role.per_group", ""),
     "a role shrinks below its minimum": (placing.resized, ">= fewest", ">= 1"),
     "a role does not shrink": (placing.resized, ">= fewest", ">= 99"),

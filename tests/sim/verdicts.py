@@ -62,6 +62,7 @@ class Umpire:
         seats = {}
         for role in job.roles.values():
             own = {a.name: Seat(a.peer, a.node, a.want, _unit(role, a)) for a in role.actors}
+            self._check_group(job, role)
             self._check_changes(job, role, own)
             _check_shape(job, role)
             seats |= own
@@ -74,6 +75,15 @@ class Umpire:
         if job.stage != self._stage:
             self._check_stage(job)
             self._stage = job.stage
+
+    def _check_group(self, job: Any, role: Any) -> None:
+        if not role.reservation or job.stage != "running":
+            return
+        demand(role.until is None, role, "waits for a host, though it cannot move")
+        if role.reservation not in job.reservations:
+            demand(role.removing, role, "outlives its cluster")
+            for actor in role.actors:
+                self._causes[_unit(role, actor)].add("asked")
 
     def _check_changes(self, job: Any, role: Any, seats: dict[str, Seat]) -> None:
         started = set()

@@ -147,15 +147,36 @@ def test_a_request_that_is_released_while_it_waits_is_never_granted():
 
 
 @pytest.mark.parametrize("how", [KILLED, {"code": 0, "signal": 0, "cause": "exit 0"}])
-def test_a_reservation_ends_with_its_owner_but_its_groups_keep_their_gpus(how):
+def test_a_group_ends_with_its_owner_and_keeps_its_gpus_until_it_has_ended(how):
+    def list_reserved():
+        return [one["nodes"][0]["devices"] for one in rig.ask("status")["reservations"]]
+
     rig = job_on(TWO)
     reserve(rig, "a", [2])
     add_group(rig, "a", "group", counts=[1])
     reserve(rig, "b", [1], by="main-1", wait=True)
     rig.exits("main-0", **how)
-    assert [one["nodes"][0]["devices"] for one in rig.ask("status")["reservations"]] == [["1"]]
-    with pytest.raises(ResourceInsufficientError, match="group holds 1, b holds 1"):
-        reserve(rig, "c", [1], by="main-1")
+    assert list_reserved() == [["1"]]
+
+    # As the owner's successor would, this asks without `wait`, and still is not refused.
+    assert reserve(rig, "c", [1], by="main-1") is None
+    assert rig.machine._job.find("group-0").want == "stop"
+    rig.exits("group-0", **STOPPED)
+    assert list_reserved() == [["1"], ["0"]]
+    with pytest.raises(ResourceInsufficientError, match="b holds 1, c holds 1"):
+        reserve(rig, "d", [1], by="main-1")
+
+
+def test_a_worker_of_a_group_does_not_wait_for_a_host_to_join():
+    rig = Rig(role("main", 1, "one"), nodes=[TWO, TWO], join_timeout_s=600)
+    reserve(rig, "a", [1, 1])
+    add_group(rig, "a", "group")
+    rig.loses(1)
+    members = rig.ask("status")["members"]
+    states = {member["name"]: member["state"] for member in members}
+    assert states["group-1"] == "failed"
+    assert rig.machine._job.find("group-0").want == "run"
+    assert rig.machine.deadline() is None
 
 
 def test_workers_of_a_lost_host_are_not_moved_onto_reserved_gpus():

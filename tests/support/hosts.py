@@ -139,6 +139,9 @@ class Hosts:
         self._changed_hosts.add(host)
         self._hosts[host].start_delaying(ms, jitter_ms, loss_percent)
 
+    def stop_delaying(self, host: str) -> None:
+        self._hosts[host].stop_delaying()
+
     def memory(self, host: str, size: str) -> None:
         """Limit the memory of all processes of a host together, for example to "512M"."""
         self._changed_hosts.add(host)

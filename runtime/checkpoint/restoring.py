@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from runtime.checkpoint import objects, optimizers
+from runtime.checkpoint import objects, optimizers, positions
 from runtime.checkpoint.devices import LoadPlan, Shown
 from runtime.checkpoint.filling import Filling, Finish
 from runtime.checkpoint.index import (
@@ -64,6 +64,7 @@ class Restoring:
         """Do `CheckpointManager.restore`."""
         if self._world != len(self._step.ranks):
             self._go_to_own_stage(target)
+            positions.mark_differing(self.tree, self._step.list_positions)
 
         kind, saved = opened(self.tree)
         is_selection = isinstance(target, Mapping) and target and stateful(target) is None

@@ -10,7 +10,7 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from runtime.checkpoint import blobs, coverage
+from runtime.checkpoint import blobs, coverage, positions
 from runtime.checkpoint.blobs import Blobs, Wanted
 from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
 from runtime.checkpoint.index import INDEX, Leaf, Path, walk
@@ -28,6 +28,8 @@ class _Outline(NamedTuple):
     tensors: dict[Path, Leaf]
     parameters: dict[Path, Any]
     """The names of each optimizer's parameters."""
+    positions: dict[Path, Any]
+    """The nodes that are positions in datasets."""
 
 
 class SavedStep:
@@ -109,6 +111,12 @@ class SavedStep:
         self._read_outlines(range(len(self.ranks)))
         return [rank for rank in range(len(self.ranks)) if paths <= self.list_paths(rank)]
 
+    def list_positions(self, path: Path) -> list[Any]:
+        """Return the nodes of all ranks that have saved a position in a dataset at `path`."""
+        self._read_outlines(range(len(self.ranks)))
+        by_rank = [self._outlines[ids[INDEX]].positions for ids in self.ranks]
+        return [saved[path] for saved in by_rank if path in saved]
+
     def read_index(self, rank: int) -> Any:
         """Read one rank's index."""
         return json.loads(self.blobs.whole(self.ranks[rank][INDEX]))
@@ -138,12 +146,14 @@ class SavedStep:
             return
         texts = side_by_side(self.blobs.whole, unread, min(_INDEX_READERS, len(unread)))
         for blob, text in zip(unread, texts, strict=True):
-            outline = _Outline({}, {})
+            outline = _Outline({}, {}, {})
             for path, node in walk(json.loads(text)):
                 if "tensor" in node:
                     outline.tensors[path] = node["tensor"]
                 elif "parameters" in node:
                     outline.parameters[path] = node["parameters"]
+                elif positions.is_position(node):
+                    outline.positions[path] = node
             self._outlines[blob] = outline
 
     def _digest(self, piece: Piece, dtype: str) -> bytes:

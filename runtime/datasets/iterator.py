@@ -7,8 +7,11 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Self
 
-from runtime.datasets.cursors import Dynamic, Ordered, Task, make_cursor
+from runtime.datasets.cursors import Ordered, Task
+from runtime.datasets.file_source import FileSource
 from runtime.datasets.formats import FORMATS
+from runtime.datasets.leases import Dynamic
+from runtime.datasets.opening import make_cursor
 from runtime.datasets.registry import DatasetRegistry, ShardAssignment, look_up
 from runtime.errors import LeaseLost, MisuseError
 from runtime.given import whole
@@ -42,7 +45,8 @@ class ShardIterator:
         **options: Any,
     ) -> None:
         self._dataset = look_up(dataset_id, registry)
-        self._cursor = make_cursor(self._dataset, mode, epoch, 0, options)
+        source = FileSource(dataset_id, self._dataset.index, mix=0)
+        self._cursor = make_cursor(source, self._dataset, mode, epoch, options)
         self._index = self._dataset.index
         if (batch_size is None) == (mode == "ordered"):
             raise MisuseError(

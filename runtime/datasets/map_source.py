@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from runtime.datasets.fingerprint import compute_fingerprint
 from runtime.datasets.permutation import Permutation
 from runtime.datasets.source import Source
 from runtime.errors import MisuseError
@@ -18,15 +19,21 @@ class MapSource(Source):
         self._dataset = dataset
         self._length = _measure(dataset)
         self._seed = seed
+        self._fingerprint = compute_fingerprint(dataset)
         self._order: Permutation | None = None
 
     def __len__(self) -> int:
         return self._length
 
     def describe(self) -> dict[str, Any]:
-        return {"samples": self._length, "seed": self._seed}
+        return {"samples": self._length, "seed": self._seed, "content": self._fingerprint}
 
     def read(self, epoch: int, positions: Sequence[int]) -> list[Any]:
+        if len(self._dataset) != self._length:
+            raise MisuseError(
+                f"this {self.name} had {self._length} samples, and has {len(self._dataset)} now: "
+                "make a new loader whenever it has changed"
+            )
         numbers = self._find_numbers(epoch, positions)
         # torch's DataLoader makes the same choice. One call for a batch is much faster with Arrow.
         read_many = getattr(self._dataset, "__getitems__", None)
@@ -44,13 +51,21 @@ class MapSource(Source):
 
 def _measure(dataset: Any) -> int:
     """Return the length of a map-style dataset, and refuse anything else."""
+    from torch.utils.data import IterableDataset
+
     kind = type(dataset)
     if isinstance(dataset, Mapping) and 0 not in dataset:
         raise MisuseError(
             f"a {kind.__name__} with the keys {list(dataset)!s:.100} is no dataset: "
             "choose a split, as in dataset['train']"
         )
-    if not (hasattr(kind, "__len__") and hasattr(kind, "__getitem__")):
+    if hasattr(kind, "iloc"):
+        raise MisuseError(
+            f"a {kind.__name__} is indexed by labels, not by rows: "
+            "give frame.to_dict('records'), or datasets.Dataset.from_pandas(frame)"
+        )
+    has_items = hasattr(kind, "__len__") and hasattr(kind, "__getitem__")
+    if not has_items or isinstance(dataset, IterableDataset):
         raise MisuseError(
             f"a {kind.__name__} is no map-style dataset, which has len() and dataset[number]. "
             "A stream cannot be shared out by position: load it without streaming, "

@@ -1,17 +1,24 @@
-"""Makes a `Source` of what a user names as a dataset."""
+"""Makes a source and a cursor of what a user names as a dataset."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from typing import Any
 
 from runtime import config
+from runtime.coordinator.links import link_to
+from runtime.datasets.cursors import Cursor, Ordered
 from runtime.datasets.file_source import FileSource
+from runtime.datasets.groups import find_group
+from runtime.datasets.leases import Dynamic
 from runtime.datasets.map_source import MapSource
 from runtime.datasets.registry import DatasetRegistry, Registered, look_up
 from runtime.datasets.source import Source
 from runtime.errors import MisuseError
 from runtime.given import whole
+
+_OPTIONS = {"ordered": ("rank", "world_size", "drop_last"), "dynamic": ("alone",)}
 
 
 def open_source(
@@ -41,3 +48,48 @@ def open_files(dataset: Registered, mix: int) -> FileSource:
     shards_together = whole("mix", mix, 1) if is_shuffled else 1
     ahead = config.read_config().dataset.prefetch_shards
     return FileSource(dataset.name, dataset.index, shards_together, ahead)
+
+
+def choose_seed(dataset: Any, shuffle: bool, seed: int | None) -> int | None:
+    """Return the seed that shuffles a map-style dataset, or None if it keeps its order."""
+    if not shuffle and seed is None:
+        return None
+    if isinstance(dataset, str):
+        raise MisuseError("for registered files, shuffle and seed go to register()")
+    if isinstance(dataset, Source):
+        raise MisuseError(f"{dataset.name!r} has its order: give shuffle and seed where it is made")
+    if not shuffle:
+        raise MisuseError(f"seed={seed!r} has no effect without shuffle=True")
+    return 0 if seed is None else whole("seed", seed, 0)
+
+
+def make_cursor(
+    source: Source,
+    files: Registered | None,
+    mode: str,
+    epoch: int | None,
+    options: Mapping[str, Any],
+) -> Cursor:
+    """Return a cursor in `source`. `files` are the registered files that it reads, if any."""
+    allowed = _OPTIONS.get(mode)
+    if allowed is None:
+        raise MisuseError(f"mode={mode!r}: allowed are 'ordered' and 'dynamic'")
+    unknown = set(options) - set(allowed)
+    if unknown:
+        hint = "; shuffle and seed go to register()" if files else ""
+        raise MisuseError(
+            f"{min(unknown)}: no option of {mode} mode, which has {', '.join(allowed)}{hint}"
+        )
+
+    if epoch is None:
+        epoch = files.epoch if files else 0
+    epoch = whole("epoch", epoch, 0)
+
+    if mode == "ordered":
+        link = files.link if files else link_to(None)
+        return Ordered(source, epoch, find_group(link, options), bool(options.get("drop_last")))
+    if files is None:
+        raise MisuseError(
+            f"dynamic mode leases the shards of registered files, and {source.name!r} has none"
+        )
+    return Dynamic(source, files, epoch, bool(options.get("alone")))

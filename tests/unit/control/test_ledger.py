@@ -11,8 +11,10 @@ import pytest
 from runtime.control.ledger import Ledger
 from runtime.coordinator.links import Link
 from runtime.datasets import registry
-from runtime.datasets.cursors import Dynamic, Ordered
+from runtime.datasets.cursors import Group, Ordered
+from runtime.datasets.file_source import FileSource
 from runtime.datasets.index import Index
+from runtime.datasets.leases import Dynamic
 from runtime.datasets.registry import Registered
 from runtime.errors import MisuseError
 from runtime.machine import Call, Later
@@ -25,11 +27,12 @@ class Rank:
 
     def __init__(self, run, rank, world):
         self.run, self.rank, self.world, self.peer = run, rank, world, f"t-{rank}.{next(PEERS)}"
-        dataset = Registered("d", self, 1, 0, run.index)
+        self.dataset = Registered("d", self, 1, 0, run.index)
+        source = FileSource("d", run.index, 1)
         self.cursor = (
-            Dynamic(dataset, 0, 1, True)
+            Dynamic(source, self.dataset, 0, True)
             if run.dynamic
-            else Ordered(dataset, 0, 1, (rank, world), False)
+            else Ordered(source, 0, Group(rank, world), False)
         )
         self.tasks, self.ahead = None, deque()
 
@@ -71,7 +74,7 @@ class Run:
             dice.randint(1, 50),
         )
         first = Rank(self, 0, 1)
-        first.cursor.dataset.ask("register", facts="", index=b"", shards=self.index.shards)
+        first.dataset.ask("register", facts="", index=b"", shards=self.index.shards)
         self.ranks, self.saved = [], [(first.cursor.state(), [])]
         self.restart()
 

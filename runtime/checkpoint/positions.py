@@ -1,0 +1,55 @@
+"""Compare the positions in datasets that the ranks have saved. This imports neither torch nor numpy.
+
+A position holds for another number of ranks only if all ranks were at the same step. No rank can
+know that when it saves: in a loop that packs sequences, each has taken another amount.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from runtime.checkpoint.index import Path, decode_plain, opened, walk
+
+RANKS_DIFFERED = "ranks_differed"
+"""The key that a restored position gains if they were not. It lists each rank's [epoch, position].
+
+The dataset refuses it when it is loaded, so a program that wants only the model is not hindered.
+"""
+
+_KEYS = frozenset(("format", "mode", "epoch", "position", "own"))
+_VARYING_KEYS = ("epoch", "position", "own")
+
+
+def is_position(node: dict[str, Any]) -> bool:
+    """Tell whether a node of an index is the state of a dataset in ordered mode."""
+    # The length spares large dicts from being decoded.
+    if "dict" not in node or len(node["dict"]) > 32:
+        return False
+    _, entries = opened(node)
+    return _KEYS.issubset(entries) and bool(entries["mode"] == "ordered")
+
+
+def mark_differing(tree: Any, list_saved: Callable[[Path], list[Any]]) -> None:
+    """Add `RANKS_DIFFERED` to each position in an index on which the ranks did not agree.
+
+    `list_saved` gives the nodes of all ranks that have a position at a path.
+    """
+    positions = [(path, node) for path, node in walk(tree) if is_position(node)]
+    for path, node in positions:
+        states = [decode_plain(saved) for saved in list_saved(path)]
+        places = list(_list_places(states, decode_plain(node)))
+        if any(place != places[0] for place in places):
+            node["dict"].append([RANKS_DIFFERED, places])
+
+
+def _list_places(states: list[dict[str, Any]], own: dict[str, Any]) -> Iterator[list[int]]:
+    """Yield [epoch, position] of each state that belongs to the same dataset as `own`."""
+    facts = own.keys() - _VARYING_KEYS
+    for state in states:
+        if any(state.get(key) != own[key] for key in facts):
+            continue
+        if state["position"] == state.get("samples"):
+            yield [state["epoch"] + 1, 0]
+        else:
+            yield [state["epoch"], state["position"]]

@@ -1,0 +1,98 @@
+"""Makes the batch of a task, in the training process or in one of a loader's workers."""
+
+from __future__ import annotations
+
+import json
+import logging
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Dataset, default_collate, get_worker_info
+
+from runtime.datasets.cursors import Task
+from runtime.datasets.ring import stable_hash
+from runtime.datasets.source import Source
+from runtime.datasets.stages import Stage
+
+log = logging.getLogger(__name__)
+
+Collate = Callable[[list[Any]], Any]
+
+
+class Batches(Dataset[Any]):
+    """Gives a task's batch. It has no position, so any process can do any task."""
+
+    def __init__(
+        self, source: Source, stages: Sequence[Stage], collate: Collate, seed: int
+    ) -> None:
+        self._source = source
+        self._stages = stages
+        self._collate = collate
+        # Two datasets must not draw the same numbers at the same step.
+        self._seed = stable_hash(json.dumps([seed, source.name, source.describe()]))
+
+    def __getitem__(self, task: Task) -> tuple[Task, Any]:
+        if get_worker_info() is not None:
+            self._seed_generators(task)
+
+        items = self._source.read(task.epoch, range(task.start, task.end))
+        is_batched = False
+        for kind, argument in self._stages:
+            if kind == "batch":
+                items = [items] if items else []
+                is_batched = True
+            elif kind == "map":
+                items = [argument(item) for item in items]
+            elif kind == "filter":
+                items = [item for item in items if argument(item)]
+
+        if not items:
+            return task, []
+        return task, self._collate(items[0] if is_batched else items)
+
+    def _seed_generators(self, task: Task) -> None:
+        """Make what is drawn by chance depend on the step, so that a resume draws it again."""
+        seed = stable_hash(f"{self._seed} {task.epoch} {task.start}") % 2**32
+        torch.default_generator.manual_seed(seed)
+        random.seed(seed)
+        np.random.seed(seed)
+
+
+class DefaultCollate:
+    """Collates as torch does, and explains what that makes of rows of token ids."""
+
+    def __init__(self) -> None:
+        self._is_first = True
+
+    def __call__(self, samples: list[Any]) -> Any:
+        try:
+            batch = default_collate(samples)
+        except RuntimeError as error:
+            raise RuntimeError(
+                f"{error}. To pad samples of different lengths, give loader() a collate_fn; "
+                "collate_fn=list leaves them as they are"
+            ) from error
+        if self._is_first and _has_list_of_integers(samples[0]):
+            log.warning(
+                "torch's default_collate transposes lists: a batch has one tensor for each place "
+                "in the list, not a row for each sample. For rows of token ids, make tensors of "
+                "them first, or give loader() a collate_fn"
+            )
+        self._is_first = False
+        return batch
+
+
+def keep(value: Any) -> Any:
+    """Return the value as it is, in place of a `collate_fn`."""
+    return value
+
+
+def _has_list_of_integers(sample: Any) -> bool:
+    values = sample.values() if isinstance(sample, Mapping) else [sample]
+    return any(
+        isinstance(value, list) and len(value) > 1 and set(map(type, value)) == {int}
+        for value in values
+    )

@@ -1,0 +1,71 @@
+"""Tells map-style datasets apart by some of their samples.
+
+Only samples that are plainly stored count. A `__getitem__` or transform of the user's is never
+called: it may draw random numbers, and then the same dataset would look like another one.
+Hugging Face's own fingerprint does not serve, since it can change from run to run.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+_PROBES = 32
+
+
+def compute_fingerprint(dataset: Any) -> str:
+    """Return a digest of samples that are spread evenly from the first to the last."""
+    last = len(dataset) - 1
+    numbers = sorted({last * probe // (_PROBES - 1) for probe in range(_PROBES)})
+    digest = hashlib.sha256()
+    for number in numbers:
+        for piece in _encode(_read_stored(dataset, number)):
+            digest.update(piece + b"\0")
+    return digest.hexdigest()[:16]
+
+
+def _read_stored(dataset: Any, number: int) -> Any:
+    """Return what is stored of a sample, or else its number in the innermost dataset."""
+    from torch import Tensor
+    from torch.utils.data import ConcatDataset, Subset, TensorDataset
+
+    if type(dataset) in (list, tuple, range, np.ndarray, np.memmap, Tensor, TensorDataset):
+        return dataset[number]
+    if type(dataset) is Subset:
+        return _read_stored(dataset.dataset, int(dataset.indices[number]))
+    if type(dataset) is ConcatDataset:
+        part = bisect_right(dataset.cumulative_sizes, number)
+        start = dataset.cumulative_sizes[part - 1] if part else 0
+        return _read_stored(dataset.datasets[part], number - start)
+    hugging_face = sys.modules.get("datasets.arrow_dataset")
+    if hugging_face is not None and isinstance(dataset, hugging_face.Dataset):
+        # The Arrow format leaves out transforms, and decodes no images.
+        return dataset.with_format("arrow")[number].to_pylist()
+    return number
+
+
+def _encode(value: Any) -> Iterator[bytes]:
+    """Yield the parts of a value that are the same in every process. Other objects are left out."""
+    from torch import Tensor, strided
+
+    if isinstance(value, bytes):
+        yield value
+    elif type(value) in (str, int, float, bool):
+        yield ascii(value).encode()
+    elif isinstance(value, Mapping):
+        # Hugging Face stores an image or a sound with its path, which differs between hosts.
+        keys = ["bytes"] if value.keys() == {"bytes", "path"} else sorted(value, key=str)
+        yield from _encode([value[key] for key in keys])
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _encode(item)
+    elif isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
+        yield value.tobytes()
+    elif type(value) is Tensor and value.layout == strided and not value.is_complex():
+        # numpy has no bfloat16.
+        yield value.detach().cpu().double().numpy().tobytes()

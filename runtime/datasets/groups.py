@@ -1,0 +1,128 @@
+"""Finds the ranks that share a dataset, and checks that they mean the same one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from runtime import config
+from runtime.coordinator.links import Link, OwnLink, link_to
+from runtime.datasets.cursors import Group, Ordered
+from runtime.datasets.ring import stable_hash
+from runtime.errors import MisuseError
+from runtime.given import whole
+from runtime.peer import context
+
+log = logging.getLogger(__name__)
+
+
+def find_group(link: Link, options: Mapping[str, Any]) -> Group:
+    """Return the group that the options `rank` and `world_size` name, or else all ranks."""
+    rank = whole("rank", options.get("rank", link.rank), 0)
+    world = whole("world_size", options.get("world_size", link.world), 1)
+    if not (link.knows_rank or "world_size" in options):
+        raise MisuseError(
+            "this process has no rank yet: await register_worker() first, "
+            "or give rank= and world_size="
+        )
+    if rank >= world:
+        raise MisuseError(f"rank={rank} must be below world_size={world}")
+    return Group(rank, world, is_given="rank" in options or "world_size" in options)
+
+
+def find_torch_group() -> Group | None:
+    """Return torch's default process group, if nothing else has told this process its rank.
+
+    Lightning and `torch.multiprocessing.spawn` start ranks without setting `RANK`.
+    """
+    distributed = _get_distributed()
+    if distributed is None or distributed.get_world_size() == 1:
+        return None
+    if "RANK" in os.environ or not isinstance(link_to(None), OwnLink):
+        return None
+    return Group(distributed.get_rank(), distributed.get_world_size())
+
+
+def count_all_ranks() -> int:
+    """Return the number of ranks, including those outside a dataset's group."""
+    group = find_torch_group()
+    return group.world if group else config.own_world_size()
+
+
+def check_agreement(cursor: Ordered, number: int) -> None:
+    """Refuse a source whose facts are not those that another rank has for it.
+
+    Such sources have no name by which the ranks could match them. They are matched by `number`,
+    which counts them in the order in which each process has made them. Nobody waits: the ranks
+    that come later compare themselves with one that came earlier.
+    """
+    facts = cursor.source.describe()
+    content = facts.pop("content", "")
+    key = f"source {number} of {cursor.world} ranks"
+    name = cursor.source.name
+
+    if _differs(key, facts, cursor.rank):
+        message = (
+            f"rank {cursor.rank} has {name!r} with {json.dumps(facts):.200}, but another rank has "
+            "another length or seed. All ranks make the same loaders in the same order, over the "
+            "whole dataset and with the same seed (not seed + rank). A loader that one rank reads "
+            "alone takes rank=0, world_size=1"
+        )
+        # The other rank may belong to another data-parallel group, with data of its own.
+        if cursor.is_group_given and cursor.world < count_all_ranks():
+            log.warning("%s", message)
+            return
+        raise MisuseError(message)
+
+    if _differs(f"content of {key}", content, cursor.rank):
+        log.warning(
+            "%r has other samples on rank %d than on another rank, or has them in another order. "
+            "The ranks share it by position, so some samples may come twice and others never",
+            name,
+            cursor.rank,
+        )
+
+
+def _differs(key: str, value: Any, rank: int) -> bool:
+    """Publish a value, and tell whether another rank has published another one under this key."""
+    digest = str(stable_hash(json.dumps(value, sort_keys=True)))
+    link = link_to(None)
+    node = context.installed()
+    would_block = node is not None and node.loop is asyncio._get_running_loop()
+    if not isinstance(link, OwnLink) and not would_block:
+        return _differs_at_master(link, key, digest, rank)
+
+    distributed = _get_distributed()
+    if distributed is None:
+        return False
+    # torchrun's store outlives a restart of the workers.
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    store = distributed.distributed_c10d._get_default_store()
+    first: bytes = store.compare_set(f"peer-runtime/{attempt}/{key}", "", digest)
+    return first.decode() != digest
+
+
+def _differs_at_master(link: Link, key: str, digest: str, rank: int) -> bool:
+    """Claim a name as `register` does, since the ledger refuses ranks whose claims differ."""
+    claim = {"dataset": f"{key} of {config.own_role()}", "facts": digest}
+    try:
+        turn = link.ask("ledger", {"op": "claim", "rank": rank, "round": "", **claim})
+    except MisuseError:
+        return True
+    if turn == "yours":
+        # Without an index nothing is registered. This only ends the turn.
+        link.ask("ledger", {"op": "register", **claim})
+    return False
+
+
+def _get_distributed() -> Any:
+    """Return `torch.distributed` if it has a default process group, else None."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed and distributed.is_available() and distributed.is_initialized():
+        return distributed
+    return None

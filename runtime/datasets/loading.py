@@ -1,0 +1,228 @@
+"""`loader`: a `DataLoader` that gives each rank one batch for each step, and knows its position."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
+from itertools import repeat
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, Sampler
+
+from runtime.datasets import groups
+from runtime.datasets.accelerating import wrap_accelerate
+from runtime.datasets.batches import Batches, Collate, DefaultCollate, keep
+from runtime.datasets.cursors import Cursor, Ordered, Task
+from runtime.datasets.dataset import ShardedDataset
+from runtime.datasets.offload import DataLoaderIter
+from runtime.datasets.progress import Progress
+from runtime.datasets.stages import Marked
+from runtime.errors import MisuseError
+from runtime.given import whole
+
+_DATASET_OPTIONS = ("shuffle", "seed", "drop_last", "rank", "world_size")
+
+
+def loader(
+    dataset: Any,
+    batch_size: int | None = None,
+    *,
+    global_batch_size: int | None = None,
+    collate_fn: Collate | None = None,
+    **options: Any,
+) -> Loader:
+    """Return a `DataLoader` that gives each rank one batch for each step, and whose `state_dict`
+    is exact for any number of ranks and workers.
+
+    `dataset` is a map-style dataset, the id of registered files, or a `ShardedDataset`.
+    `batch_size` is that of each rank, `global_batch_size` that of all ranks together.
+    `options` are `shuffle`, `seed`, `drop_last`, `rank` and `world_size` of the data-parallel
+    group, and what `DataLoader` takes for its workers. A `ShardedDataset` has the first five
+    already; its filter makes batches smaller, down to `[]`.
+    """
+    for name in ("sampler", "batch_sampler"):
+        if options.pop(name, None) is not None:
+            raise MisuseError(
+                f"loader() takes no {name}: it shares the samples among the ranks itself"
+            )
+
+    given = {name: options.pop(name, None) for name in _DATASET_OPTIONS}
+    given = {
+        name: value for name, value in given.items() if value is not None and value is not False
+    }
+    if not isinstance(dataset, ShardedDataset):
+        dataset = ShardedDataset(dataset, **given)
+    elif given:
+        raise MisuseError(
+            f"{min(given)}= goes to ShardedDataset(), not to its loader; "
+            "for files, shuffle= and seed= go to register()"
+        )
+
+    batch_stages = [argument for kind, argument in dataset._stages if kind == "batch"]
+    if any(drops_last for _, drops_last in batch_stages):
+        raise MisuseError("with loader(), drop_last= goes to ShardedDataset(), not to .batch()")
+    if collate_fn is None:
+        collate_fn = keep if batch_stages else DefaultCollate()
+
+    rank_sizes = [size for size, _ in batch_stages]
+    if batch_size is not None:
+        rank_sizes.append(whole("batch_size", batch_size, 1))
+    global_sizes = [] if dataset._size is None else [dataset._size]
+    if global_batch_size is not None:
+        global_sizes.append(whole("global_batch_size", global_batch_size, 1))
+    world = dataset._progress.cursor.world
+    if len(rank_sizes) > 1 or len({size * world for size in rank_sizes} | set(global_sizes)) > 1:
+        raise MisuseError(
+            "say the batch size once: loader(batch_size=) or .batch() for each rank, "
+            "or loader(global_batch_size=) or ShardedDataset(batch_size=) for all"
+        )
+
+    sizes = BatchSize(min(rank_sizes, default=1), min(global_sizes, default=None))
+    return Loader(dataset, sizes, collate_fn, options)
+
+
+class BatchSize:
+    """A batch size as the user has said it. The number of ranks may become known only later."""
+
+    def __init__(self, of_rank: int, of_all: int | None = None) -> None:
+        self._of_rank = of_rank
+        self._of_all = of_all
+
+    def for_all(self, cursor: Cursor) -> int:
+        """Return how many samples a step takes."""
+        return self._of_all or self._of_rank * cursor.world
+
+
+class Loader(DataLoader[Any]):
+    """See `loader`. It is a `DataLoader` for the libraries that ask; an inner one does the work."""
+
+    dataset: ShardedDataset
+
+    def __init__(
+        self, dataset: ShardedDataset, size: BatchSize, collate: Collate, options: dict[str, Any]
+    ) -> None:
+        super().__init__(dataset, batch_size=None, collate_fn=_refuse_rebuilt, **options)
+        self._progress = dataset._progress
+        self._size = size
+        self._collate = collate
+        self._options = options
+        self._process_seed = torch.initial_seed()
+        self._inner: Iterable[tuple[Task, Any]] | None = None
+        self._skipped: int | None = None
+        # `DataLoader` forbids setting this attribute, and takes no sampler for such a dataset.
+        vars(self)["sampler"] = _EpochSampler(self._progress, size)
+        wrap_accelerate()
+
+    def __iter__(self) -> Any:
+        def read(cursor: Cursor) -> Marked:
+            if self._inner is None:
+                self._inner = self._make_inner(cursor)
+            for task, batch in self._inner:
+                yield (task, task.end), batch
+
+        if self._skipped is not None:
+            self._progress.skip(self._skipped, self._size.for_all(self._progress.cursor))
+        return self._progress.read_epoch(read, True, self.dataset._stages)
+
+    def __len__(self) -> int:
+        cursor = self._progress.cursor
+        if not isinstance(cursor, Ordered):
+            raise TypeError("in dynamic mode nobody knows how many batches a rank gets")
+        firsts, _ = cursor.steps(0, self._size.for_all(cursor))
+        return len(firsts[self._skipped :])
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the loop that is under way, or else of the next."""
+        return self._progress.get_epoch()
+
+    def set_epoch(self, epoch: int) -> None:
+        """Go to the beginning of another epoch. The current one keeps its position."""
+        self._progress.set_epoch(epoch)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position after the last batch that the loop has got."""
+        return self._progress.state()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Go on from there, also in a loop that is under way."""
+        self._progress.load(state)
+
+    def skip(self, steps: int) -> Loader:
+        """Return a loader with the same position whose loops begin at this step of their epoch."""
+        skipping = copy(self)
+        skipping._skipped = (self._skipped or 0) + whole("num_batches", steps, 0)
+        return skipping
+
+    def _make_inner(self, cursor: Cursor) -> Iterable[tuple[Task, Any]]:
+        seed = self._choose_seed(cursor)
+        batches = Batches(cursor.source, self.dataset._stages, self._collate, seed)
+        # With a generator of its own, a resumed loop draws nothing from torch's, which the
+        # checkpoint has restored.
+        options = self._options | {
+            "generator": self.generator or torch.Generator(),
+            "worker_init_fn": self.worker_init_fn,
+        }
+        tasks = _Tasks(cursor, self._size)
+        inner = DataLoader(batches, None, sampler=tasks, collate_fn=keep, **options)
+        if not self.num_workers:
+            return inner
+        return DataLoaderIter(inner, self.num_workers, self.prefetch_factor or 2)
+
+    def _choose_seed(self, cursor: Cursor) -> int:
+        """Return the seed of the random numbers in the workers."""
+        if self.generator is not None:
+            return int(self.generator.initial_seed())
+        # Tensor-parallel ranks must augment their common batch alike, however each was seeded.
+        if isinstance(cursor, Ordered) and cursor.world < groups.count_all_ranks():
+            return 0
+        return self._process_seed
+
+
+def _refuse_rebuilt(sample: Any) -> Any:
+    """Stand as a `Loader`'s `collate_fn`, which only a loader made of its attributes would call."""
+    raise MisuseError(
+        "a library has made a DataLoader of its own from the parts of runtime.data.loader(), which "
+        "would give other batches. With accelerate, import it before you make the loader, "
+        "and call accelerator.skip_first_batches()"
+    )
+
+
+class _Tasks:
+    """The sampler of the inner loader. It runs in the training process."""
+
+    def __init__(self, cursor: Cursor, size: BatchSize) -> None:
+        self._cursor = cursor
+        self._size = size
+
+    def __iter__(self) -> Iterator[Task]:
+        return self._cursor.tasks(self._size.for_all(self._cursor))
+
+
+class _EpochSampler(Sampler[None]):
+    """Takes the `set_epoch` that Lightning calls before each epoch and each validation."""
+
+    def __init__(self, progress: Progress, size: BatchSize) -> None:
+        self._progress = progress
+        self._size = size
+
+    def __iter__(self) -> Iterator[None]:
+        return repeat(None)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Follow the caller's count of epochs, as far as no sample is lost or repeated by that."""
+        cursor = self._progress.cursor
+        if not isinstance(cursor, Ordered):
+            return
+
+        # A validation starts at the beginning, though the sanity check has left it early.
+        if not torch.is_grad_enabled() and not cursor.is_at_loaded_position:
+            self._progress.move(lambda cursor: cursor.go(whole("epoch", epoch, 0)))
+            return
+
+        # Training that stopped within an epoch, as with `limit_train_batches`, goes on there.
+        has_begun = cursor.where() != (0, 0)
+        is_within_epoch = has_begun and cursor.has_steps(self._size.for_all(cursor))
+        if epoch >= cursor.epoch and not is_within_epoch:
+            self._progress.set_epoch(epoch)

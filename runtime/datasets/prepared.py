@@ -1,0 +1,220 @@
+"""What accelerate's `prepare` and `skip_first_batches` do with our datasets.
+
+`accelerating.py` puts these functions in the place of accelerate's. They get the original first,
+and leave every other loader to it.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+from accelerate.state import GradientState
+from accelerate.utils import send_to_device
+from torch.utils.data import ChainDataset, DataLoader, Dataset
+
+from runtime.datasets.accelerating import list_callers
+from runtime.datasets.cursors import Group, Ordered
+from runtime.datasets.dataset import ShardedDataset
+from runtime.datasets.loading import BatchSize, Loader
+from runtime.errors import MisuseError
+
+_WORKER_OPTIONS = (
+    "num_workers",
+    "pin_memory",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "generator",
+    "prefetch_factor",
+    "persistent_workers",
+)
+_EVALUATING = {"Trainer.get_eval_dataloader", "Trainer.get_test_dataloader"}
+
+
+class PreparedLoader(Loader):
+    """A loader that does what accelerate expects of a prepared one."""
+
+    use_stateful_dataloader = True
+    """Makes `save_state` and `load_state` include the position."""
+    end_of_dataloader = False
+    """Makes `accumulate` step the optimizer at the epoch's last batch."""
+    remainder = 0
+    """Tells `gather_for_metrics` that no batch is padded."""
+    device: Any = None
+    non_blocking = False
+
+    @property
+    def total_batch_size(self) -> int:
+        return self._size.for_all(self._progress.cursor)
+
+    @property
+    def total_dataset_length(self) -> int:
+        return len(self._progress.cursor.source)
+
+    def __iter__(self) -> Any:
+        # After a save in an epoch's last step, accelerate's own loaders begin the next epoch.
+        if not self._skipped:
+            self._progress.leave_loaded_end(self.total_batch_size)
+
+        gradient_state = GradientState()
+        self.end_of_dataloader = False
+        gradient_state._add_dataloader(self)
+        try:
+            with closing(super().__iter__()) as batches:
+                for batch in batches:
+                    self.end_of_dataloader = self._progress.cursor.is_spent()
+                    yield self._place(batch)
+        finally:
+            # A loop that was left early may be collected after accelerate has reset its state.
+            if gradient_state.initialized:
+                gradient_state._remove_dataloader(self)
+
+    def _place(self, batch: Any) -> Any:
+        if self.device is None:
+            return batch
+        return send_to_device(batch, self.device, non_blocking=self.non_blocking)
+
+
+def skip(original: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+    """Stand in for `skip_first_batches`."""
+    if isinstance(dataloader, Loader):
+        return dataloader.skip(num_batches)
+    return original(dataloader, num_batches)
+
+
+def prepare(original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+    """Stand in for `prepare_data_loader`."""
+    dataset = getattr(dataloader, "dataset", None)
+    if not isinstance(dataset, ShardedDataset):
+        return original(dataloader, *args, **kwargs)
+
+    settings = inspect.signature(original).bind(dataloader, *args, **kwargs).arguments
+    del settings["dataloader"]
+    group, device = _ask_placement(original, settings)
+
+    if isinstance(dataloader, Loader):
+        prepared = PreparedLoader(
+            dataset, dataloader._size, dataloader._collate, dataloader._options
+        )
+    elif _is_left_to_accelerate(dataloader, group, settings):
+        return original(dataloader, **settings)
+    elif _EVALUATING.intersection(list_callers()) and _only_maps(dataset):
+        return original(_make_evaluation_loader(dataloader), **settings)
+    else:
+        prepared = _convert(dataloader, bool(settings.get("split_batches")))
+
+    _join(dataset, group)
+    prepared.device = device
+    prepared.non_blocking = bool(settings.get("non_blocking"))
+    # DeepSpeed's configuration is filled in from this. `DataLoader` forbids setting it.
+    vars(prepared)["batch_size"] = dataloader.batch_size or _find_rank_size(prepared, settings)
+    return prepared
+
+
+def _ask_placement(original: Callable[..., Any], settings: dict[str, Any]) -> tuple[Group, Any]:
+    """Return accelerate's data-parallel group and device, as it finds them for an empty dataset."""
+    plain = {"dispatch_batches": False, "split_batches": False, "use_stateful_dataloader": False}
+    probe = original(DataLoader(ChainDataset([])), **(settings | plain))
+    rank = getattr(probe.dataset, "process_index", 0)
+    world = getattr(probe.dataset, "num_processes", 1)
+    return Group(rank, world), probe.device
+
+
+def _is_left_to_accelerate(
+    dataloader: DataLoader[Any], group: Group, settings: dict[str, Any]
+) -> bool:
+    """Tell whether accelerate is to treat a plain `DataLoader` like any other.
+
+    Where it would lose samples, the loop over it is refused.
+    """
+    dataset = dataloader.dataset
+    assert isinstance(dataset, ShardedDataset)
+    cursor = dataset._progress.cursor
+    if not isinstance(cursor, Ordered) or type(dataloader) is not DataLoader:
+        return True
+
+    # Our loader makes one batch in each step, so the batches must be formed in just one place.
+    batch_stages = [argument for kind, argument in dataset._stages if kind == "batch"]
+    drops_last = any(drops_last for _, drops_last in batch_stages)
+    if drops_last or len(batch_stages) + (dataloader.batch_size is not None) != 1:
+        return True
+
+    if group.world > 1:
+        return cursor.is_group_given and cursor.world == 1
+    # Alone, accelerate loses nothing. It keeps batches full after a filter, and torchdata's states
+    # can be loaded only by torchdata.
+    return not _only_maps(dataset) or bool(settings.get("use_stateful_dataloader"))
+
+
+def _only_maps(dataset: ShardedDataset) -> bool:
+    return all(kind in ("map", "prefetch") for kind, _ in dataset._stages)
+
+
+def _convert(dataloader: Any, split_batches: bool) -> PreparedLoader:
+    """Return our loader with the settings of a plain `DataLoader`."""
+    dataset = dataloader.dataset
+    if dataloader.batch_size is None:
+        size, _ = dict(dataset._stages)["batch"]
+    else:
+        size = dataloader.batch_size
+    if dataloader.drop_last:
+        dataset._progress.cursor.drop_last = True
+    options = {name: getattr(dataloader, name) for name in _WORKER_OPTIONS}
+    batch_size = BatchSize(size, of_all=size if split_batches else None)
+    return PreparedLoader(dataset, batch_size, dataloader.collate_fn, options)
+
+
+def _join(dataset: ShardedDataset, group: Group) -> None:
+    """Share the dataset among accelerate's data-parallel ranks."""
+    cursor = dataset._progress.cursor
+    if not isinstance(cursor, Ordered) or (cursor.rank, cursor.world) == (group.rank, group.world):
+        return
+    if not cursor.is_group_given:
+        dataset._progress.regroup(group.rank, group.world)
+    elif group.world > 1:
+        raise MisuseError(
+            f"{cursor.source.name!r} is read as rank {cursor.rank} of {cursor.world}, but to "
+            f"accelerate this is data-parallel rank {group.rank} of {group.world}: "
+            "leave out rank= and world_size="
+        )
+
+
+def _find_rank_size(loader: PreparedLoader, settings: dict[str, Any]) -> int:
+    """Return what accelerate takes for a loader's `batch_size`."""
+    if settings.get("split_batches"):
+        return loader.total_batch_size
+    return loader.total_batch_size // loader._progress.cursor.world
+
+
+def _make_evaluation_loader(dataloader: Any) -> DataLoader[Any]:
+    """Return a loader of all samples, for accelerate to share out.
+
+    Trainer gathers each batch's predictions, which takes equal shapes on all ranks. For a
+    map-style dataset, accelerate pads the last batch and takes the padding out of the metrics.
+    """
+    options = {name: getattr(dataloader, name) for name in _WORKER_OPTIONS}
+    samples = _Samples(dataloader.dataset)
+    return DataLoader(samples, dataloader.batch_size, collate_fn=dataloader.collate_fn, **options)
+
+
+class _Samples(Dataset[Any]):
+    """All samples of a dataset that only maps, in the order of epoch 0."""
+
+    def __init__(self, dataset: ShardedDataset) -> None:
+        self._source = dataset._source
+        self._functions = [function for kind, function in dataset._stages if kind == "map"]
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def __getitem__(self, position: int) -> Any:
+        return self.__getitems__([position])[0]
+
+    def __getitems__(self, positions: list[int]) -> list[Any]:
+        samples = self._source.read(0, positions)
+        for function in self._functions:
+            samples = [function(sample) for sample in samples]
+        return samples

@@ -1,0 +1,294 @@
+"""`Progress`: the position that a dataset shares with all that is derived from it."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from itertools import count, islice
+from typing import Any
+
+import torch
+from torch.utils.data import get_worker_info
+
+from runtime.datasets import accelerating, groups
+from runtime.datasets.cursors import Cursor, Ordered, Task
+from runtime.datasets.file_source import FileSource
+from runtime.datasets.stages import Marked
+from runtime.errors import MisuseError
+from runtime.given import whole
+
+log = logging.getLogger(__name__)
+
+_MOST_WORKERS = 256
+
+# The places in the shared memory. From `_FINISHED` on each worker has one, which holds the epoch
+# that it has finished, plus one.
+_EPOCH, _POSITION, _TAKEN, _USE, _FINISHED = range(5)
+
+# The values at `_USE`: no worker has begun, they are within an epoch, or they have read it all.
+_UNUSED, _READING, _READ = range(3)
+
+_source_numbers = count()
+
+
+class Progress:
+    """A cursor, and the one loop that reads from it.
+
+    The workers of a plain `DataLoader` have copies. For them the cursor is mirrored in shared
+    memory.
+    """
+
+    def __init__(self, cursor: Cursor) -> None:
+        self._cursor = cursor
+        self._reading = weakref.WeakSet[Any]()
+        self._stages: object = None
+        """The stages of the loop that reads."""
+        self._shared = torch.zeros(_FINISHED + _MOST_WORKERS, dtype=torch.int64, device="cpu")
+        self._shared.share_memory_()  # type: ignore[no-untyped-call]
+        self._worker_state: Mapping[str, Any] | None = None
+        self._is_epoch_followed = False
+        """Whether the program has read or set the epoch since a state was loaded."""
+        self._is_read_ahead = False
+        """Whether the loop is one of accelerate's, which are one batch ahead of the program."""
+        self._unchecked_number = next(_source_numbers) if _needs_agreement(cursor) else None
+        self._publish()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_reading": None, "_stages": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _reading=weakref.WeakSet())
+
+    @property
+    def cursor(self) -> Cursor:
+        """The cursor, brought up to date."""
+        self._follow_torch_group()
+        if self._shared[_USE] != _UNUSED and get_worker_info() is None:
+            epoch_of_workers = int(self._shared[_EPOCH])
+            if epoch_of_workers != self._cursor.epoch:
+                self._cursor.go(epoch_of_workers)
+        if not self._reading:
+            self._leave_spent_epoch()
+        return self._cursor
+
+    def get_epoch(self) -> int:
+        """Return the epoch to a program that asks for it."""
+        self._is_epoch_followed = True
+        return self.cursor.epoch
+
+    def set_epoch(self, epoch: int) -> None:
+        """Go to the beginning of an epoch, unless it is the current one."""
+        epoch = whole("epoch", epoch, 0)
+        accelerating.refuse_second_sharding(self._cursor)
+        current = self.get_epoch()
+        if epoch == current:
+            return
+        if epoch < current == self._cursor.resumed:
+            log.warning(
+                "set_epoch(%d) leaves the restored position in epoch %d: loop from dataset.epoch on",
+                epoch,
+                current,
+            )
+        self.move(lambda cursor: cursor.go(epoch))
+
+    def move(self, change: Callable[[Any], object] = lambda cursor: None) -> None:
+        """End what reads ahead, give the leases back, and let `change` set the cursor."""
+        for items in list(self._reading):
+            items.close()
+        self.cursor.release()
+        self._cursor.jumps += 1
+        change(self._cursor)
+        self._publish()
+
+    def regroup(self, rank: int, world: int) -> None:
+        """Share the samples among these ranks from now on. For ordered mode only."""
+        assert isinstance(self._cursor, Ordered)
+        self.move(lambda cursor: cursor.regroup(rank, world))
+        self._cursor.is_group_given = True
+
+    def state(self) -> dict[str, Any]:
+        if get_worker_info() is not None:  # torchdata's StatefulDataLoader asks each worker
+            return {"worker": self._worker_state or {}}
+        if self._shared[_USE] != _UNUSED:
+            raise MisuseError(
+                "the workers of a plain DataLoader do not tell how far they are: "
+                "use runtime.data.loader(dataset, num_workers=...)"
+            )
+        if self._is_read_ahead and self._reading and not accelerating.is_called_by_accelerate():
+            log.warning(
+                "accelerate has read ahead in %r, so a resume from this position skips samples: "
+                "prepare runtime.data.loader(dataset) instead of a DataLoader",
+                self._cursor.source.name,
+            )
+        if self._cursor.mode == "dynamic":  # or a rank that waits for our shards could not join in
+            self.move()
+        return self.cursor.state()
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        if get_worker_info() is not None:
+            self._worker_state = state["worker"] and {**state["worker"], "resumes": True}
+            return
+        if self._shared[_USE] == _READING:
+            raise MisuseError(
+                "the workers of a plain DataLoader have read ahead: "
+                "load before iter(), or use runtime.data.loader(dataset, ...)"
+            )
+        self.move(lambda cursor: cursor.load(state))
+        self._is_epoch_followed = False
+
+    def leave_loaded_end(self, size: int) -> None:
+        """Begin the next epoch if the loaded position has no step left, unless the program has
+        chosen the epoch itself."""
+        cursor = self.cursor
+        if not isinstance(cursor, Ordered) or self._is_epoch_followed:
+            return
+        if cursor.is_at_loaded_position and not cursor.has_steps(size):
+            self.move(lambda cursor: cursor.next_epoch())
+
+    def skip(self, steps: int, size: int) -> None:
+        """Go to a step of the current epoch, unless a loaded position says where to go on."""
+        if steps == 0:
+            self.leave_loaded_end(size)
+        cursor = self.cursor
+        if not isinstance(cursor, Ordered):
+            if steps and cursor.resumed is None:
+                raise MisuseError(
+                    "dynamic mode has no steps to skip: load its state_dict() instead"
+                )
+            return
+        self._is_epoch_followed = True
+        # The loaded position is exact, even if the steps had another size when it was saved.
+        if not cursor.is_at_loaded_position or cursor.where() == (0, 0):
+            self.move(lambda cursor: cursor.go_to_step(steps, size))
+
+    def read_epoch(
+        self, read: Callable[[Cursor], Marked], in_step: bool, stages: object
+    ) -> Iterator[Any]:
+        """Yield the rest of the epoch. If the cursor is set meanwhile, go on from there."""
+        if self._reading and self._stages != stages:
+            raise MisuseError(
+                "two loops read from one position: make a ShardedDataset for each, "
+                "and call map or filter on that"
+            )
+        accelerating.refuse_second_sharding(self._cursor)
+        self._is_read_ahead = accelerating.is_called_by_accelerate()
+        self._stages = stages
+        self._leave_spent_epoch()
+        self._check_agreement()
+        while True:
+            self.move()
+            cursor = self._cursor
+            jumps = cursor.jumps
+            with closing(read(cursor)) as items:
+                self._reading.add(items)
+                for mark, item in items:
+                    cursor.mark = mark
+                    cursor.in_step &= in_step
+                    yield item
+                    cursor.acknowledge()
+            if cursor.jumps != jumps:
+                continue
+            self._warn_of_empty_loop()
+            if cursor.finish():
+                self._publish()
+                return
+
+    def read_in_worker(
+        self, read: Callable[[Iterator[Task]], Marked], size: int | None, worker: int, workers: int
+    ) -> Iterator[Any]:
+        """Yield the share of a worker of a plain `DataLoader`. The workers take turns by step."""
+        cursor = self._cursor
+        if not isinstance(cursor, Ordered) or workers > _MOST_WORKERS:
+            raise MisuseError(
+                "the workers of a plain DataLoader cannot lease shards: "
+                "use runtime.data.loader(dataset, num_workers=...)"
+            )
+        self._follow_torch_group()
+        accelerating.refuse_second_sharding(cursor)
+
+        shared = self._shared.numpy()
+        if self._worker_state and self._worker_state.get("resumes"):
+            begin = self._worker_state["begin"]
+            done = self._worker_state["done"]
+        else:
+            begin = shared[:_USE].tolist()
+            done = 0
+        self._worker_state = {"begin": begin, "done": done}
+
+        epoch = begin[_EPOCH]
+        cursor.epoch = epoch
+        cursor.begin = (begin[_POSITION], begin[_TAKEN])
+        cursor.mark = None
+        shared[_USE] = _READING
+        finished = shared[_FINISHED:][:workers]
+        finished[worker] = 0
+
+        def read_share() -> Iterator[Any]:
+            share = islice(cursor.tasks(size), worker, None, workers)
+            tasks = (
+                task._replace(start=max(task.start, done)) for task in share if task.end > done
+            )
+            for (_, position), item in read(tasks):
+                self._worker_state = {"begin": begin, "done": position}
+                yield item
+            finished[worker] = epoch + 1
+            if all(finished == epoch + 1):  # the loop may not have consumed it all yet
+                shared[:_FINISHED] = (epoch + 1, 0, 0, _READ)
+
+        return read_share()
+
+    def _follow_torch_group(self) -> None:
+        """Take over the ranks of a process group, which may be younger than the dataset."""
+        cursor = self._cursor
+        if isinstance(cursor, Ordered) and not cursor.is_group_given and not self._reading:
+            group = groups.find_torch_group()
+            if group is not None:
+                cursor.regroup(group.rank, group.world)
+
+    def _check_agreement(self) -> None:
+        """Compare the source with the other ranks', at the first loop. By then they are known."""
+        cursor = self.cursor
+        if self._unchecked_number is not None and isinstance(cursor, Ordered) and cursor.world > 1:
+            groups.check_agreement(cursor, self._unchecked_number)
+            self._unchecked_number = None
+
+    def _warn_of_empty_loop(self) -> None:
+        """Warn a program that may have taken the empty rest of an epoch for a whole one.
+
+        One that goes on with the epoch that it saved needs just this empty loop, and from here the
+        two look alike.
+        """
+        cursor = self._cursor
+        is_empty = isinstance(cursor, Ordered) and cursor.is_at_loaded_position
+        if is_empty and not self._is_epoch_followed:
+            log.warning(
+                "the position in %r was saved in the last step of epoch %d, so this loop is empty. "
+                "If it was meant to be epoch %d, that epoch is lost: call set_epoch(epoch) before "
+                "each loop, or write `while loader.epoch < epochs`",
+                cursor.source.name,
+                cursor.epoch,
+                cursor.epoch + 1,
+            )
+
+    def _leave_spent_epoch(self) -> None:
+        """End the epoch for a loop that stopped at its last item, as `zip` does."""
+        in_main_process = get_worker_info() is None
+        if in_main_process and self._cursor.is_spent() and self._shared[_USE] == _UNUSED:
+            self._cursor.next_epoch()
+            self._publish()
+
+    def _publish(self) -> None:
+        """Mirror the cursor in the shared memory, and forget what workers have noted there."""
+        where = self._cursor.where() if isinstance(self._cursor, Ordered) else (0, 0)
+        shared = self._shared.numpy()
+        shared[:_USE] = (self._cursor.epoch, *where)
+        shared[_USE:] = 0
+
+
+def _needs_agreement(cursor: Cursor) -> bool:
+    """Tell whether other ranks may share the source, and `register` has not compared it."""
+    if not isinstance(cursor, Ordered) or isinstance(cursor.source, FileSource):
+        return False
+    return not (cursor.is_group_given and cursor.world == 1)

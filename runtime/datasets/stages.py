@@ -1,0 +1,77 @@
+"""Runs `map`, `filter`, `batch` and `prefetch` on the samples of a source.
+
+Each item carries its *mark*: the task that it comes from, and the position after it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from itertools import islice
+from queue import SimpleQueue
+from typing import Any
+
+from runtime import gpu
+from runtime.datasets.cursors import Task
+from runtime.datasets.source import Source
+
+Marked = Generator[tuple[tuple[Task, int], Any], None, None]
+Stage = tuple[str, Any]
+"""The name of a method of `ShardedDataset`, and its argument."""
+
+
+def read_items(source: Source, tasks: Iterable[Task], stages: Sequence[Stage]) -> Marked:
+    """Yield what the last stage makes of the samples of `tasks`."""
+    if not stages:
+        for task in tasks:
+            samples = source.read(task.epoch, range(task.start, task.end))
+            for position, sample in enumerate(samples, task.start + 1):
+                yield (task, position), sample
+        return
+
+    kind, argument = stages[-1]
+    with closing(read_items(source, tasks, stages[:-1])) as items:
+        if kind == "map":
+            yield from ((mark, argument(item)) for mark, item in items)
+        elif kind == "filter":
+            yield from ((mark, item) for mark, item in items if argument(item))
+        elif kind == "batch":
+            yield from _batch(items, *argument)
+        else:
+            yield from _prefetch(items, argument)
+
+
+def _batch(items: Marked, size: int, drop_last: bool) -> Marked:
+    smallest = size if drop_last else 1
+    while len(taken := list(islice(items, size))) >= smallest:
+        last_mark = taken[-1][0]
+        yield last_mark, [item for _, item in taken]
+
+
+def _prefetch(items: Iterator[Any], count: int) -> Marked:
+    ready = SimpleQueue[Any]()
+    room = threading.Semaphore(count)
+    stopped = threading.Event()
+
+    def fill() -> None:
+        try:
+            while room.acquire() and not stopped.is_set():
+                ready.put(next(items))
+        except BaseException as error:  # noqa: BLE001 - the consumer raises it
+            ready.put(error)
+
+    target = gpu.bind_to_current(fill)
+    thread = threading.Thread(target=target, name="runtime-prefetch", daemon=True)
+    thread.start()
+    try:
+        while not isinstance(result := ready.get(), BaseException):
+            room.release()
+            yield result
+        if not isinstance(result, StopIteration):
+            raise result
+    finally:
+        stopped.set()
+        room.release()
+        if thread is not threading.current_thread() and threading.main_thread().is_alive():
+            thread.join()  # it must take no lease from now on

@@ -11,8 +11,6 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
-from accelerate.state import GradientState
-from accelerate.utils import send_to_device
 from torch.utils.data import ChainDataset, DataLoader, Dataset
 
 from runtime.datasets.accelerating import list_callers
@@ -55,6 +53,8 @@ class PreparedLoader(Loader):
         return len(self._progress.cursor.source)
 
     def __iter__(self) -> Any:
+        from accelerate.state import GradientState
+
         # After a save in an epoch's last step, accelerate's own loaders begin the next epoch.
         if not self._skipped:
             self._progress.leave_loaded_end(self.total_batch_size)
@@ -73,6 +73,8 @@ class PreparedLoader(Loader):
                 gradient_state._remove_dataloader(self)
 
     def _place(self, batch: Any) -> Any:
+        from accelerate.utils import send_to_device
+
         if self.device is None:
             return batch
         return send_to_device(batch, self.device, non_blocking=self.non_blocking)

@@ -1,66 +1,260 @@
-"""Samples a second of `runtime.data.loader`, beside torch's `DataLoader` over the same readers: `python -m bench.data`."""
+"""Measure one rank of 8 on a shuffled dataset, beside Hugging Face `datasets` with torchdata.
+
+Run `python -m bench.data [CASE...]`, after `pip install datasets torchdata`.
+"""
 
 from __future__ import annotations
 
-import argparse
 import json
+import multiprocessing
+import os
 import random
-import statistics
-import tempfile
+import sys
 import time
-from collections.abc import Iterable, Iterator
+import warnings
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from pathlib import Path
 from typing import Any
 
-import torch
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+import pyarrow
+import pyarrow.parquet
 
-import runtime
-from runtime.datasets.formats import FORMATS
-from runtime.datasets.registry import look_up
+import runtime.data
+from bench.common import Goal, Metrics, Side, arguments, report, take_turns, workplace
 
-
-def tokens(row: dict[str, Any]) -> torch.Tensor:
-    return torch.tensor(row["ids"])
-
-
-class Plain(IterableDataset):
-    """Each worker reads and shuffles its own shards, and nobody keeps a position."""
-
-    def __init__(self) -> None:
-        self.index = look_up("rows", None).index
-
-    def __iter__(self) -> Iterator[torch.Tensor]:
-        first, step = (worker.id, worker.num_workers) if (worker := get_worker_info()) else (0, 1)
-        for shard in range(first, self.index.shards, step):
-            random.shuffle(records := self.index.records(shard))
-            yield from map(tokens, map(FORMATS["jsonl"].decode, records))
+RANKS = 8
+BATCH_SIZE = 32
+FILES = 8
+MB = 10**6
 
 
-def rate(loader: Iterable[Any]) -> float:
-    begun = time.perf_counter()
-    return sum(map(len, loader)) / (time.perf_counter() - begun)
+@dataclass(frozen=True)
+class Case:
+    """A dataset, and how it is read. With `is_cold`, none of it is in the page cache at first."""
+
+    format: str
+    megabytes: int
+    row_bytes: int = 1000
+    has_tokens: bool = False
+    workers: int = 0
+    is_cold: bool = False
+
+    @property
+    def rows(self) -> int:
+        return self.megabytes * MB // self.row_bytes
+
+
+CASES = {
+    "jsonl-100MB": Case("jsonl", 100),
+    "jsonl-1GB": Case("jsonl", 1000),
+    "documents-100MB": Case("jsonl", 100, row_bytes=30_000),
+    "documents-1GB": Case("jsonl", 1000, row_bytes=30_000),
+    "tokens-100MB": Case("jsonl", 100, row_bytes=3500, has_tokens=True),
+    "arrow-100MB": Case("arrow", 100),
+    "arrow-1GB": Case("arrow", 1000),
+    "parquet-100MB": Case("parquet", 100),
+    "parquet-1GB": Case("parquet", 1000),
+    "workers-1GB": Case("jsonl", 1000, workers=2),
+    "cold-1GB": Case("jsonl", 1000, is_cold=True),
+}
+
+
+def make_rows(case: Case, numbers: range) -> Iterator[dict[str, Any]]:
+    generator = random.Random(numbers.start)
+    for number in numbers:
+        if case.has_tokens:
+            yield {"id": number, "tokens": generator.choices(range(50_000), k=512)}
+        else:
+            yield {"id": number, "text": generator.randbytes(case.row_bytes // 2 - 12).hex()}
+
+
+def write_files(case: Case, folder: Path) -> list[str]:
+    rows_per_file = case.rows // FILES
+    paths = [f"{folder}/{number}.{case.format}" for number in range(FILES)]
+    for number, path in enumerate(paths):
+        rows = make_rows(case, range(number * rows_per_file, (number + 1) * rows_per_file))
+        if case.format == "jsonl":
+            with open(path, "w") as file:
+                file.writelines(json.dumps(row) + "\n" for row in rows)
+            continue
+        table = pyarrow.Table.from_pylist(list(rows))
+        if case.format == "parquet":
+            pyarrow.parquet.write_table(table, path, row_group_size=5000)
+        else:
+            with pyarrow.ipc.new_stream(path, table.schema) as writer:
+                writer.write_table(table, max_chunksize=1000)
+    return paths
+
+
+def open_ours(case: Case, paths: list[str]) -> Any:
+    runtime.DatasetRegistry().register("rows", paths, case.format, shuffle=True, seed=1)
+    dataset = runtime.ShardedDataset("rows", rank=0, world_size=RANKS)
+    return runtime.data.loader(dataset, BATCH_SIZE, collate_fn=list, num_workers=case.workers)
+
+
+def load_with_peer(case: Case, paths: list[str], *, streaming: bool) -> Any:
+    import datasets
+
+    if case.format == "arrow" and not streaming:  # as `load_from_disk` does, without a copy
+        return datasets.concatenate_datasets([datasets.Dataset.from_file(path) for path in paths])
+    builder = "json" if case.format == "jsonl" else case.format
+    return datasets.load_dataset(builder, data_files=paths, split="train", streaming=streaming)
+
+
+def open_map_style(case: Case, paths: list[str]) -> Any:
+    from torchdata.stateful_dataloader import StatefulDataLoader
+    from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
+
+    dataset = load_with_peer(case, paths, streaming=False)
+    sampler = StatefulDistributedSampler(dataset, num_replicas=RANKS, rank=0, seed=1)
+    return StatefulDataLoader(
+        dataset, BATCH_SIZE, sampler=sampler, collate_fn=list, num_workers=case.workers
+    )
+
+
+def open_streaming(case: Case, paths: list[str]) -> Any:
+    from datasets.distributed import split_dataset_by_node
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    # Each rank gets a file of its own, which is the best case of streaming.
+    dataset = split_dataset_by_node(load_with_peer(case, paths, streaming=True), 0, RANKS)
+    dataset = dataset.shuffle(seed=1, buffer_size=1000)
+    return StatefulDataLoader(dataset, BATCH_SIZE, collate_fn=list, num_workers=case.workers)
+
+
+Open = Callable[[Case, list[str]], Any]
+SIDES: dict[str, Open] = {
+    "ours": open_ours,
+    "map-style": open_map_style,
+    "streaming": open_streaming,
+}
+
+
+def read_counter(file: str, name: str) -> int:
+    for line in Path("/proc/self", file).read_text().splitlines():
+        if line.startswith(f"{name}:"):
+            return int(line.split()[1])
+    raise LookupError(name)
+
+
+def count_bytes_read() -> int:
+    """Count what this process has read by system calls, and the pages of files that it maps."""
+    return read_counter("io", "rchar") + read_counter("status", "RssFile") * 1024
+
+
+def drop_from_page_cache(folder: Path) -> None:
+    os.sync()
+    for path in filter(Path.is_file, folder.rglob("*")):
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def measure_first_use(open_loader: Open, case: Case, paths: list[str]) -> Metrics:
+    """Measure the way to the first batch while the side's own cache is empty."""
+    memory_kib = read_counter("status", "VmRSS")
+    bytes_read = read_counter("io", "rchar")
+    began = time.perf_counter()
+    next(iter(open_loader(case, paths)))
+    return {
+        "first use, s": time.perf_counter() - began,
+        "first use, MB read": (read_counter("io", "rchar") - bytes_read) / MB,
+        "first use, MiB": (read_counter("status", "VmHWM") - memory_kib) / 1024,
+    }
+
+
+def measure_epoch(open_loader: Open, case: Case, paths: list[str]) -> Metrics:
+    memory_kib = read_counter("status", "VmRSS")
+    loader = open_loader(case, paths)
+    if case.is_cold:
+        drop_from_page_cache(Path(paths[0]).parent)
+
+    bytes_read = count_bytes_read()
+    disk_bytes = read_counter("io", "read_bytes")
+    began = time.perf_counter()
+    samples = sum(map(len, loader))
+    figures = {"samples/s": samples / (time.perf_counter() - began)}
+    assert abs(samples - case.rows / RANKS) <= 1, samples
+
+    if case.is_cold:
+        figures["MB from the disk"] = (read_counter("io", "read_bytes") - disk_bytes) / MB
+    if not case.workers:  # The counters are those of this process alone.
+        figures["MB read"] = (count_bytes_read() - bytes_read) / MB
+        figures["MiB"] = (read_counter("status", "VmHWM") - memory_kib) / 1024
+    return figures
+
+
+def stop_in_mid_epoch(open_loader: Open, case: Case, paths: list[str]) -> Any:
+    loader = open_loader(case, paths)
+    batches = iter(loader)
+    for _ in islice(batches, case.rows // RANKS // BATCH_SIZE // 2):
+        pass
+    return loader.state_dict()
+
+
+def measure_resume(open_loader: Open, case: Case, paths: list[str], state: Any) -> Metrics:
+    loader = open_loader(case, paths)
+    bytes_read = count_bytes_read()
+    began = time.perf_counter()
+    loader.load_state_dict(state)
+    batches = iter(loader)
+    next(batches)
+    return {
+        "resume, ms": (time.perf_counter() - began) * 1000,
+        "resume, MB read": (count_bytes_read() - bytes_read) / MB,
+    }
+
+
+def run_forked(function: Callable[..., Any], *values: Any) -> Any:
+    """Call a function in a new process, which has the libraries already and nothing else."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+        return pool.submit(function, *values).result()
+
+
+def run_turn(open_loader: Open, case: Case, paths: list[str], first_use: Metrics) -> Metrics:
+    figures = dict(run_forked(measure_epoch, open_loader, case, paths))
+    if case.workers or case.is_cold:
+        return figures
+    state = run_forked(stop_in_mid_epoch, open_loader, case, paths)
+    return figures | run_forked(measure_resume, open_loader, case, paths, state) | first_use
+
+
+def compare(name: str, turns: int, folder: Path) -> Any:
+    import datasets
+
+    case = CASES[name]
+    os.environ["RUNTIME_DATASET_CACHE_DIR"] = str(folder / "ours")
+    datasets.config.HF_DATASETS_CACHE = folder / "theirs"
+    paths = run_forked(write_files, case, folder)
+
+    sides = []
+    for side, open_loader in SIDES.items():
+        first_use = run_forked(measure_first_use, open_loader, case, paths)
+        sides.append(Side(side, partial(run_turn, open_loader, case, paths, first_use)))
+    peers = ("map-style", "streaming")
+    goals = [Goal("samples/s", "ours", peer, ratio=1, at_least=True) for peer in peers]
+    goals.append(Goal("MiB", "ours", absolute=512))
+    return take_turns(name, sides, turns, goals)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rows", type=int, default=60_000)
-    parser.add_argument("--turns", type=int, default=5)
-    options = parser.parse_args()
-    with tempfile.NamedTemporaryFile("w") as file:
-        file.writelines(
-            json.dumps({"ids": list(range(n, n + 64))}) + "\n" for n in range(options.rows)
-        )
-        file.flush()
-        runtime.DatasetRegistry().register("rows", file.name, "jsonl", shuffle=True)
-        for workers in (0, 2):
-            ours = runtime.data.loader(
-                runtime.ShardedDataset("rows").map(tokens), 32, num_workers=workers
-            )
-            theirs = DataLoader(Plain(), 32, num_workers=workers)
-            ratios = [rate(ours) / rate(theirs) for _ in range(options.turns)]
-            print(
-                f"{workers} workers: {statistics.median(ratios):.2f} × torch's ({min(ratios):.2f} to {max(ratios):.2f})"
-            )
+    options = arguments(__doc__, turns=5, quick=3, parts=list(CASES))
+    os.environ.update(HF_HUB_OFFLINE="1", HF_DATASETS_DISABLE_PROGRESS_BARS="1")
+    warnings.filterwarnings("ignore", module="torchdata")
+    # Import these before the forks, so that no side's figures include an import.
+    import datasets.distributed  # noqa: F401
+    import torchdata.stateful_dataloader  # noqa: F401
+
+    import runtime.datasets.dataset  # noqa: F401
+
+    results = []
+    for name in options.parts:
+        with workplace() as folder:
+            results.append(compare(name, options.turns, folder))
+    sys.exit(report(results, as_json=options.json))
 
 
 if __name__ == "__main__":

@@ -1,59 +1,116 @@
-"""`FileSource`: the samples of registered files."""
+"""`FileSource`: the samples of registered files, in the order of an epoch."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from runtime.datasets.cursors import Task
 from runtime.datasets.index import Index
-from runtime.datasets.pipeline import Reader
+from runtime.datasets.order import Order, Window
+from runtime.datasets.samples import SampleReader
 from runtime.datasets.source import Source
+
+log = logging.getLogger(__name__)
 
 
 class FileSource(Source):
-    """Reads registered files. The samples of `mix` shards are shuffled together, and `ahead`
-    more shards are fetched from S3 meanwhile."""
+    """Reads registered files.
+
+    The samples of `mix` shards, a *window*, are shuffled together. From S3, `ahead` more shards
+    are fetched before they are needed.
+    """
 
     def __init__(self, name: str, index: Index, mix: int, ahead: int = 0) -> None:
         self.name = name
         self._index = index
         self._mix = mix
         self._ahead = ahead
-        self._reader: Reader | None = None
+        self._reader: SampleReader | None = None
+        self._is_prepared = False
+        self._order: Order | None = None
+        self._window: Window | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_order": None, "_window": None}
 
     def __len__(self) -> int:
         return self._index.total
 
     def describe(self) -> dict[str, Any]:
+        # All digests share one key, since torch's checkpoints refuse a state that lacks a new key.
+        digests = filter(None, (self._index.content, self._index.file_digest))
         return {
             "samples": self._index.total,
-            "files": self._index.content,
+            "files": "-".join(digests),
             "shard_size": self._index.shard_size,
             "seed": self._index.seed,
             "mix": self._mix,
         }
 
+    def find_differences(self, saved: Mapping[str, Any]) -> list[str]:
+        files = self.describe()["files"]
+        content, *digests = files.split("-")
+        saved_content, *saved_digests = str(saved.get("files")).split("-")
+        if content != saved_content:
+            return super().find_differences(saved)
+
+        differences = super().find_differences({**saved, "files": files})
+        # Positions of version 0.1 have no further digests, nor have those of uncounted files.
+        if digests and saved_digests and digests != saved_digests:
+            has_same_files = digests[0] == saved_digests[0]
+            if has_same_files:
+                differences.append("the same files in another order")
+            else:
+                log.warning("a file of %r was edited since this position was saved", self.name)
+        return differences
+
     def prepare(self) -> None:
-        self._open_reader()
+        if not self._is_prepared:
+            self._open_reader().prepare()
+            self._is_prepared = True
 
     def read(self, epoch: int, positions: Sequence[int]) -> list[Any]:
         reader = self._open_reader()
         samples = []
-        for start, end in _find_runs(positions):
-            samples += reader.read(Task(epoch, start, end, start, end))
+        for window, numbers in self._find_numbers(epoch, positions):
+            if window is not self._window:
+                self._enter(window)
+            samples += reader.read(numbers)
         return samples
 
-    def _open_reader(self) -> Reader:
+    def _open_reader(self) -> SampleReader:
         if self._reader is None:
-            self._reader = Reader(self._index.scanned(), self._mix, self._ahead)
+            self._index = self._index.scanned()
+            self._reader = SampleReader(self._index)
         return self._reader
 
+    def _find_numbers(
+        self, epoch: int, positions: Sequence[int]
+    ) -> Iterator[tuple[Window, list[int]]]:
+        """Yield the numbers of the samples, for each run of positions within one window."""
+        if self._order is None or self._order.epoch != epoch:
+            self._order = self._index.order(epoch)
+            self._window = None
 
-def _find_runs(positions: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield the start and the end of each run of consecutive positions."""
-    begin = 0
-    for index, position in enumerate(positions, 1):
-        if index == len(positions) or positions[index] != position + 1:
-            yield positions[begin], position + 1
-            begin = index
+        window = self._window
+        begin = 0
+        while begin < len(positions):
+            if window is None or positions[begin] not in window.positions:
+                window = self._order.make_window(positions[begin], self._mix)
+            end = begin + 1
+            while end < len(positions) and positions[end] in window.positions:
+                end += 1
+            yield window, window.find_numbers(positions[begin:end])
+            begin = end
+
+    def _enter(self, window: Window) -> None:
+        assert self._order is not None
+        self._window = window
+        places = window.places
+        soon = self._order.shards[places.start : places.stop]
+        later = self._order.shards[places.stop : places.stop + self._ahead]
+        self._open_reader().expect(
+            [self._index.find_samples(shard) for shard in soon],
+            [self._index.find_samples(shard) for shard in later],
+        )

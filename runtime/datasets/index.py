@@ -1,139 +1,155 @@
-"""A dataset's index: its files, and where in them each shard lies. It is made once, and kept by the master."""
+"""A dataset's index: its files and their numbers of samples. The master keeps it."""
 
 from __future__ import annotations
 
-import csv
 import hashlib
-from collections.abc import Iterable, Iterator
+from bisect import bisect
 from dataclasses import dataclass, field, replace
-from itertools import islice
-from typing import Any
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple
 
-from runtime.datasets import sources
-from runtime.datasets.formats import FORMATS, PACKED
+from runtime.datasets import formats, sources
+from runtime.datasets.cache.folders import Cache
+from runtime.datasets.cache.loading import close_files, load_parts
+from runtime.datasets.cache.parts import File, WholeFile, read_ends
+from runtime.datasets.formats import parquet
 from runtime.datasets.order import Order
 from runtime.datasets.shares import MOST_SHARDS
-from runtime.errors import ConfigError, DatasetError, RuntimeFault
+from runtime.errors import DatasetError
 
-_DIGESTED = 4096
-"""Bytes at each end of a file."""
+_LEAST_PARQUET_ROWS = 1000
+"""Smaller row groups share a block, so that the cache gets no flood of small files."""
+
+
+class _Scan(NamedTuple):
+    """What a scan has found out about a file. `ends` is a digest of its first and last bytes."""
+
+    samples: int
+    how: dict[str, Any]
+    blocks: list[list[int]]
+    ends: str
 
 
 @dataclass(frozen=True)
 class Index:
-    """Samples are numbered through the files. `seed` None: it is not shuffled. Until it is `scanned` it has no `pieces`."""
+    """Samples are numbered through the files. With `seed` None, they are not shuffled.
+
+    The fields that have defaults are empty until the index is `scanned`.
+    """
 
     format: str
     files: list[str]
     sizes: list[int]
     content: str
-    """A digest of the sizes, and of some bytes."""
+    """A digest of the sizes, and of the ends of the first and the last file."""
     options: dict[str, Any]
     metadata: str
     shard_size: int
     seed: int | None
     total: int
+    firsts: list[int] = field(default_factory=list)
+    """The number of each file's first sample, and then the total."""
     hows: list[dict[str, Any]] = field(default_factory=list)
-    """By file, how it is read: the options, and what the scan has found out (encoding, delimiter, columns)."""
-    pieces: list[list[list[int]]] = field(default_factory=list)
-    """By shard: [file, first mark, last mark, samples]."""
+    """How each file is decoded: the options, and what the scan has found out."""
+    blocks: list[list[list[int]]] = field(default_factory=list)
+    """The bounds of each file's blocks, as [samples before, mark]. Converted files have none."""
+    stamps: list[list[int | str]] = field(default_factory=list)
+    """The version of each file that was scanned."""
+    file_digest: str = ""
+    """Two digests of the count and the ends of every file: of their set, and of their order."""
 
     @property
     def shards(self) -> int:
         return -(-self.total // self.shard_size)
 
+    def locate(self, sample: int) -> int:
+        """Return the number of the file that holds a sample."""
+        return bisect(self.firsts, sample) - 1
+
     def order(self, epoch: int) -> Order:
         return Order(self.total, self.shard_size, self.seed, epoch)
 
+    def find_samples(self, shard: int) -> range:
+        """Return the numbers of a shard's samples."""
+        return range(shard * self.shard_size, min(self.total, (shard + 1) * self.shard_size))
+
     def paths(self, shard: int) -> list[str]:
-        return [self.files[piece[0]] for piece in self.pieces[shard]] if self.pieces else self.files
+        """Return the files that hold a shard's samples; all files if they were not counted."""
+        if not self.firsts:
+            return self.files
+        samples = self.find_samples(shard)
+        files = range(self.locate(samples[0]), self.locate(samples[-1]) + 1)
+        return [self.files[file] for file in files if self.firsts[file] < self.firsts[file + 1]]
 
     def weights(self) -> list[int]:
-        """The samples of each file; its bytes where those were not counted."""
-        counts = [0] * len(self.files)
-        for file, _, _, samples in (piece for shard in self.pieces for piece in shard):
-            counts[file] += samples
-        return counts if self.pieces else self.sizes
+        """Return the samples of each file, or its bytes if they were not counted."""
+        return [end - first for first, end in pairwise(self.firsts)] or self.sizes
 
-    def records(self, shard: int) -> list[Any]:
-        """For the format's `decode`."""
-        records: list[Any] = []
-        for number, start, end, samples in self.pieces[shard]:
-            path, why = self.files[number], "it has another number of rows"
-            with sources.opened(path, self.sizes[number]) as file:
-                try:
-                    found = FORMATS[self.format].read(file, start, end, self.hows[number])
-                except ConfigError:
-                    raise
-                except (ValueError, csv.Error) as error:
-                    found, why = [], str(error)
-            if len(found) != samples:
-                unit = "row" if self.format == "parquet" else "byte"
-                raise DatasetError(
-                    f"{path} is damaged after {unit} {start}, or has changed since it was registered: {why}",
-                    path,
-                )
-            records += found
-        return records
+    def find_file(self, number: int) -> File:
+        """Return the present version of a file. Raises `DatasetError` if its size has changed."""
+        return File.find(self.format, self.files[number], self.sizes[number], self.options)
 
     def scanned(self) -> Index:
-        """Reads all files, unless that was done. Raises `DatasetError`."""
-        if self.pieces:
+        """Return the index with its samples counted. Raises `DatasetError`.
+
+        This reads the files that the cache does not know; of parquet files, only the ends.
+        """
+        if self.firsts:
             return self
-        hows, pieces, total = [dict(self.options) for _ in self.files], list[Any](), 0
-        for number, how in enumerate(hows):
-            for piece in self._scan(number, how, self.shard_size - total % self.shard_size):
-                if total % self.shard_size == 0:
-                    pieces.append([])
-                pieces[-1].append([number, *piece])
-                total += piece[2]
-                refuse_many(len(pieces))
-        columns = {
-            frozenset(how["columns"]) - {""}: path
-            for how, path in zip(hows, self.files, strict=True)
-            if how.get("columns")
-        }
-        if len(columns) > 1:
-            (one, first), (other, second), *_ = columns.items()
-            raise DatasetError(
-                f"{first} and {second} have different columns: only one has {sorted(one ^ other)!s:.100}",
-                second,
-            )
+        files = [self.find_file(number) for number in range(len(self.files))]
+        scans = list(map(_scan_parquet, files)) if self.format == "parquet" else _scan_whole(files)
+        hows = [scan.how for scan in scans]
+        formats.reconcile(self.files, hows)
+
+        firsts = [0, *accumulate(scan.samples for scan in scans)]
+        total = firsts[-1]
         if not total or self.total not in (0, total):
             others = " and the other files" if len(self.files) > 1 else ""
             said = f", but total_samples={self.total}" if self.total else ""
             raise DatasetError(f"{self.files[0]}{others}: {total} samples are there{said}")
-        return replace(self, total=total, hows=hows, pieces=pieces)
 
-    def _scan(self, number: int, how: dict[str, Any], room: int) -> Iterator[tuple[int, int, int]]:
-        path = self.files[number]
-        with sources.opened(
-            path, self.sizes[number], 8192 if self.format == "parquet" else 16 << 20
-        ) as file:
-            if (head := file.read(24)).startswith(PACKED):
-                raise DatasetError(
-                    f"{path} is compressed, or a workbook. Shards begin in the midst of files: unpack it, or use parquet",
-                    path,
-                )
-            if head.startswith(b"version https://git-lfs"):
-                raise DatasetError(f"{path} is only a pointer: run `git lfs pull`", path)
-            file.seek(0)
-            try:
-                yield from _cut(FORMATS[self.format].scan(file, path, how), room, self.shard_size)
-            except RuntimeFault:
-                raise
-            except (ValueError, LookupError) as error:
-                raise DatasetError(f"{path}: {error}", path) from None
+        facts = [f"{scan.samples} {scan.ends}" for scan in scans]
+        index = replace(
+            self,
+            total=total,
+            firsts=firsts,
+            hows=hows,
+            blocks=[scan.blocks for scan in scans],
+            stamps=[list(file.stamp) for file in files],
+            file_digest=f"{_digest(sorted(facts))}-{_digest(facts)}",
+        )
+        refuse_many(index.shards)
+        return index
 
 
-def _cut(marks: Iterable[int], room: int, shard_size: int) -> Iterator[tuple[int, int, int]]:
-    """First mark, last mark and samples of a file's pieces, of which the first has `room` samples."""
-    start = next(rest := iter(marks))
-    while (
-        some := marks[start + 1 :][:room] if isinstance(marks, range) else list(islice(rest, room))
-    ):
-        yield start, some[-1], len(some)
-        start, room = some[-1], shard_size
+def _scan_whole(files: list[File]) -> list[_Scan]:
+    parts = [WholeFile(file) for file in files]
+    scans = {}
+    try:
+        for part, loaded in load_parts(Cache(), parts):
+            scans[part] = _Scan(loaded.entry.count, **loaded.entry.notes)
+    finally:
+        close_files()
+    return [scans[part] for part in parts]
+
+
+def _scan_parquet(file: File) -> _Scan:
+    how = dict(file.options)
+    with file.open() as source:
+        samples = parquet.count_rows(source, file.path, how)
+        ends = hashlib.sha256(read_ends(source, file.size)).hexdigest()
+
+    bounds = [0]
+    for row in how["ends"]:
+        if row - bounds[-1] >= _LEAST_PARQUET_ROWS:
+            bounds.append(row)
+    if bounds[-1] != samples:
+        bounds.append(samples)
+    return _Scan(samples, how, [[row, row] for row in bounds], ends)
+
+
+def _digest(facts: list[str]) -> str:
+    return hashlib.sha256(" ".join(facts).encode()).hexdigest()[:8]
 
 
 def refuse_many(shards: int) -> None:
@@ -142,12 +158,13 @@ def refuse_many(shards: int) -> None:
 
 
 def content_of(files: dict[str, int]) -> str:
-    """Tells datasets apart without reading them, wherever their copies lie."""
+    """Return a digest that tells datasets apart without reading them, wherever their copies lie.
+
+    Saved positions hold it, so it must be the same in every release.
+    """
     digest = hashlib.sha256(str(list(files.values())).encode())
     paths = list(files)
     for path in paths if len(paths) < 2 else (paths[0], paths[-1]):
-        with sources.opened(path, files[path]) as file:
-            digest.update(file.read(_DIGESTED))
-            file.seek(max(0, files[path] - _DIGESTED))
-            digest.update(file.read(_DIGESTED))
+        with sources.opened(path, files[path]) as source:
+            digest.update(read_ends(source, files[path]))
     return digest.hexdigest()[:16]

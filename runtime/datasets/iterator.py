@@ -9,10 +9,10 @@ from typing import Any, NamedTuple, Self
 
 from runtime.datasets.cursors import Ordered, Task
 from runtime.datasets.file_source import FileSource
-from runtime.datasets.formats import FORMATS
 from runtime.datasets.leases import Dynamic
 from runtime.datasets.opening import make_cursor
 from runtime.datasets.registry import DatasetRegistry, ShardAssignment, look_up
+from runtime.datasets.samples import SampleReader
 from runtime.errors import LeaseLost, MisuseError
 from runtime.given import whole
 
@@ -57,7 +57,8 @@ class ShardIterator:
         self._last: Task | None = None
         self._leasing: Future[Any] | None = None
         """Outlives an `async for` that is cancelled, or its shard would be lost."""
-        self._records: tuple[int, list[Any]] = -1, []
+        self._reader: SampleReader | None = None
+        self._read_shard: int | None = None
         self._skip_committed()
 
     @property
@@ -104,13 +105,17 @@ class ShardIterator:
                 raise StopAsyncIteration
 
     def read(self, shard: Shard | ShardAssignment) -> list[Any]:
-        """Its samples, in the order of the files."""
-        if self._records[0] != shard.shard_id:
+        """Return its samples, in the order of the files."""
+        if self._reader is None:
             self._index = self._index.scanned()
-            self._records = shard.shard_id, self._index.records(shard.shard_id)
-        base = shard.shard_id * self._index.shard_size
-        records = self._records[1][shard.start_sample - base : shard.end_sample - base]
-        return list(map(FORMATS[self._index.format].decode, records))
+            self._reader = SampleReader(self._index)
+        samples = self._index.find_samples(shard.shard_id)
+        if shard.shard_id != self._read_shard:
+            self._read_shard = shard.shard_id
+            self._reader.expect([samples])
+        start = shard.start_sample - samples.start
+        end = shard.end_sample - samples.start
+        return self._reader.read(samples[start:end])
 
     def ack(self, shard: Shard | None = None) -> None:
         """That shard, or the last one given, is consumed. Raises `LeaseLost` if the dataset was set back meanwhile."""

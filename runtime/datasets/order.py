@@ -1,52 +1,97 @@
-"""The order of an epoch: which sample stands at which *position*. It follows from seed and epoch alone.
+"""The order of an epoch: which sample stands at which *position*.
 
-Checkpoints store positions, so these functions must give the same in every release; hence no library's generator.
+It follows from seed and epoch alone. Checkpoints store positions, so these functions must give the
+same in every release. That rules out the generators of libraries.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np
+from numpy.typing import NDArray
 
 from runtime.datasets.ring import stable_hash
 
 
 @lru_cache(8)
 def shuffled(count: int, seed: int | None, *key: int) -> Sequence[int]:
-    """The numbers below `count`, sorted by their SplitMix64 hash; without a seed as they are."""
+    """Return the numbers below `count` in a shuffled order; without a seed, as they are."""
     if seed is None:
         return range(count)
-    mixed = np.arange(count, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(
-        stable_hash(str((seed, *key)))
-    )
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
-        mixed = (mixed ^ (mixed >> np.uint64(shift))) * np.uint64(factor)
-    order: list[int] = np.argsort(mixed).tolist()
+    order: list[int] = _sort_by_hash(count, seed, *key).tolist()
     return order
+
+
+def _sort_by_hash(count: int, seed: int, *key: int) -> NDArray[np.intp]:
+    """Return the numbers below `count`, sorted by their SplitMix64 hash."""
+    hashes = np.arange(count, dtype=np.uint64)
+    hashes *= np.uint64(0x9E3779B97F4A7C15)
+    hashes += np.uint64(stable_hash(str((seed, *key))))
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
+        hashes ^= hashes >> np.uint64(shift)
+        hashes *= np.uint64(factor)
+    return np.argsort(hashes)
+
+
+@dataclass(frozen=True, eq=False)
+class Window:
+    """Shards whose samples are shuffled together. `numbers` has the sample of each position."""
+
+    places: range
+    positions: range
+    numbers: NDArray[np.int64]
+
+    def find_numbers(self, positions: Sequence[int]) -> list[int]:
+        """Return the numbers in the dataset of the samples at these positions."""
+        start = self.positions.start
+        return [self.numbers.item(position - start) for position in positions]
 
 
 class Order:
     """The shards of an epoch, one after the other. A shard's number in this order is its *place*."""
 
     def __init__(self, total: int, shard_size: int, seed: int | None, epoch: int) -> None:
-        self._size, self._lack = shard_size, -total % shard_size
+        self.epoch = epoch
         self.shards = shuffled(-(-total // shard_size), seed, epoch)
+        self._seed = seed
+        self._size = shard_size
+        self._lack = -total % shard_size
         self._short = self.shards.index(len(self.shards) - 1)
         """The place of the dataset's last shard, which has `_lack` samples fewer than the others."""
 
     def start(self, place: int) -> int:
-        """The position at which a place begins; past the last one, the epoch's end."""
+        """Return the position at which a place begins; past the last one, the epoch's end."""
         return min(place, len(self.shards)) * self._size - self._lack * (place > self._short)
 
     def place(self, position: int) -> int:
         return (position + self._lack * (position >= self.start(self._short + 1))) // self._size
 
-    def runs(self, start: int, end: int, together: int = 1) -> Iterator[tuple[int, int, int]]:
-        """Positions, cut into groups of so many places: the group's first place, and the range within the group."""
+    def runs(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
+        """Cut positions at the ends of shards. Yield each place, and the range within it."""
         while start < end:
-            first = self.place(start) // together * together
-            base, stop = self.start(first), min(end, self.start(first + together))
-            yield first, start - base, stop - base
+            place = self.place(start)
+            base = self.start(place)
+            stop = min(end, self.start(place + 1))
+            yield place, start - base, stop - base
             start = stop
+
+    def make_window(self, position: int, mix: int) -> Window:
+        """Return the window of `mix` shards that a position lies in."""
+        first = self.place(position) // mix * mix
+        places = range(first, min(first + mix, len(self.shards)))
+        positions = range(self.start(places.start), self.start(places.stop))
+        if position not in positions:
+            raise IndexError(f"position {position} lies outside of the epoch")
+
+        numbers = np.concatenate([self._list_numbers(place) for place in places])
+        if self._seed is not None:
+            numbers = numbers[_sort_by_hash(len(numbers), self._seed, self.epoch, first)]
+        return Window(places, positions, numbers)
+
+    def _list_numbers(self, place: int) -> NDArray[np.int64]:
+        first = self.shards[place] * self._size
+        count = self.start(place + 1) - self.start(place)
+        return np.arange(first, first + count, dtype=np.int64)

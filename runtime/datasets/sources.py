@@ -175,11 +175,13 @@ def opened(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
 
 def read_stamp(path: str) -> tuple[int | str, ...]:
     """Return a file's size, followed by values that change whenever it is written."""
-    with telling(path):
+    try:
         if path.startswith("s3://"):
             bucket, key = _split(path)
             return bucket.read_stamp(key)
         status = os.stat(path)
+    except OSError as error:
+        raise explain(error, path) from error
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
@@ -188,4 +190,9 @@ def telling(path: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise DatasetError(f"{error.filename or path}: {error.strerror or error}", path) from error
+        raise explain(error, path) from error
+
+
+def explain(error: OSError, path: str) -> DatasetError:
+    """Return the error that tells the user of a failed access to a dataset's file."""
+    return DatasetError(f"{error.filename or path}: {error.strerror or error}", path)

@@ -15,8 +15,6 @@ from io import BytesIO
 from typing import IO, Any, NamedTuple
 
 from runtime.datasets.formats import arrow, compression, csv, json, parquet, tables, text, tfrecord
-from runtime.datasets.formats.by_shard import FORMATS as FORMATS
-from runtime.datasets.formats.by_shard import PACKED as PACKED
 from runtime.datasets.formats.scanning import Decoder, How, Scan
 from runtime.errors import DatasetError, MisuseError, nearest
 

@@ -47,7 +47,7 @@ def test_any_way_of_saving_gives_the_same_rows(tmp_path, cells, delimiter, end, 
     ("format", "data", "words"),
     [("csv", b"a,b\n1,2\n\n3\n", "row 4: has 1 cells"), ("csv", b'a,b\n1,"2\n3,4\n', "row 2: has a quote"), ("csv", b"1,x\n2,y", "row 1: .*columns="),
      ("jsonl", b'{}\n{"a": \n{}', "row 2: "), ("text", b"a\nb\n\xfc\n", "row 3: .*cp1252"), ("text", b"\n", "0 samples"),
-     ("jsonl", gzip.compress(b"{}", mtime=0), "unpack"), ("tfrecord", RECORD + RECORD[:-1], "row 2: "), ("parquet", b"no such thing", "arquet")],
+     ("jsonl", gzip.compress(b"{}", mtime=0)[:-4], "cut off"), ("tfrecord", RECORD + RECORD[:-1], "row 2: "), ("parquet", b"no such thing", "arquet")],
 )  # fmt: skip
 def test_a_bad_file_is_refused_with_its_row(tmp_path, format, data, words):
     with pytest.raises(DatasetError, match=f"{tmp_path}/file.*{words}"):

@@ -1,0 +1,284 @@
+"""The folder that keeps cache entries: its place, its locks, and its room.
+
+An entry appears whole, by a rename, and never changes. Anybody may delete it at any time, and it
+is then made again. Locks only save double work, so a file system without them does no harm.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import io
+import logging
+import os
+import re
+import secrets
+import shutil
+import socket
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from typing import IO, Any
+
+from runtime import config
+from runtime.datasets.cache.entries import EntryWriter
+
+log = logging.getLogger(__name__)
+
+Build = Callable[[EntryWriter], None]
+
+ADVICE = "set RUNTIME_DATASET_CACHE_DIR to a folder with room"
+IN_USE_S = 120.0
+"""An entry that was touched so recently is not evicted. Readers touch theirs more often."""
+
+_ABANDONED_S = 24 * 3600.0
+"""After so long, an unfinished entry is taken for that of a dead process."""
+_SWEEP_BYTES = 128 << 20
+"""A process looks at the folder's room whenever it has written so much."""
+_RESERVE_BYTES = 2 << 30
+_BUFFER_BYTES = 256 << 10
+_OUR_FILE = re.compile(r"[0-9a-f]{32}\.(entry|lock|.+\.part)")
+"""The folder may be the user's choice, and hold other files."""
+
+
+class Unwritable(Exception):
+    """A folder takes no entry. It is no `OSError`, which would be blamed on the dataset's file."""
+
+
+class Busy(Exception):
+    """Another process or thread is making the entry."""
+
+
+class Cache:
+    """Keeps entries in the configured folder, or else in the host's temporary folder."""
+
+    def __init__(self) -> None:
+        settings = config.read_config().dataset
+        limit = settings.cache_limit_gib << 30
+        user_cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+        path = settings.cache_dir or os.path.join(user_cache, "peer-runtime", "datasets")
+        path = os.path.abspath(os.path.expanduser(path))
+        temporary = os.environ.get("TMPDIR") or "/tmp"
+        spare = os.path.abspath(f"{temporary}/peer-runtime-datasets-{os.geteuid()}")
+        self._folders = [_get_folder(path, limit, False), _get_folder(spare, limit, True)]
+
+    def find(self, key: str) -> str | None:
+        """Return the path of an entry, if it is there."""
+        for folder in self._folders:
+            path = folder.find(key)
+            if path is not None:
+                return path
+        return None
+
+    def make(self, key: str, build: Build, *, wait: bool) -> str:
+        """Make an entry, unless another process has meanwhile, and return its path.
+
+        Raises `Unwritable`, and `Busy` unless it may `wait`.
+        """
+        usual, spare = self._folders
+        try:
+            return usual.make(key, build, wait=wait)
+        except Unwritable as error:
+            _warn_once(f"the cache of datasets {error}. Trying {spare.path}; {ADVICE}")
+        try:
+            return spare.make(key, build, wait=wait)
+        except Unwritable as error:
+            _warn_once(f"the cache of datasets {error}. Each process now indexes in its memory")
+            raise
+
+
+def build_in_memory(build: Build, limit: int | None) -> bytes:
+    """Return an entry that no folder takes. Raises `Unwritable` if its copy exceeds `limit`."""
+    file = _LimitedBuffer(limit)
+    writer = EntryWriter(file, io.BytesIO())
+    build(writer)
+    file.limit = None
+    writer.finish()
+    return file.getvalue()
+
+
+class _LimitedBuffer(io.BytesIO):
+    def __init__(self, limit: int | None) -> None:
+        self.limit = limit
+
+    def write(self, data: Any) -> int:
+        if self.limit is not None and self.tell() > self.limit:
+            raise Unwritable
+        return super().write(data)
+
+
+@cache
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)
+
+
+class _Folder:
+    """One folder of entries. `is_public`: it lies where other users can put files, too."""
+
+    def __init__(self, path: str, limit: int, is_public: bool) -> None:
+        self.path = path
+        self._limit = limit
+        self._is_public = is_public
+        self._bytes_until_sweep = 0
+
+    def find(self, key: str) -> str | None:
+        path = f"{self.path}/{key}.entry"
+        if os.access(path, os.R_OK) and self._is_trusted():
+            return path
+        return None
+
+    def make(self, key: str, build: Build, *, wait: bool) -> str:
+        path = f"{self.path}/{key}.entry"
+        with self.blaming():
+            os.makedirs(self.path, mode=0o700, exist_ok=True)
+            if not self._is_trusted():
+                raise OSError(errno.EPERM, "it belongs to another user")
+        self.make_room(0)
+
+        with self._lock(key, wait=wait) as is_locked:
+            if self.find(key):
+                return path
+            # The lock's next holder on this host overwrites what a killed one has left. Other hosts
+            # use other names, since some file systems lock within each host only.
+            maker = socket.gethostname() if is_locked else secrets.token_hex(8)
+            unfinished = f"{self.path}/{key}.{maker}.part"
+            try:
+                self._write(unfinished, build)
+                with self.blaming():
+                    os.replace(unfinished, path)
+            finally:
+                remove(unfinished)
+        return path
+
+    def make_room(self, size: int) -> None:
+        """Prepare for a write of `size` bytes. Raises `Unwritable` rather than fill the disk."""
+        self._bytes_until_sweep -= size
+        if self._bytes_until_sweep > 0:
+            return
+        with self.blaming():
+            self._evict()
+            disk = shutil.disk_usage(self.path)
+            # Checkpoints and logs may need the same disk.
+            spare_bytes = disk.free - min(_RESERVE_BYTES, disk.total // 20)
+            if spare_bytes < size:
+                raise OSError(errno.ENOSPC, "its disk is nearly full")
+        self._bytes_until_sweep = min(_SWEEP_BYTES, spare_bytes // 8)
+
+    @contextmanager
+    def blaming(self) -> Iterator[None]:
+        """Turn an `OSError` of the block into `Unwritable`."""
+        try:
+            yield
+        except OSError as error:
+            raise Unwritable(f"cannot write to {self.path} ({error.strerror})") from error
+
+    def _is_trusted(self) -> bool:
+        # A stranger could have put false samples there.
+        return not self._is_public or os.lstat(self.path).st_uid == os.geteuid()
+
+    @contextmanager
+    def _lock(self, key: str, *, wait: bool) -> Iterator[bool]:
+        """Hold the lock of an entry. Yield False if the file system has no locks."""
+        path = f"{self.path}/{key}.lock"
+        while True:
+            with self.blaming():
+                descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+            try:
+                is_locked = _take_lock(descriptor, wait=wait)
+                if is_locked and not _has_name(descriptor, path):
+                    continue  # Its last holder has removed this file.
+                try:
+                    yield is_locked
+                finally:
+                    remove(path)
+                return
+            finally:
+                # Closing is not enough: a child that was forked meanwhile shares the lock.
+                with suppress(OSError):
+                    fcntl.flock(descriptor, fcntl.LOCK_UN)
+                os.close(descriptor)
+
+    def _write(self, path: str, build: Build) -> None:
+        with self.blaming():
+            raw = _GuardedFile(self, os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
+        with io.BufferedRandom(raw, _BUFFER_BYTES) as file, self._open_scratch() as scratch:
+            writer = EntryWriter(file, scratch)
+            build(writer)
+            writer.finish()
+
+    def _open_scratch(self) -> IO[bytes]:
+        with self.blaming(), tempfile.TemporaryFile(dir=self.path) as nameless:
+            return io.BufferedRandom(_GuardedFile(self, os.dup(nameless.fileno())))
+
+    def _evict(self) -> None:
+        """Delete what was used longest ago, down to the limit and to half of the disk's room."""
+        files = []
+        for name in filter(_OUR_FILE.fullmatch, os.listdir(self.path)):
+            with suppress(FileNotFoundError):
+                status = os.stat(f"{self.path}/{name}")
+                files.append((status.st_mtime, status.st_size, name))
+
+        used = sum(size for _, size, _ in files)
+        allowed = min(self._limit, (used + shutil.disk_usage(self.path).free) // 2)
+        now = time.clock_gettime(time.CLOCK_REALTIME)  # Files have times of the wall clock.
+        for touched, size, name in sorted(files):
+            if name.endswith(".entry"):
+                is_evicted = used > allowed and now - touched > IN_USE_S
+            else:
+                is_evicted = now - touched > _ABANDONED_S
+            if is_evicted:
+                remove(f"{self.path}/{name}")
+                used -= size
+
+
+_get_folder = cache(_Folder)
+"""A process has one object for each folder, which counts all that it writes there."""
+
+
+class _GuardedFile(io.FileIO):
+    """A file that asks its folder for room, and whose errors are `Unwritable`."""
+
+    def __init__(self, folder: _Folder, descriptor: int) -> None:
+        super().__init__(descriptor, "r+")
+        self._folder = folder
+
+    def write(self, data: Any) -> int:
+        self._folder.make_room(len(data))
+        with self._folder.blaming():
+            return super().write(data)
+
+    def close(self) -> None:
+        # NFS reports an exceeded quota only now.
+        with self._folder.blaming():
+            super().close()
+
+
+def _take_lock(descriptor: int, *, wait: bool) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise Busy from None
+    except OSError:
+        return False
+    return True
+
+
+def _has_name(descriptor: int, path: str) -> bool:
+    try:
+        return os.path.samestat(os.fstat(descriptor), os.stat(path))
+    except OSError:
+        return False
+
+
+def remove(path: str) -> None:
+    """Delete a file of the cache, if it is there and may be deleted."""
+    with suppress(OSError):
+        os.unlink(path)
+
+
+def touch(path: str) -> None:
+    """Keep an entry from being evicted soon."""
+    with suppress(OSError):
+        os.utime(path)

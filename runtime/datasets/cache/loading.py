@@ -1,0 +1,179 @@
+"""Gets the cache entries of parts: finds them, makes them, or waits for the process that does."""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+
+from runtime.checkpoint.lane import side_by_side
+from runtime.datasets import sources
+from runtime.datasets.cache import folders
+from runtime.datasets.cache.entries import DamagedEntry, Entry, read_entry
+from runtime.datasets.cache.folders import Build, Busy, Cache, Unwritable
+from runtime.datasets.cache.parts import Part
+from runtime.datasets.cache.progress import Progress
+from runtime.errors import DatasetError
+
+S3_THREADS = 8
+
+_MOST_OPEN_FILES = min(128, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
+
+
+class _OpenFile:
+    """A descriptor that is closed when its last user lets go, whichever thread that is."""
+
+    descriptor = -1
+
+    def __init__(self, path: str, owner: object) -> None:
+        self.descriptor = os.open(path, os.O_RDONLY)
+
+    def __del__(self) -> None:
+        if self.descriptor >= 0:
+            os.close(self.descriptor)
+
+
+_open = lru_cache(_MOST_OPEN_FILES)(_OpenFile)
+"""The files that were read last stay open. A new `owner` opens anew what has that path by then."""
+
+
+def close_files() -> None:
+    """Close the files that are kept open. Readers open again what they need."""
+    _open.cache_clear()
+
+
+class Loaded:
+    """The entry of a part, in the file at a path or in memory. Raises `DamagedEntry`."""
+
+    def __init__(self, part: Part, place: str | bytes) -> None:
+        self.part = part
+        self._original = part.file.path
+        self._place = place
+        self._owner = object()
+        try:
+            size = len(place) if isinstance(place, bytes) else os.path.getsize(place)
+        except OSError:
+            raise DamagedEntry from None
+        self.entry: Entry = read_entry(self._read_entry, size)
+        self.touch()
+
+    def read_sample(self, number: int) -> bytes:
+        return self.entry.read_sample(number, self._read_entry, self._read_original)
+
+    def touch(self) -> None:
+        if isinstance(self._place, str):
+            folders.touch(self._place)
+
+    def discard(self) -> None:
+        if isinstance(self._place, str):
+            folders.remove(self._place)
+
+    def _read_entry(self, size: int, offset: int) -> bytes:
+        if isinstance(self._place, bytes):
+            return self._place[offset : offset + size]
+        try:
+            file = _open(self._place, self._owner)
+            return os.pread(file.descriptor, size, offset)
+        except OSError:
+            raise DamagedEntry from None
+
+    def _read_original(self, size: int, offset: int) -> bytes:
+        try:
+            file = _open(self._original, self._owner)
+            return os.pread(file.descriptor, size, offset)
+        except OSError as error:
+            raise sources.explain(error, self._original) from error
+
+
+def load_parts(store: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Loaded]]:
+    """Yield each part with its entry, in any order.
+
+    Processes that need the same parts share the work: each passes over those that another is
+    making, and waits for them only at the end.
+    """
+    missing = []
+    for part in parts:
+        loaded = _find(store, part)
+        if loaded is None:
+            missing.append(part)
+        else:
+            yield part, loaded
+    if not missing:
+        return
+
+    with _show_progress(missing) as progress:
+
+        def load(part: Part) -> Loaded | None:
+            with suppress(Busy):
+                return _make(store, part, progress, wait=False)
+            return None
+
+        is_parallel = missing[0].file.is_remote and len(missing) > 1
+        results = side_by_side(load, missing, S3_THREADS) if is_parallel else map(load, missing)
+        postponed = []
+        for part, loaded in zip(missing, results, strict=True):
+            if loaded is None:
+                postponed.append(part)
+            else:
+                yield part, loaded
+
+        for part in postponed:
+            yield part, _make(store, part, progress, wait=True)
+
+
+def fill_cache(store: Cache, parts: Sequence[Part]) -> None:
+    """Make the entries that are missing and that nobody else is making, while there is room."""
+    missing = [part for part in parts if store.find(part.key) is None]
+    if not missing:
+        return
+    with _show_progress(missing) as progress, suppress(Unwritable):
+        for part in missing:
+            with suppress(Busy):
+                _store(store, part, progress, wait=False)
+
+
+def _show_progress(parts: Sequence[Part]) -> Progress:
+    paths = {part.file.path for part in parts}
+    subject = os.path.basename(paths.pop()) if len(paths) == 1 else f"{len(paths)} files"
+    return Progress(f"indexing {subject}", sum(part.size for part in parts))
+
+
+def _find(store: Cache, part: Part) -> Loaded | None:
+    path = store.find(part.key)
+    if path is None:
+        return None
+    try:
+        return Loaded(part, path)
+    except DamagedEntry:
+        folders.remove(path)
+        return None
+
+
+def _store(store: Cache, part: Part, progress: Progress, *, wait: bool) -> str:
+    path = store.make(part.key, _bind(part, progress), wait=wait)
+    progress.report(part, part.size)  # Another process may have made it.
+    return path
+
+
+def _bind(part: Part, progress: Progress) -> Build:
+    return partial(part.build, report=partial(progress.report, part))
+
+
+def _make(store: Cache, part: Part, progress: Progress, *, wait: bool) -> Loaded:
+    try:
+        return Loaded(part, _store(store, part, progress, wait=wait))
+    except Unwritable as error:
+        reason = str(error)
+    except DamagedEntry:
+        reason = "has lost the entry"
+
+    try:
+        return Loaded(part, folders.build_in_memory(_bind(part, progress), part.memory_limit))
+    except Unwritable:
+        raise DatasetError(
+            f"{part.file.path} has to be converted, and is too large to do that in memory. The "
+            f"cache of datasets {reason}: {folders.ADVICE}",
+            part.file.path,
+        ) from None

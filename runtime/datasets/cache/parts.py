@@ -1,0 +1,223 @@
+"""The parts of a dataset's files that become cache entries, and how each is made.
+
+A file is scanned as a whole once. If it has byte ranges, the index also gets the bounds of its
+blocks, so that another host, or a reader of S3, can index one block without the rest.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import logging
+import shutil
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import cached_property
+from typing import IO, Any
+
+from runtime.datasets import formats, sources
+from runtime.datasets.cache import entries
+from runtime.datasets.cache.entries import EntryWriter
+from runtime.datasets.formats import packing, parquet
+from runtime.errors import DatasetError
+
+log = logging.getLogger(__name__)
+
+BLOCK_BYTES = 8 << 20
+
+Report = Callable[[int], None]
+"""Takes the number of a part's bytes that have been read so far."""
+
+_DIGESTED_BYTES = 4096
+_SAMPLES_PER_REPORT = 256
+_CLOCK_REALTIME_COARSE = 5
+"""Linux stamps files by this clock, for which Python has no name."""
+_SECOND_NS = 10**9
+
+
+@dataclass(frozen=True)
+class File:
+    """One version of a dataset's file: any write gives it another `stamp`."""
+
+    format: str
+    path: str
+    size: int
+    options: dict[str, Any]
+    stamp: tuple[int | str, ...]
+
+    @classmethod
+    def find(cls, format: str, path: str, size: int, options: dict[str, Any]) -> File:
+        """Return the version that is there now. Raises `DatasetError` if its size is another."""
+        stamp = sources.read_stamp(path)
+        if stamp[0] != size:
+            raise _make_changed_error(path)
+        return cls(format, path, size, options, stamp)
+
+    @property
+    def is_remote(self) -> bool:
+        return self.path.startswith("s3://")
+
+    def open(self, ahead: int = 8192) -> AbstractContextManager[IO[bytes]]:
+        return sources.opened(self.path, self.size, ahead)
+
+    def has_changed(self) -> bool:
+        return sources.read_stamp(self.path) != self.stamp
+
+    def wait_for_next_tick(self) -> None:
+        """Wait until a write would change the stamp, as one in the same clock tick would not."""
+        if self.is_remote:
+            return
+        changed_ns = int(self.stamp[-1])
+        if changed_ns % _SECOND_NS == 0:  # This file system counts whole seconds.
+            changed_ns += _SECOND_NS
+        # A time that is further ahead comes from another host's clock, and waiting is no use.
+        while 0 <= changed_ns - time.clock_gettime_ns(_CLOCK_REALTIME_COARSE) <= _SECOND_NS:
+            time.sleep(0.001)
+
+
+class Part(ABC):
+    """A run of samples of one file. About `size` bytes are read to make its entry."""
+
+    memory_limit: int | None = None
+    """The most bytes that may be converted in memory, if the cache has no room."""
+
+    def __init__(self, file: File, size: int, *identity: object) -> None:
+        self.file = file
+        self.size = size
+        self._identity = identity
+
+    @cached_property
+    def key(self) -> str:
+        """Return the name of the entry, which follows from all that its content depends on."""
+        facts = entries.VERSION, formats.VERSION, vars(self.file), self._identity
+        return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:32]
+
+    def build(self, writer: EntryWriter, report: Report) -> None:
+        self.file.wait_for_next_tick()
+        self._write(writer, report)
+        if self.file.has_changed():
+            raise _make_changed_error(self.file.path)
+        report(self.size)
+
+    @abstractmethod
+    def _write(self, writer: EntryWriter, report: Report) -> None:
+        """Give the writer the marks of the samples, or the samples themselves."""
+
+
+class WholeFile(Part):
+    """A file that is indexed, or converted if it has no byte ranges.
+
+    Its entry notes `how` it is decoded, the bounds of its `blocks`, and the digest of its `ends`.
+    With `download`, the entry holds a copy in any case.
+    """
+
+    memory_limit = 512 << 20
+
+    def __init__(self, file: File, *, download: bool = False) -> None:
+        super().__init__(file, file.size, "whole", download)
+        self._download = download
+
+    def _write(self, writer: EntryWriter, report: Report) -> None:
+        how = dict(self.file.options)
+        blocks: list[list[int]] = []
+
+        with self.file.open(ahead=2 * BLOCK_BYTES) as source:
+            marks = formats.scan(self.file.format, source, self.file.path, how, writer.create_copy)
+            for count, mark in enumerate(marks):
+                writer.add_mark(mark)
+                if not blocks or mark - blocks[-1][1] >= BLOCK_BYTES:
+                    blocks.append([count, mark])
+                if count % _SAMPLES_PER_REPORT == 0:
+                    report(source.tell())
+            if blocks[-1][0] != count:
+                blocks.append([count, mark])
+            ends = hashlib.sha256(read_ends(source, self.file.size)).hexdigest()
+            writer.notes = {"how": how, "blocks": [] if writer.has_copy else blocks, "ends": ends}
+
+            if self._download and not writer.has_copy:
+                source.seek(0)
+                shutil.copyfileobj(source, writer.create_copy())
+
+
+class Block(Part):
+    """`count` samples between two marks of a file. From S3, the entry holds their bytes, too."""
+
+    def __init__(self, file: File, how: dict[str, Any], marks: range, count: int) -> None:
+        super().__init__(file, len(marks), "block", how, marks.start, marks.stop, count)
+        self._how = how
+        self._start = marks.start
+        self._count = count
+
+    def _write(self, writer: EntryWriter, report: Report) -> None:
+        with self.file.open(ahead=self.size) as source:
+            source.seek(self._start)
+            data = source.read(self.size)
+
+        offset = self._start
+        if self.file.is_remote:
+            writer.create_copy().write(data)
+            offset = 0
+
+        path = self.file.path
+        damaged = DatasetError(f"{path} is damaged after byte {self._start}", path)
+        try:
+            marks = list(formats.rescan(self.file.format, io.BytesIO(data), path, self._how, 0))
+        except DatasetError:
+            raise damaged from None
+        if len(marks) != self._count:
+            raise damaged
+
+        for mark in (0, *marks):
+            writer.add_mark(offset + mark)
+
+
+class ParquetRows(Part):
+    """Whole row groups of a parquet file. The entry holds each row by itself."""
+
+    def __init__(self, file: File, how: dict[str, Any], rows: range) -> None:
+        size = file.size * len(rows) // how["ends"][-1]
+        super().__init__(file, size, "rows", how["columns"], how.get("hidden"), str(rows))
+        self._how = how
+        self._rows = rows
+
+    def _write(self, writer: EntryWriter, report: Report) -> None:
+        with self.file.open() as source:
+            writer.add_samples(self._pack_rows(source, report))
+
+    def _pack_rows(self, source: IO[bytes], report: Report) -> Iterator[bytes]:
+        path = self.file.path
+        how = self._how | {"warnings": []}
+        pack = packing.make_packer()
+
+        rows = parquet.read_rows(source, path, how, self._rows.start, self._rows.stop)
+        for count, row in enumerate(rows, 1):
+            try:
+                yield pack(row)
+            except TypeError as error:
+                number = self._rows.start + count
+                problem = f"{error}; choose the other columns with columns="
+                raise DatasetError(f"{path}, row {number}: {problem}", path, number) from None
+            if count % _SAMPLES_PER_REPORT == 0:
+                report(self.size * count // len(self._rows))
+
+        if self._rows.start == 0:
+            for warning in how["warnings"]:
+                log.warning("%s", warning)
+
+
+def read_ends(source: IO[bytes], size: int) -> bytes:
+    """Return the first and the last bytes of a file, which tell it from most others."""
+    source.seek(max(0, size - _DIGESTED_BYTES))
+    tail = source.read(_DIGESTED_BYTES)
+    source.seek(0)
+    return source.read(_DIGESTED_BYTES) + tail
+
+
+def _make_changed_error(path: str) -> DatasetError:
+    return DatasetError(
+        f"{path} has changed since it was registered; register the dataset again", path
+    )

@@ -1,0 +1,71 @@
+"""A progress bar for the one-time work on a dataset's files."""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import suppress
+from typing import Self
+
+from tqdm import tqdm
+
+_SILENT_S = 2.0
+_TERMINAL_INTERVAL_S = 0.2
+_LOG_INTERVAL_S = 30.0
+
+
+class Progress:
+    """Shows on stderr how many of `total` bytes are done, unless the work ends within moments.
+
+    A terminal gets one line that is drawn again, and a log gets a new line now and then. tqdm only
+    formats the line: its own bars keep a thread and a lock, which do not suit a process that forks.
+    """
+
+    def __init__(self, title: str, total: int) -> None:
+        self._title = title
+        self._total = total
+        self._done = 0
+        self._done_by_task: dict[object, int] = {}
+        self._began = time.monotonic()
+        self._next_show = self._began + _SILENT_S
+        self._is_shown = False
+        self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        if self._is_shown:
+            self._show(is_last=True)
+
+    def report(self, task: object, done: int) -> None:
+        """Note how many bytes of one task are done. A task that begins again counts only once."""
+        self._done += done - self._done_by_task.get(task, 0)
+        self._done_by_task[task] = done
+        if time.monotonic() >= self._next_show:
+            self._show(is_last=False)
+
+    def _show(self, *, is_last: bool) -> None:
+        now = time.monotonic()
+        line = tqdm.format_meter(
+            self._done,
+            self._total,
+            now - self._began,
+            prefix=self._title,
+            ascii=True,
+            unit="B",
+            unit_scale=True,
+        )
+        if self._is_terminal:
+            # Go back to the line's start, and erase what is left of the last drawing.
+            text = f"\r{line}\x1b[K" + ("\n" if is_last else "")
+            self._next_show = now + _TERMINAL_INTERVAL_S
+        else:
+            text = f"{line}\n"
+            self._next_show = now + _LOG_INTERVAL_S
+        self._is_shown = True
+
+        # A stderr that is missing or closed must not stop the work.
+        with suppress(AttributeError, OSError, ValueError):
+            sys.stderr.write(text)
+            sys.stderr.flush()

@@ -1,0 +1,294 @@
+"""`SampleReader`: reads the samples of registered files by their numbers, and no others."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from bisect import bisect
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from runtime.checkpoint.lane import Lane, side_by_side
+from runtime.datasets import formats
+from runtime.datasets.cache import folders, loading
+from runtime.datasets.cache.entries import DamagedEntry
+from runtime.datasets.cache.folders import Busy, Cache, Unwritable
+from runtime.datasets.cache.loading import S3_THREADS, Loaded
+from runtime.datasets.cache.parts import (
+    Block,
+    ParquetRows,
+    Part,
+    WholeFile,
+)
+from runtime.datasets.index import Index
+from runtime.errors import DatasetError
+
+_PREPARED_BYTES = 2 << 30
+"""A local dataset up to this size is cached before the first read, a larger one as it is read."""
+_MOST_RETRIES = 3
+
+
+class _Span(NamedTuple):
+    """A part, and the numbers that its samples have in the dataset."""
+
+    part: Part
+    numbers: range
+
+
+class _Ready(NamedTuple):
+    """A part whose samples can be read. They have the numbers from `first` up to `stop`."""
+
+    first: int
+    stop: int
+    loaded: Loaded
+    decode: Callable[[bytes], Any]
+
+
+class _Outdated(Exception):
+    """A part's entry is damaged, or its file was edited."""
+
+    def __init__(self, ready: _Ready) -> None:
+        self.ready = ready
+
+
+class _Layout:
+    """The parts of one version of a file: its blocks, or else the whole of it."""
+
+    def __init__(self, index: Index, number: int, store: Cache) -> None:
+        self.file = index.find_file(number)
+        self.how = index.hows[number]
+        self._numbers = range(index.firsts[number], index.firsts[number + 1])
+        self._spans: dict[int, _Span] = {}
+
+        # Byte offsets hold only for the version that was scanned, not for an edit or a copy.
+        is_as_scanned = list(self.file.stamp) == index.stamps[number]
+        self._whole = WholeFile(self.file, download=self.file.is_remote and not is_as_scanned)
+        self._bounds = index.blocks[number]
+        if index.format != "parquet" and (not is_as_scanned or self._is_whole_better(store)):
+            self._bounds = []
+
+    def _is_whole_better(self, store: Cache) -> bool:
+        if self.file.is_remote:
+            return False
+        has_one_block = len(self._bounds) <= 2
+        return has_one_block or store.find(self._whole.key) is not None
+
+    def find_span(self, number: int) -> _Span:
+        """Return the span of the sample with this number in the dataset."""
+        block = 0
+        if self._bounds:
+            block = bisect(self._bounds, [number - self._numbers.start + 1]) - 1
+        span = self._spans.get(block)
+        if span is None:
+            span = self._spans[block] = self._make_span(block)
+        return span
+
+    def list_parts(self, numbers: range) -> Iterator[Part]:
+        """Yield the parts that hold any of these samples."""
+        number = max(numbers.start, self._numbers.start)
+        while number < min(numbers.stop, self._numbers.stop):
+            span = self.find_span(number)
+            yield span.part
+            number = span.numbers.stop
+
+    def _make_span(self, block: int) -> _Span:
+        if not self._bounds:
+            return _Span(self._whole, self._numbers)
+        first, start = self._bounds[block]
+        stop, end = self._bounds[block + 1]
+        part: Part
+        if self.file.format == "parquet":
+            part = ParquetRows(self.file, self.how, range(first, stop))
+        else:
+            part = Block(self.file, self.how, range(start, end), stop - first)
+        return _Span(part, self._numbers[first:stop])
+
+
+class SampleReader:
+    """Reads the files of a scanned index through the cache. It holds no samples in memory.
+
+    If no folder of the cache can be written, it holds the entries of the expected samples.
+    """
+
+    def __init__(self, index: Index) -> None:
+        self._index = index
+        self._is_remote = index.files[0].startswith("s3://")
+        self._store = Cache()
+        self._layouts: dict[int, _Layout] = {}
+        self._ready: list[_Ready] = []
+        """The parts that were read since `expect`, sorted by their samples."""
+        self._firsts: list[int] = []
+        """The `first` of each of these, for a quick search."""
+        self._earlier: dict[str, _Ready] = {}
+        """Parts from before `expect` by their keys. They serve again if their file is unchanged."""
+        self._next_touch = 0.0
+        self._prefetching = Lane("dataset-prefetch")
+        weakref.finalize(self, loading.close_files)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return SampleReader, (self._index,)
+
+    def prepare(self) -> None:
+        """Cache a local dataset of moderate size now, so that no training step waits for it."""
+        if self._is_remote or sum(self._index.sizes) > _PREPARED_BYTES:
+            return
+        loading.fill_cache(self._store, self._list_parts([range(self._index.total)]))
+
+    def expect(self, soon: Sequence[range], later: Sequence[range] = ()) -> None:
+        """Let go of all but what these samples need, and begin to fetch them from S3."""
+        self._earlier = {
+            ready.loaded.part.key: ready
+            for ready in (*self._earlier.values(), *self._ready)
+            if any(ready.first < numbers.stop and numbers.start < ready.stop for numbers in soon)
+        }
+        self._start_anew()
+        if self._is_remote:
+            self._prefetching.submit(self._prefetch, [*soon, *later])
+
+    def read(self, numbers: Sequence[int]) -> list[Any]:
+        """Return new samples with these numbers. Raises `DatasetError`."""
+        failures = Counter[int]()
+        while True:
+            parts = self._find_ready(numbers)
+            try:
+                records = self._read_records(parts, numbers)
+            except _Outdated as outdated:
+                ready = outdated.ready
+                failures[ready.first] += 1
+                if failures[ready.first] > _MOST_RETRIES:
+                    path = ready.loaded.part.file.path
+                    problem = f"{path}, or its cache, changes while it is read"
+                    raise DatasetError(problem, path) from None
+                self._start_anew()
+            else:
+                return _decode(parts, numbers, records)
+
+    def _start_anew(self) -> None:
+        """Make the next read look which version of each file is there."""
+        self._layouts.clear()
+        self._ready.clear()
+        self._firsts.clear()
+
+    def _find_ready(self, numbers: Sequence[int]) -> list[_Ready]:
+        """Return the part of each sample, after loading those that are missing."""
+        parts = []
+        missing = []
+        for number in numbers:
+            place = bisect(self._firsts, number) - 1
+            if place >= 0 and number < self._ready[place].stop:
+                parts.append(self._ready[place])
+            else:
+                missing.append(number)
+        if missing:
+            self._load(missing)
+            return self._find_ready(numbers)
+
+        if time.monotonic() >= self._next_touch:
+            self._next_touch = time.monotonic() + folders.IN_USE_S / 4
+            for ready in self._ready:
+                ready.loaded.touch()
+        return parts
+
+    def _read_records(self, parts: Sequence[_Ready], numbers: Sequence[int]) -> list[bytes]:
+        """Return the bytes of the samples. Raises `_Outdated`."""
+        records = []
+        for ready, number in zip(parts, numbers, strict=True):
+            try:
+                records.append(ready.loaded.read_sample(number - ready.first))
+            except DamagedEntry:
+                ready.loaded.discard()
+                raise _Outdated(ready) from None
+
+        # Looking after the reads notices an edit during them, too. S3 is asked after `expect` only.
+        if not self._is_remote:
+            for ready in {ready.first: ready for ready in parts}.values():
+                if ready.loaded.part.file.has_changed():
+                    raise _Outdated(ready)
+        return records
+
+    def _make_layouts(self, files: Sequence[int]) -> Iterator[_Layout]:
+        if self._is_remote and len(files) > 1:
+            return side_by_side(self._make_layout, files, S3_THREADS)
+        return map(self._make_layout, files)
+
+    def _make_layout(self, file: int) -> _Layout:
+        return _Layout(self._index, file, self._store)
+
+    def _load(self, numbers: Sequence[int]) -> None:
+        """Make the parts of these samples ready."""
+        files = list(map(self._index.locate, numbers))
+        new_files = sorted(set(files).difference(self._layouts))
+        self._layouts.update(zip(new_files, self._make_layouts(new_files), strict=True))
+        spans = {
+            self._layouts[file].find_span(number): file
+            for file, number in zip(files, numbers, strict=True)
+        }
+
+        missing = {}
+        for span, file in spans.items():
+            earlier = self._earlier.pop(span.part.key, None)
+            if earlier is not None and earlier.first == span.numbers.start:
+                self._add(earlier)
+            else:
+                missing[span.part] = file, span.numbers
+
+        for part, loaded in loading.load_parts(self._store, list(missing)):
+            file, samples = missing[part]
+            if loaded.entry.count != len(samples):
+                raise DatasetError(
+                    f"{part.file.path} has changed since it was registered, and has another number "
+                    "of samples; register the dataset under a new id",
+                    part.file.path,
+                )
+            self._add(_Ready(samples.start, samples.stop, loaded, self._make_decoder(file, loaded)))
+
+    def _add(self, ready: _Ready) -> None:
+        place = bisect(self._firsts, ready.first)
+        self._firsts.insert(place, ready.first)
+        self._ready.insert(place, ready)
+
+    def _make_decoder(self, file: int, loaded: Loaded) -> Callable[[bytes], Any]:
+        # If the file was edited, the entry knows better than the index how to decode it.
+        how = self._index.hows[file] | loaded.entry.notes.get("how", {})
+        return formats.make_decoder(self._index.format, how)
+
+    def _list_parts(self, wanted: Sequence[range]) -> list[Part]:
+        parts = {}
+        for numbers in wanted:
+            first_file = self._index.locate(numbers[0])
+            last_file = self._index.locate(numbers[-1])
+            for layout in self._make_layouts(range(first_file, last_file + 1)):
+                parts.update({part.key: part for part in layout.list_parts(numbers)})
+        return list(parts.values())
+
+    def _prefetch(self, wanted: Sequence[range]) -> None:
+        def fetch(part: Part) -> None:
+            with suppress(Busy):
+                self._store.make(part.key, lambda writer: part.build(writer, _ignore), wait=False)
+
+        # The read that needs a part meets the same error again, and raises it to the user.
+        with suppress(DatasetError, Unwritable):
+            parts = [part for part in self._list_parts(wanted) if not self._store.find(part.key)]
+            list(side_by_side(fetch, parts, S3_THREADS))
+
+
+def _decode(parts: Sequence[_Ready], numbers: Sequence[int], records: list[bytes]) -> list[Any]:
+    samples = []
+    records.reverse()  # Popping them frees each record as soon as it is decoded.
+    for ready, number in zip(parts, numbers, strict=True):
+        try:
+            samples.append(ready.decode(records.pop()))
+        except ValueError as error:
+            path = ready.loaded.part.file.path
+            raise DatasetError(
+                f"{path}: sample {number} of the dataset cannot be decoded: {error}. If the "
+                "file was edited, registering it under a new id names the row",
+                path,
+            ) from None
+    return samples
+
+
+def _ignore(done: int) -> None:
+    """Take the progress of work in the background, which is not shown."""

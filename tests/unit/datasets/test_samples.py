@@ -1,0 +1,206 @@
+"""Samples are read by number, through a cache that may be stale, damaged, full or missing."""
+
+import gzip
+import json
+import os
+import random
+import shutil
+from pathlib import Path
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+
+from runtime import DatasetError, DatasetRegistry, ShardedDataset, ShardIterator
+from runtime.datasets import index
+from runtime.datasets.cache import parts
+
+ROWS = [{"id": str(n), "text": random.Random(n).randbytes(500).hex()} for n in range(400)]
+FORMATS = {
+    "jsonl": "jsonl",
+    "jsonl.gz": "jsonl",
+    "json": "json",
+    "csv": "csv",
+    "arrow": "arrow",
+    "parquet": "parquet",
+}
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    """Provide an empty cache, and make blocks so small that each file has several."""
+    monkeypatch.setenv("RUNTIME_DATASET_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "temporary"))
+    monkeypatch.setattr(parts, "BLOCK_BYTES", 50_000)
+    monkeypatch.setattr(index, "_LEAST_PARQUET_ROWS", 50)
+    return tmp_path / "cache"
+
+
+def write_rows(path, rows):
+    lines = "".join(json.dumps(row) + "\n" for row in rows)
+    table = pyarrow.Table.from_pylist(rows)
+    match path.suffix:
+        case ".jsonl":
+            path.write_text(lines)
+        case ".gz":
+            path.write_bytes(gzip.compress(lines.encode(), compresslevel=0, mtime=0))
+        case ".json":
+            path.write_text(json.dumps(rows))
+        case ".csv":
+            path.write_text("id,text\n" + "".join("{id},{text}\n".format(**row) for row in rows))
+        case ".parquet":
+            pyarrow.parquet.write_table(table, path, row_group_size=30, compression="none")
+        case ".arrow":
+            with pyarrow.ipc.new_stream(str(path), table.schema) as writer:
+                writer.write_table(table)
+
+
+def register(folder, ending, **options):
+    path = folder / f"rows.{ending}"
+    write_rows(path, ROWS)
+    DatasetRegistry().register("d", path, FORMATS[ending], shard_size=25, **options)
+    return path
+
+
+def count_bytes_read():
+    return int(Path("/proc/self/io").read_text().split()[1])
+
+
+def forbid_cache(cache):
+    # Unlike a folder's mode, a file in its place also stops root.
+    cache.touch()
+    cache.with_name("temporary").touch()
+
+
+@pytest.mark.parametrize("ending", FORMATS)
+def test_a_rank_reads_little_more_than_its_share(tmp_path, ending):
+    share = register(tmp_path, ending, shuffle=True).stat().st_size / 8
+    dataset = ShardedDataset("d", batch_size=16, rank=0, world_size=8)
+    before = count_bytes_read()
+    assert len(list(dataset)) == len(ROWS) / 8
+    assert count_bytes_read() - before < 1.3 * share
+
+
+def test_a_resume_and_a_second_registration_read_nothing_again(tmp_path):
+    path = register(tmp_path, "jsonl.gz", shuffle=True)
+    dataset = ShardedDataset("d")
+    samples = iter(dataset)
+    for _ in range(300):
+        next(samples)
+
+    before = count_bytes_read()
+    DatasetRegistry().register("again", path, "jsonl", shard_size=25, shuffle=True)
+    resumed = ShardedDataset("again")
+    resumed.load_state_dict(dataset.state_dict())
+    sample = next(iter(resumed))
+    assert count_bytes_read() - before < path.stat().st_size / 10
+    assert sample == next(samples)
+
+
+@pytest.mark.parametrize("ending", FORMATS)
+def test_an_edit_that_keeps_size_and_time_gives_no_stale_sample(tmp_path, ending):
+    path = register(tmp_path, ending)
+    dataset = ShardedDataset("d")
+    samples = iter(dataset)
+    assert next(samples) == ROWS[0]
+
+    # One character moves far, so that all samples between change their places.
+    edited = [dict(row) for row in ROWS]
+    edited[101]["text"] = edited[101]["text"][:-1] + "x"
+    if ending not in ("parquet", "arrow"):
+        edited[102]["text"] += "y"
+        edited[299]["text"] = edited[299]["text"][:-1]
+    before = path.stat()
+    write_rows(path, edited)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert path.stat().st_size == before.st_size
+
+    assert list(samples) == edited[1:]
+    assert list(ShardedDataset("d")) == edited
+
+
+def test_an_edit_that_changes_the_number_of_samples_is_refused(tmp_path):
+    path = tmp_path / "lines.txt"
+    path.write_text("a\nb\n")
+    DatasetRegistry().register("d", path, "text")
+    path.write_text("a b\n")
+    with pytest.raises(DatasetError, match=r"lines\.txt has changed.*another number of samples"):
+        list(ShardedDataset("d"))
+
+
+def flip_bits(data):
+    return bytes(byte ^ (place % 997 == 500) for place, byte in enumerate(data))
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "jsonl.gz", "parquet"])
+@pytest.mark.parametrize(
+    "damage",
+    [flip_bits, lambda data: data[: len(data) // 2], lambda data: bytes(len(data))],
+    ids=["flipped", "cut", "zeroed"],
+)
+def test_a_damaged_cache_is_made_again(tmp_path, cache, ending, damage):
+    register(tmp_path, ending)
+    dataset = ShardedDataset("d", batch_size=50)
+    assert list(dataset) == ROWS
+
+    # The first reader has the entries open, and the second finds them damaged.
+    for open_reader in (lambda: dataset, lambda: ShardedDataset("d", batch_size=50)):
+        entries = list(cache.glob("*.entry"))
+        assert entries
+        for entry in entries:
+            entry.write_bytes(damage(entry.read_bytes()))
+        assert list(open_reader()) == ROWS
+
+
+@pytest.mark.parametrize("ending", FORMATS)
+def test_a_host_without_the_cache_and_a_cache_deleted_in_mid_epoch(tmp_path, cache, ending):
+    register(tmp_path, ending)
+    shutil.rmtree(cache, ignore_errors=True)
+    samples = iter(ShardedDataset("d"))
+    first = next(samples)
+    shutil.rmtree(cache)
+    assert [first, *samples] == ROWS
+
+
+def test_a_host_without_the_cache_indexes_only_the_blocks_that_it_needs(tmp_path, cache):
+    size = register(tmp_path, "jsonl").stat().st_size
+    shutil.rmtree(cache)
+    shards = ShardIterator("d", mode="dynamic")
+    shard = DatasetRegistry().get_assignment("d", 0, 0)[8]
+    before = count_bytes_read()
+    assert shards.read(shard) == ROWS[200:225]
+    assert count_bytes_read() - before < size / 2
+
+
+def test_the_temporary_folder_stands_in_for_a_cache_that_cannot_be_written(tmp_path, cache, caplog):
+    cache.touch()
+    register(tmp_path, "jsonl.gz")
+    assert list(ShardedDataset("d")) == ROWS
+    assert len(list(tmp_path.glob("temporary/*/*.entry"))) == 1
+    assert caplog.text.count("RUNTIME_DATASET_CACHE_DIR") == 1
+
+
+@pytest.mark.parametrize("ending", FORMATS)
+def test_files_are_read_without_any_cache(tmp_path, cache, caplog, ending):
+    forbid_cache(cache)
+    register(tmp_path, ending, shuffle=True, total_samples=len(ROWS))
+    assert sorted(ShardedDataset("d", mix=4), key=lambda row: int(row["id"])) == ROWS
+    assert "in its memory" in caplog.text
+
+
+def test_a_large_conversion_without_a_cache_is_refused(tmp_path, cache, monkeypatch):
+    forbid_cache(cache)
+    monkeypatch.setattr(parts.WholeFile, "memory_limit", 1000)
+    register(tmp_path, "jsonl")
+    with pytest.raises(DatasetError, match=r"rows\.jsonl\.gz .* too large .*DATASET_CACHE_DIR"):
+        register(tmp_path, "jsonl.gz")
+
+
+def test_many_small_files_need_few_descriptors(tmp_path):
+    for number in range(200):
+        (tmp_path / f"{number}.txt").write_text(f"{number}\n")
+    before = len(os.listdir("/proc/self/fd"))
+    DatasetRegistry().register("d", tmp_path / "*.txt", "text", shuffle=True)
+    dataset = ShardedDataset("d", batch_size=100)
+    assert sorted(map(int, dataset)) == list(range(200))
+    assert len(os.listdir("/proc/self/fd")) - before <= 130

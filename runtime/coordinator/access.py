@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
+import stat
 from contextlib import suppress
 from tempfile import NamedTemporaryFile
 from urllib.parse import urlsplit
 
 from runtime.errors import ConfigError
 from runtime.transport.security import Security
+
+logger = logging.getLogger(__name__)
 
 PEER = "@coordinator.0"
 _PORT = 50051
@@ -39,10 +43,22 @@ def read_key() -> Security:
     """Raises `OSError`, `ConfigError`."""
     with open(key_file(), encoding="utf-8-sig") as file, suppress(ValueError):
         if len(pair := bytes.fromhex(file.read(1024))) == 64:
+            _warn_if_exposed(os.fstat(file.fileno()).st_mode)
             return Security(pair[:32], pair[32:], frozenset([pair[:32]]))
     raise ConfigError(
         f"{key_file()} is not the key of a coordinator, which makes that file itself if there is none"
     )
+
+
+def _warn_if_exposed(mode: int) -> None:
+    # No refusal: Kubernetes mounts secrets with mode 0644, where no other user can see them.
+    if mode & 0o077:
+        logger.warning(
+            "the coordinator's key has mode %04o, and whoever reads it can run code in the "
+            "coordinator and its workers: chmod 600 %s",
+            stat.S_IMODE(mode),
+            key_file(),
+        )
 
 
 def make_key() -> Security:

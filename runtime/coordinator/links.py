@@ -4,6 +4,7 @@ process's own ledger. Each can be asked from any thread."""
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import secrets
 import socket
@@ -20,12 +21,16 @@ from runtime.blocking import Aside
 from runtime.control.client import ControlClient
 from runtime.control.ledger import Ledger
 from runtime.coordinator import access
-from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
+from runtime.errors import Closed, ConfigError, MisuseError, PeerLostError, RuntimeFault
 from runtime.machine import Call, Message, Reply
 from runtime.peer import context
 from runtime.peer.endpoint import Endpoint
 from runtime.transport.address import Address
+from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
+from runtime.version import UNSTATED, VERSION, describe_mismatch
+
+logger = logging.getLogger(__name__)
 
 _GATHER_S = 600.0
 _LEAVE_S = 1.0
@@ -147,6 +152,8 @@ class _Connection:
         self._endpoint: Endpoint | None = None
         self._connecting = asyncio.Lock()
         self._silent = asyncio.Event()
+        self._lacking = ""
+        """What keeps us from dialling: the key file, or the coordinator's name."""
         self.aside = Aside(self._live(), "runtime-coordinator-link")
 
     def close(self) -> None:
@@ -189,24 +196,16 @@ class _Connection:
             self._silent = asyncio.Event()
 
     async def _connect(self) -> ControlClient:
-        """The coordinator, its name and its key file may all come a little later than the workers."""
+        """Reach the coordinator. It, its name and its key file may all come later than the workers."""
         from runtime.transport.sockets import SocketTransport
 
-        why = ""
+        self._lacking = ""
         with suppress(TimeoutError, PeerLostError):
             async with asyncio.timeout(self._patience):
-                while True:
-                    try:
-                        ip, key = await asyncio.to_thread(
-                            lambda: (access.resolved(self._at[0]), access.read_key())
-                        )
-                        break
-                    except OSError as error:
-                        why = f"{error.filename or self._at[0]}: {error.strerror}"
-                        await asyncio.sleep(0.2)
+                ip, key = await self._wait_for_address_and_key()
                 if self._endpoint is not None:
                     await self._endpoint.close()
-                peer, why = f"@{socket.gethostname()}:{self._pid}.{secrets.token_hex(4)}", ""
+                peer = f"@{socket.gethostname()}:{self._pid}.{secrets.token_hex(4)}"
                 self._endpoint = Endpoint(
                     SocketTransport(peer, "tcp://127.0.0.1:0", SocketSettings(security=key))
                 )
@@ -215,11 +214,37 @@ class _Connection:
                     access.PEER, str(Address("tcp", ip, self._at[1], key.public))
                 )
                 client = ControlClient(self._endpoint, there, me=None, patience=self._patience)
-                await client.ask("workers", {"op": "hello", "quiet": True})
+                await self._greet(client)
                 return client
         raise self._lost(
-            f"{why or 'no answer'}. Does `peer-runtime coordinator` run there, and is {access.key_file()} a copy of its key?"
+            f"{self._lacking or 'no answer'}. Does `peer-runtime coordinator` of version {VERSION} "
+            f"run there, and is {access.key_file()} a copy of its key?"
         )
+
+    async def _wait_for_address_and_key(self) -> tuple[str, Security]:
+        """Wait until both are there, and say at once what is lacking."""
+        while True:
+            try:
+                ip = await asyncio.to_thread(access.resolved, self._at[0])
+                key = await asyncio.to_thread(access.read_key)
+            except OSError as error:
+                lacking = f"{error.filename or self._at[0]}: {error.strerror}"
+                if lacking != self._lacking:
+                    what = "a copy of the coordinator's key" if error.filename else "that name"
+                    logger.warning("%s; waiting up to %g s for %s", lacking, self._patience, what)
+                self._lacking = lacking
+                await asyncio.sleep(0.2)
+            else:
+                self._lacking = ""
+                return ip, key
+
+    async def _greet(self, client: ControlClient) -> None:
+        """Say hello. Raises `ConfigError` if the coordinator has another version."""
+        hello = {"op": "hello", "version": VERSION, "quiet": True}
+        version = await client.ask("workers", hello) or UNSTATED
+        if version != VERSION:
+            coordinator = f"the coordinator at {self._at[0]}:{self._at[1]}"
+            raise ConfigError(describe_mismatch(coordinator, version, "this worker"))
 
     def _lost(self, why: str) -> PeerLostError:
         return PeerLostError(

@@ -15,6 +15,7 @@ from runtime.errors import MisuseError
 from runtime.given import as_json, whole
 from runtime.machine import Message
 from runtime.peer import context
+from runtime.version import VERSION
 from runtime.worker import current_worker
 
 
@@ -64,7 +65,8 @@ class TrainingOrchestrator:
             host = {"ip": ip, "port": port, "gpu_count": gpu_count, "memory_bytes": memory_bytes}
             about = json.loads(as_json({**host, "metadata": metadata}))
             who = {"worker_id": self.worker_id, "rank": self.rank, "world": self.world_size}
-            await self._ask("workers", {"op": "hello"})  # the coordinator may be a new one
+            # The coordinator may be a new one.
+            await self._ask("workers", {"op": "hello", "version": VERSION})
             link.rank, link.world = await self._ask(
                 "workers", {"op": "register", **who, "about": about}
             )

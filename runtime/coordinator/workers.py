@@ -9,8 +9,9 @@ from collections.abc import Callable
 from typing import Any
 
 from runtime.control.messages import asked, operation, text, whole
-from runtime.errors import MisuseError, listed
+from runtime.errors import ConfigError, MisuseError, listed
 from runtime.machine import Call, Changed, Effect, Emit, Later, Message, Reply, Waitless
+from runtime.version import UNSTATED, VERSION, describe_mismatch
 
 _LARGEST_WORLD = 65_536
 
@@ -32,8 +33,7 @@ class Workers(Waitless):
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         call = asked(message, call)
         operations: dict[str, Callable[[], Any]] = {
-            # From its hello on, the master expects heartbeats of the caller, as of an agent.
-            "hello": lambda: self._out.append(Emit({"kind": "agent", "peer": call.client})),
+            "hello": lambda: self._greet(message, call.client),
             "leave": lambda: self._lose(call.client, "left"),
             "register": lambda: self._register(message, call.client),
             "gathered": self._gathered,
@@ -54,6 +54,16 @@ class Workers(Waitless):
 
     def load(self, state: dict[str, Any]) -> None:
         self._ranks, self._absent = state["ranks"], state["absent"]
+
+    def _greet(self, message: Message, peer: str) -> str:
+        """Accept a process of our version, and return that version."""
+        version = text(message, "version", UNSTATED)
+        if version != VERSION:
+            worker = "worker " + peer.removeprefix("@").rpartition(".")[0]  # its host and pid
+            raise ConfigError(describe_mismatch(worker, version, "the coordinator"))
+        # From now on, the master expects heartbeats of the caller, as of an agent.
+        self._out.append(Emit({"kind": "agent", "peer": peer}))
+        return VERSION
 
     def _register(self, message: Message, peer: str) -> list[int]:
         """{worker_id, world, rank, about}; the first two numbers may be None. Gives them."""

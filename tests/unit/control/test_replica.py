@@ -21,6 +21,7 @@ from runtime.control.replica import Replica
 from runtime.coordinator.workers import Workers
 from runtime.errors import VersionConflict
 from runtime.machine import Call, Emit, Fail, Reply, Send
+from runtime.version import VERSION
 from tests.sim.mutants import mutated
 
 CLIENTS, STORM_S = 2, 22.0
@@ -214,7 +215,7 @@ class World:
         for name in self.agents:
             self.agents["a"].do(
                 "handle",
-                {"op": "ask", "machine": "workers", "message": {"op": "hello"}},
+                {"op": "ask", "machine": "workers", "message": {"op": "hello", "version": VERSION}},
                 Call(name, 1),
             )
         for client in self.clients:

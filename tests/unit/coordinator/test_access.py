@@ -77,3 +77,12 @@ def test_a_worker_makes_no_key(key_file):
     with pytest.raises(FileNotFoundError):
         access.read_key()
     assert not key_file.exists()
+
+
+def test_a_key_that_others_can_read_is_used_with_a_warning(key_file, caplog):
+    key = access.make_key()
+    assert caplog.messages == []
+    key_file.chmod(0o644)
+    assert access.read_key() == key
+    assert "mode 0644" in caplog.text
+    assert f"chmod 600 {key_file}" in caplog.text

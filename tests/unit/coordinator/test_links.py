@@ -1,7 +1,11 @@
 """Which control plane a dataset asks: a coordinator, or the ledger of its own process."""
 
+import queue
+from logging.handlers import QueueHandler
+
 import pytest
 
+from runtime.coordinator import links
 from runtime.coordinator.links import CoordinatorLink, OwnLink, link_to
 from runtime.errors import MisuseError, PeerLostError
 from tests.unit.coordinator.support import coordinator
@@ -36,6 +40,19 @@ def test_a_worker_without_the_key_names_the_missing_file(key_file, monkeypatch):
         link.ask("workers", {"op": "list"})
     link.close()
     assert str(key_file) in str(raised.value)
+
+
+def test_a_worker_says_at_once_that_it_waits_for_the_key(key_file, monkeypatch):
+    warnings = queue.SimpleQueue()
+    monkeypatch.setattr(links.logger, "handlers", [QueueHandler(warnings)])
+    monkeypatch.setenv("RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS", "3600000")
+    link = CoordinatorLink("127.0.0.1:0")
+    link.submit("workers", {"op": "list"})
+    try:
+        warning = warnings.get(timeout=30).getMessage()
+    finally:
+        link.close()
+    assert warning.startswith(f"{key_file}: No such file or directory; waiting up to 3600 s")
 
 
 @pytest.mark.may_block

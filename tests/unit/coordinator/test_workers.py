@@ -14,8 +14,9 @@ from runtime.control.barrier import Barrier
 from runtime.control.master import Master
 from runtime.control.plane import Plane
 from runtime.coordinator.workers import Workers
-from runtime.errors import BarrierBroken, MisuseError
+from runtime.errors import BarrierBroken, ConfigError, MisuseError
 from runtime.machine import Call, Fail, Reply
+from runtime.version import VERSION
 
 HEARTBEAT_TIMEOUT_S = 30
 
@@ -55,7 +56,7 @@ class Coordinator:
 
     def register(self, process, world=None, rank=None, **about):
         """Return the rank that the process gets."""
-        self.ask(process, "hello")
+        self.ask(process, "hello", version=VERSION)
         who = {"worker_id": process.partition(".")[0], "world": world, "rank": rank}
         rank, _ = self.ask(process, "register", **who, about=about)
         return rank
@@ -261,3 +262,11 @@ def test_however_workers_come_and_go_each_has_the_rank_that_it_was_told_and_no_o
         listed = coordinator.ask("visitor", "list")
         found = [(one["rank"], one["peer"]) for one in listed if one["state"] == "running"]
         assert found == sorted(living.values())
+
+
+@pytest.mark.parametrize(("stated", "version"), [({}, "0.1.0"), ({"version": "9.0.0"}, "9.0.0")])
+def test_a_worker_of_another_version_is_refused_with_both_versions(stated, version):
+    with pytest.raises(ConfigError) as raised:
+        Coordinator().ask("@node7:41.ab", "hello", **stated)
+    expected = f"worker node7:41 has peer-runtime {version}, but the coordinator has {VERSION}"
+    assert expected in str(raised.value)

@@ -313,6 +313,8 @@ class _Agent:
         outcome = outcome_of(end, base, end.get("added", ()))
         if decides:
             await _keep(outcome, self._record.peer)
+        elif not undecided:
+            await self._record.note_end(outcome)
         facts = {
             "decides": decides,
             "lost_hosts": end.get("lost_hosts", []),
@@ -327,6 +329,8 @@ class _Agent:
             self._record.update(event["nodes"])
         if event["kind"] == "master" and self._tie and self._tie.is_master:
             self._record.inherit(self._tie.ask)
+        if event["kind"] == "joined" and self._tie:
+            self._record.introduce(self._tie.client.ask)
         if event["kind"] in ("master", "voters", "hosts", "begun", "restarting", "message"):
             self._notify({"event": event["kind"], **event})
 

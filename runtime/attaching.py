@@ -21,14 +21,14 @@ from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.launcher.around import source_towards
 from runtime.launcher.entrance import entrance
 from runtime.launcher.queries import until_gone
-from runtime.launcher.visit import visit
+from runtime.launcher.visit import Ask, visit
 from runtime.node import Node
 from runtime.peer import context
 from runtime.plan import by_value
 from runtime.plan.plan import WorkerSpec
 from runtime.processes.jobdir import choose_job_dir, make_job_dir, remove_job_dir
 from runtime.status import jobs
-from runtime.status.records import JobEndpoint
+from runtime.status.records import JobEndpoint, JobHost
 from runtime.transport.address import parse_all
 
 _REACH_S = 5.0
@@ -71,20 +71,35 @@ class Attachment:
         self._life.cancel()
 
     async def _live(self) -> None:
-        job = self._job
-        here = next(filter(jobs.is_here, job.hosts), None)
         try:
-            async with visit(here or await entrance(job)) as ask:
-                name = here.name if here else socket.gethostname()
-                if told := (await ask("attach", host=name, owner=self._owner)).get("spec"):
-                    with ExitStack() as stack:
-                        start = self._start if here else self._start_elsewhere
-                        self._peer.set_result(start(pickle.loads(told), stack))
-                        await until_gone(ask)
-            raise Closed(f"job {job.job_id} has ended")
+            host = await self._choose_host()
+            if mismatch := self._job.describe_mismatch(host.name):
+                raise MisuseError(mismatch)
+            async with visit(host) as ask:
+                await self._take_part(host, ask)
+            raise Closed(f"job {self._job.job_id} has ended")
         except Exception as error:
             context.on_first_use(None, str(error))
             raise
+
+    async def _take_part(self, host: JobHost, ask: Ask) -> None:
+        """Be a peer for as long as the job has an agent on the visited host."""
+        is_here = jobs.is_here(host)
+        name = host.name if is_here else socket.gethostname()
+        told = await ask("attach", host=name, owner=self._owner)
+        if "spec" not in told:
+            return
+        spec = pickle.loads(told["spec"])
+        with ExitStack() as stack:
+            peer = self._start(spec, stack) if is_here else self._start_elsewhere(spec, host, stack)
+            self._peer.set_result(peer)
+            await until_gone(ask)
+
+    async def _choose_host(self) -> JobHost:
+        """Return the host to attach at: this machine, if it has an agent of the job."""
+        if self._job.can_move:
+            return await entrance(self._job)  # it tries this machine first
+        return next(filter(jobs.is_here, self._job.hosts), self._job.hosts[0])
 
     def _start(self, spec: WorkerSpec, stack: ExitStack) -> BlockingNode:
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())  # a node changes these two
@@ -99,7 +114,7 @@ class Attachment:
         peer.call_soon(peer.node.join_later, _EXPORTS_S)
         return peer
 
-    def _start_elsewhere(self, spec: WorkerSpec, stack: ExitStack) -> BlockingNode:
+    def _start_elsewhere(self, spec: WorkerSpec, host: JobHost, stack: ExitStack) -> BlockingNode:
         """On a machine that is no host of the job: by TCP alone, if the job lets it in."""
         with suppress(OSError, StopIteration, RuntimeFault):
             first = next(at for at in parse_all(spec.agent_address) if at.scheme == "tcp")
@@ -114,5 +129,5 @@ class Attachment:
                 return peer
         raise MisuseError(
             f"the workers of job {self._job.job_id} cannot be called from this machine; run the program on "
-            f"{self._job.hosts[0].machine}, with runtime.attach({self._job.job_id!r}). status, logs and stop work here"
+            f"{host.machine}, with runtime.attach({self._job.job_id!r}). status, logs and stop work here"
         )

@@ -19,7 +19,7 @@ from typing import Any
 
 from runtime import aio
 from runtime.check import flags as check_flags
-from runtime.errors import RuntimeFault
+from runtime.errors import MisuseError, RuntimeFault
 from runtime.launcher import queries
 from runtime.launcher.flags import BY_NAME
 from runtime.processes import spawn
@@ -67,6 +67,10 @@ def _parser() -> argparse.ArgumentParser:
         if name != "list":
             made.add_argument("job", nargs="?", metavar="JOB", help="its id or the beginning of it, or "
                               f"its name (default: the {'only' if name == 'stop' else 'newest'} one that runs)")  # fmt: skip
+            made.add_argument(
+                "--host",
+                help="a host of the job to ask by ssh, if this machine knows none that runs",
+            )
         made.add_argument("--json", action="store_true", help="as JSON")
         return made
 
@@ -111,7 +115,7 @@ def _add_join(commands: Any) -> None:
         "--host",
         dest="hosts",
         metavar="HOST",
-        help="the host of the job's master, at first its first one, which is asked by ssh (needless with a shared home directory)",
+        help="the job's first host, its master's, or one that has joined it, which is asked by ssh (needless with a shared home directory)",
     )
     way.add_argument(
         "--rdzv-endpoint", metavar="HOST:PORT", help="ask there instead, with RUNTIME_JOB_KEY"
@@ -209,8 +213,18 @@ def _lines(text: str) -> int | None:
 # Commands
 
 
+async def _find(arguments: argparse.Namespace, *, only: bool = False) -> JobEndpoint:
+    """Find the job that the command means. `only`: it must not be a choice among several."""
+    if arguments.host is None:
+        return await queries.find(arguments.job, only=only)
+    if only and arguments.job is None:
+        raise MisuseError("with --host, say which job is to stop")
+    job = await queries.find_through(arguments.job, arguments.host)
+    return await queries.find(arguments.job, only=True) if only else job
+
+
 async def _status(arguments: argparse.Namespace) -> int:
-    job = await queries.find(arguments.job)
+    job = await _find(arguments)
 
     def show(status: JobStatus | Ended | Missing) -> bool:
         if isinstance(status, JobStatus):
@@ -231,7 +245,7 @@ async def _status(arguments: argparse.Namespace) -> int:
 
 
 async def _logs(arguments: argparse.Namespace) -> int:
-    job = await queries.find(arguments.job)
+    job = await _find(arguments)
     streams = (arguments.stream,) if arguments.stream else logfiles.STREAMS
     query = logfiles.Query(arguments.role, arguments.rank, streams, arguments.lines)
     printer = LogPrinter(
@@ -255,16 +269,20 @@ async def _logs(arguments: argparse.Namespace) -> int:
 
 
 async def _stop(arguments: argparse.Namespace) -> int:
-    job, force = await queries.find(arguments.job, only=True), bool(arguments.force)
+    job = await _find(arguments, only=True)
+    force = bool(arguments.force)
     seen = await queries.look(job)
     if isinstance(seen, Ended):
         _tell(f"job {job.job_id} has ended before: {seen.outcome.reason or seen.stage}")
         if arguments.json:
             _print(json.dumps({"job_id": job.job_id, "left": {}}))
         return 0
+    # A job of another version cannot tell its status, but it can be told to stop.
+    is_other_version = seen.stage == "unknown" and job.version != VERSION
+    is_silent = seen.stage == "unknown" and not is_other_version
     if isinstance(seen, Missing):
         _tell(f"job {job.job_id} is {seen.stage}: {seen.reason}")
-        if not force:
+        if not (force or is_other_version):
             _tell("`stop --force` kills what is left of it")
             return 1
     limit = queries.stop_limit(job, force)
@@ -274,12 +292,15 @@ async def _stop(arguments: argparse.Namespace) -> int:
         else f"stopping job {job.job_id}, for at most {limit:g} s"
     )
     async with aio.background(_tell_who_is_left(job), "who is left"):
-        left = await queries.stop(job, _REASON, force=force, silent=seen.stage == "unknown")
+        left = await queries.stop(job, _REASON, force=force, silent=is_silent)
     if arguments.json:
         _print(json.dumps({"job_id": job.job_id, "left": left}))
     for host, words in left.items():
         for word in words:
             _tell(f"{host}: {word}")
+    if is_silent and job.is_open and (await queries.look(job)).stage == "unknown":
+        _tell(f"job {job.job_id} may still run on hosts that have joined it")
+        return 1
     if not arguments.json and not any(left.values()):
         _print(f"job {job.job_id} has ended: nothing of it is left on {', '.join(left)}")
     return int(any(left.values()))

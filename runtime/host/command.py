@@ -197,6 +197,8 @@ class Tie(Service):
                 "actors", {"op": "agent", "node": self._node, "joins": entry, **where}
             )
             following.cancel()
+            if self._assignment.node_rank < 0:
+                self._emitted({"kind": "joined"})
         self.serve(self._beat(), "heartbeat")
         try:
             await _follow(self.client.ask, self._node, self._want)

@@ -1,4 +1,7 @@
-"""Keeps the job's record on the master's host up to date, so that commands find hosts that join and workers that move."""
+"""Keeps the job's record on this host, so that commands find hosts that join and workers that move.
+
+The master keeps its record up to date. A host that joins writes one once: it leads to its agent.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,12 @@ from functools import partial
 from typing import Any
 
 from runtime import aio
-from runtime.errors import ConfigError
+from runtime.errors import ConfigError, RuntimeFault
 from runtime.host.starting import Ask
 from runtime.processes.disks import in_a_home
 from runtime.status import jobs
 from runtime.status.records import JobEndpoint
+from runtime.status.report import Outcome
 
 _NAME = "@record"
 
@@ -28,6 +32,8 @@ class RecordKeeper(aio.Service):
         self._nodes: Sequence[Mapping[str, Any]] = ()
         self.peer = ""
         """The job's first agent, which tells it from others of its id."""
+        self._is_sole_writer = False
+        """This host has joined, and shares its home with no host that was in the job before."""
         self._writing = asyncio.Lock()
 
     def take(self, record: JobEndpoint, *, written: bool) -> None:
@@ -52,15 +58,39 @@ class RecordKeeper(aio.Service):
         )
 
     def inherit(self, ask: Ask) -> None:
+        """Take the record over from the last master."""
+
         async def fetch() -> None:
-            record = jobs.from_plain(
-                (await ask("directory", {"op": "lookup", "name": _NAME, "quiet": True}))["value"]
-            )
-            self.peer = record.peer
-            self.take(record, written=False)
+            # It names only the first hosts, so it is not written before the nodes are known.
+            self.take(await self._fetch_shared(ask), written=True)
 
         if self.running:
             self.spawn(fetch(), "inherit")
+
+    def introduce(self, ask: Ask) -> None:
+        """Let commands find the job on this host, which has joined it."""
+
+        async def write() -> None:
+            with suppress(RuntimeFault, OSError):
+                record = await self._fetch_shared(ask)
+                status = await ask("actors", {"op": "status"})
+                record = jobs.with_nodes(record, status["nodes"])
+                self._is_sole_writer = await in_a_home(partial(jobs.register_or_extend, record))
+
+        if self.running:
+            self.spawn(write(), "introduce")
+
+    async def note_end(self, outcome: Outcome) -> None:
+        """Write down how the job ended, if no master will do that in this host's home."""
+        if self._is_sole_writer:
+            with suppress(ConfigError, OSError):
+                await in_a_home(partial(jobs.keep_in_home, outcome, self.peer), 1.0)
+
+    async def _fetch_shared(self, ask: Ask) -> JobEndpoint:
+        entry = await ask("directory", {"op": "lookup", "name": _NAME, "quiet": True})
+        record = jobs.from_plain(entry["value"])
+        self.peer = record.peer
+        return record
 
     def update(self, nodes: Sequence[Mapping[str, Any]]) -> None:
         """The control plane's nodes have changed."""

@@ -32,6 +32,7 @@ from runtime.plan.assignment import Assignment
 from runtime.plan.plan import WorkerSpec, placed_actors
 from runtime.processes.channel import Channel, Kind
 from runtime.processes.jobdir import door_socket
+from runtime.version import UNSTATED, VERSION, describe_mismatch
 
 _ANSWER_S = 2.0
 
@@ -85,6 +86,10 @@ class Views(aio.Service):
                 channel.send_message(Kind.EVENT, {"problem": str(error) or repr(error)})
 
     async def _answer(self, question: Mapping[str, Any], visit: AsyncExitStack) -> dict[str, Any]:
+        version = question.get("version", UNSTATED)
+        if version != VERSION and question["op"] != "stop":
+            job = f"job {self._assignment.job_id} on {self._assignment.host}"
+            raise MisuseError(describe_mismatch("this program", version, job))
         match question["op"]:
             case "status":
                 return await self._status()

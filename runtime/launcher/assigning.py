@@ -119,6 +119,7 @@ def record(
         shutdown_timeout_s=first.shutdown_timeout_s,
         command=", ".join(str(role.entry) for role in first.job.roles.values()),
         drain_timeout_s=first.drain_timeout_s,
+        is_open=bool(first.address) and not first.accept_from,
     )
 
 

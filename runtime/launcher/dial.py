@@ -22,6 +22,7 @@ from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import Kind
 from runtime.status.records import JobHost, Way
+from runtime.version import VERSION, describe_mismatch
 
 _FDS_PER_HOST, _OTHER_FDS = 4, 512
 _BUSY_S = (1.0, 2.0, 4.0)
@@ -193,11 +194,12 @@ class _Attempt:
         self.stage = "its turn to be dialled"
 
     async def interpreter(self, connect_s: float) -> None:
-        """Start the interpreter there. It must be like ours."""
+        """Start the interpreter there. It and its package must have our versions."""
         host, token = self._host, secrets.token_hex(8)
         env = self._settings.env
         agent = spawn.guarded_agent(int(self._settings.timeout_s + _AFTER_DIAL_S))
-        command = ssh.remote_command(self._python, agent, token, env)
+        code = ssh.announce_package(spawn.ROOT, token, agent)
+        command = ssh.remote_command(self._python, code, token, env)
         argv = carried(host, self._settings, command, connect_s)
         self.stage = f"{self._settings.carrier} and {self._python}"
         link = self.link = await AgentLink.through(host, argv)
@@ -207,6 +209,14 @@ class _Attempt:
         here = greeting.minor(sys.version.split()[0])
         if greeting.minor(version) != here:
             reason = f"python {version} there ({self._python}), but {here} here"
+            raise HostsFailed.of([Failure(host.name, reason)])
+
+        self.stage = "the package"
+        package, _ = await link.marker(token)
+        if package in (None, ssh.NO_PACKAGE):
+            raise await self._ended("")
+        if package != VERSION:
+            reason = describe_mismatch(self._python + " there", package, "the launcher")
             raise HostsFailed.of([Failure(host.name, reason)])
 
     async def greeted(self) -> None:

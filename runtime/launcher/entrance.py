@@ -1,24 +1,52 @@
-"""Chooses the host at which a job is asked: any agent can answer, and the first host may be lost."""
+"""Chooses the host at which a job is asked: any agent can answer, and the first hosts may be gone.
+
+This machine's record of a job does not hear of hosts that join. Each master keeps a record on its
+own host, though, and that names the hosts which can succeed it. So the search follows these
+records from host to host, and stores what it learns for the next command.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from contextlib import suppress
+from typing import NamedTuple, TypeVar
 
 from runtime.control.failures import HOST_LOST
-from runtime.errors import RuntimeFault
+from runtime.control.leading import VOTERS
+from runtime.errors import ConfigError, RuntimeFault, listed
+from runtime.launcher.dial import way_like
 from runtime.launcher.visit import Ask, visit
+from runtime.processes.disks import on_disk
 from runtime.status import jobs
+from runtime.status.logfiles import Query
 from runtime.status.records import JobEndpoint, JobHost, Missing
 
-_TRIED, _APART_S = 8, 1.0
+_ENOUGH_ANSWERS = 8
+"""Voters are the first hosts that are up. If so many of those have no agent, the job has ended."""
+_MOST_SILENT = 32
+_APART_S = 1.0
+_FILES_S = 2.0
+
 T = TypeVar("T")
 
 
+class _Found(NamedTuple):
+    """Where a search has ended."""
+
+    host: JobHost
+    is_exhausted: bool = False
+    """All hosts that could know of the job were tried, and none does."""
+    doubt: str = ""
+    """Why the job may run all the same."""
+
+
 async def entrance(job: JobEndpoint, gate: asyncio.Semaphore | None = None) -> JobHost:
-    """One whose agent runs, or that knows the job's end; else one that answers. Raises `RuntimeFault` if none does."""
-    return (await _survey(job, gate))[0]
+    """Return a host whose agent runs or that knows the job's end, or else one that answers.
+
+    Raises `RuntimeFault` if none does.
+    """
+    return (await _search(job, gate)).host
 
 
 async def at_entrance(
@@ -26,66 +54,178 @@ async def at_entrance(
     work: Callable[[JobHost, Ask], Awaitable[T]],
     gate: asyncio.Semaphore | None = None,
 ) -> T | Missing:
-    """What `work` gives there. If it fails or finds the job `Missing`, only that host may be lost: the next one is tried."""
-    host, silent = await _survey(job, gate)
-    tried: list[JobHost] = []
+    """Return what `work` gives at the entrance.
+
+    If it fails or finds the job `Missing`, only that host may be lost, so the next one is tried.
+    """
+    found = await _search(job, gate)
+    tried: list[tuple[str, tuple[int, int]]] = []
     while True:
-        tried.append(host)
-        found: T | RuntimeFault
+        tried.append((found.host.name, found.host.process))
+        result: T | RuntimeFault
         try:
-            async with visit(host, gate) as ask:
-                found = await work(host, ask)
+            async with visit(found.host, gate) as ask:
+                result = await work(found.host, ask)
         except RuntimeFault as error:
-            found = error
-        if not isinstance(found, Missing | RuntimeFault):
-            return found
-        if silent is None:
-            host, silent = await _survey(job, gate)
-            if host not in tried and (silent is None or isinstance(found, RuntimeFault)):
+            result = error
+        if not isinstance(result, Missing | RuntimeFault):
+            return result
+
+        if not found.is_exhausted:
+            found = await _search(job, gate)
+            is_new = (found.host.name, found.host.process) not in tried
+            if is_new and (not found.is_exhausted or isinstance(result, RuntimeFault)):
                 continue
-        if isinstance(found, RuntimeFault):
-            raise found
-        return found if silent is None else _without_master(found, silent)
+        if isinstance(result, RuntimeFault):
+            raise result
+        return _judge(result, found)
 
 
-def _without_master(found: Missing, silent: list[str]) -> Missing:
-    doubt = f", unless it goes on at {', '.join(silent)}, which cannot be asked" if silent else ""
-    return found._replace(reason=f"QuorumLost (exit code {HOST_LOST}){doubt}: {found.reason}")
+async def recall(job: JobEndpoint) -> JobEndpoint:
+    """Return the record with the hosts that commands on this machine have learned of since."""
+    with suppress(OSError, ConfigError):
+        return jobs.merge(job, await on_disk(jobs.read, job.job_id, limit=_FILES_S))
+    return job
 
 
-async def _survey(
-    job: JobEndpoint, gate: asyncio.Semaphore | None
-) -> tuple[JobHost, list[str] | None]:
-    """The entrance and, if no host of a replicated job knows of it, the names of those that do not answer."""
-    if len(job.hosts) < 3:
-        return job.hosts[0], None
-    hosts = sorted(job.hosts, key=lambda host: (host.lost, not jobs.is_here(host)))[:_TRIED]
-    knowing, answering, errors = list[JobHost](), list[JobHost](), dict[str, RuntimeFault]()
+async def learn(job: JobEndpoint, told: JobEndpoint) -> JobEndpoint:
+    """Store the hosts of a record that another machine has `told`, and return that record."""
+    # We run the commands that lead to a host, so we take none from another machine.
+    ways = [host.way for host in job.hosts]
+    ways += [way_like(job.hosts[0], host.machine) for host in told.hosts[len(ways) :]]
+    hosts = [host._replace(way=way) for host, way in zip(told.hosts, ways, strict=False)]
+    newer = jobs.merge(job._replace(hosts=tuple(hosts)), job)
+    if jobs.adds_to(job, newer):
+        with suppress(OSError, ConfigError):
+            await on_disk(jobs.extend, newer, limit=_FILES_S)
+    return newer
 
-    async def try_one(host: JobHost) -> None:
-        try:
-            async with visit(host, gate) as ask:
-                knows = (await ask("left", within=0))["left"] or await ask("outcome", peer=job.peer)
-            (knowing if knows else answering).append(host)
-        except RuntimeFault as error:
-            errors[host.name] = error
 
-    async with asyncio.TaskGroup() as group:
-        trying, untried = set[asyncio.Task[None]](), list(hosts)
-        while (trying or untried) and not knowing:
-            if untried:
-                trying.add(group.create_task(try_one(untried.pop(0)), name="entrance"))
-            _, trying = await asyncio.wait(
-                trying, timeout=_APART_S, return_when=asyncio.FIRST_COMPLETED
-            )
-        for task in trying:
-            task.cancel()
-    if knowing:
-        return knowing[0], None
-    silent = [host.name for host in hosts if host.name in errors and not host.lost]
-    may_be_cut_off = silent and all(map(jobs.is_here, answering))
-    if not answering or may_be_cut_off:
-        raise RuntimeFault(
-            "; ".join(f"{name}: {error}" for name, error in sorted(errors.items())[:3])
+async def read_record(job: JobEndpoint, ask: Ask) -> JobEndpoint | None:
+    """Return the visited host's record of the job, if it has one."""
+    with suppress(RuntimeFault):
+        record = jobs.from_plain((await ask("record", job=job.job_id))["record"])
+        if record.peer == job.peer:  # else it is of another job that had this id
+            return record
+    return None
+
+
+def _judge(missing: Missing, found: _Found) -> Missing:
+    """Say what it means for the job that one host knows nothing of it."""
+    if not found.is_exhausted:
+        return missing
+    quorum_lost = f"QuorumLost (exit code {HOST_LOST})"
+    if found.doubt:
+        return Missing("unknown", f"{quorum_lost}, unless it goes on elsewhere: {found.doubt}")
+    return missing._replace(reason=f"{quorum_lost}: {missing.reason}")
+
+
+async def _search(job: JobEndpoint, gate: asyncio.Semaphore | None) -> _Found:
+    job = await recall(job)
+    if not job.can_move:
+        return _Found(job.hosts[0])
+    return await _Search(job, gate).run()
+
+
+class _Search:
+    """One search for a host that knows of the job. Hosts go by their place in the record."""
+
+    def __init__(self, job: JobEndpoint, gate: asyncio.Semaphore | None) -> None:
+        self._job = job
+        self._gate = gate
+        self._tried: set[int] = set()
+        self._knowing: list[int] = []
+        self._answering: list[int] = []
+        self._errors: dict[int, RuntimeFault] = {}
+        self._wiped: list[int] = []
+        """These have lost the job's files, which may have named further hosts."""
+
+    async def run(self) -> _Found:
+        """Try the hosts one after the other, without waiting long for any."""
+        async with asyncio.TaskGroup() as group:
+            trying: set[asyncio.Task[None]] = set()
+            while not self._knowing:
+                number = self._choose_next()
+                if number is not None:
+                    self._tried.add(number)
+                    trying.add(group.create_task(self._try(number), name="entrance"))
+                if not trying:
+                    break
+                _, trying = await asyncio.wait(
+                    trying, timeout=_APART_S, return_when=asyncio.FIRST_COMPLETED
+                )
+            for task in trying:
+                task.cancel()
+        if self._knowing:
+            return _Found(self._job.hosts[self._knowing[0]])
+        return self._give_up()
+
+    def _choose_next(self) -> int | None:
+        hosts = self._job.hosts
+        answering = self._without_lost(self._answering)
+        silent_count = len(self._tried) - len(self._answering)
+        if len(answering) >= _ENOUGH_ANSWERS or silent_count >= _MOST_SILENT:
+            return None
+        untried = [number for number in range(len(hosts)) if number not in self._tried]
+        if len(self._tried) >= _ENOUGH_ANSWERS:
+            # A lost host is worth a login only because it may have joined again.
+            untried = self._without_lost(untried)
+        return min(
+            untried,
+            key=lambda number: (hosts[number].lost, not jobs.is_here(hosts[number])),
+            default=None,
         )
-    return answering[0], silent
+
+    async def _try(self, number: int) -> None:
+        host = self._job.hosts[number]
+        try:
+            async with visit(host, self._gate) as ask:
+                has_agent = (await ask("left", within=0))["left"]
+                if has_agent or await ask("outcome", peer=self._job.peer):
+                    self._knowing.append(number)
+                    return
+                record = await read_record(self._job, ask)
+                if record is not None:
+                    newer = await learn(self._job, record)
+                    self._job = jobs.merge(newer, self._job)  # another try may have ended meanwhile
+                elif number == 0 or host.joined or not await _has_logs(ask):
+                    # The other hosts write a record only when they become master.
+                    self._wiped.append(number)
+            self._answering.append(number)
+        except RuntimeFault as error:
+            self._errors[number] = error
+
+    def _give_up(self) -> _Found:
+        """Sum up a search that has found nothing. Raises `RuntimeFault` if it could hardly look."""
+        hosts = self._job.hosts
+        if len(hosts) < VOTERS and 0 in self._answering and 0 not in self._wiped:
+            return _Found(hosts[0])  # its own record says that it has been the only master
+
+        silent = self._without_lost(sorted(self._errors))
+        may_be_cut_off = silent and all(jobs.is_here(hosts[number]) for number in self._answering)
+        if not self._answering or may_be_cut_off:
+            reasons = [f"{hosts[number].name}: {error}" for number, error in self._errors.items()]
+            raise RuntimeFault("; ".join(sorted(reasons)[:3]))
+
+        doubts = []
+        if silent:
+            doubts.append(f"{self._name(silent)} cannot be asked")
+        wiped = self._without_lost(self._wiped)
+        if wiped and self._job.is_open:
+            doubts.append(f"the job's files are gone on {self._name(wiped)}")
+        return _Found(hosts[self._answering[0]], is_exhausted=True, doubt="; ".join(doubts))
+
+    def _without_lost(self, numbers: list[int]) -> list[int]:
+        return [number for number in numbers if not self._job.hosts[number].lost]
+
+    def _name(self, numbers: list[int]) -> str:
+        return listed([self._job.hosts[number].name for number in numbers], 8)
+
+
+async def _has_logs(ask: Ask) -> bool:
+    """Return whether the visited host still has the job's log folder."""
+    try:
+        await ask("logs", query=Query(), positions=None, ranks=())
+    except RuntimeFault:
+        return False
+    return True

@@ -23,6 +23,7 @@ from runtime.launcher.assigning import assign, record
 from runtime.launcher.dial import way_to
 from runtime.launcher.entrance import entrance
 from runtime.launcher.link import AgentLink, HostsFailed
+from runtime.launcher.membership import Applicant, describe_applicant
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import node_of, workers_on
 from runtime.launcher.session import Event, Listener, Session
@@ -34,7 +35,8 @@ from runtime.plan.entries import looked_up
 from runtime.plan.hosts import is_local, parse_hosts
 from runtime.plan.plan import Facts, Plan, rooms_of
 from runtime.status import jobs
-from runtime.status.records import JobHost
+from runtime.status.records import JobEndpoint, JobHost
+from runtime.version import VERSION, describe_mismatch
 
 _AGAIN_S, _SAY_EVERY_S, _RESOLVE_S = 0.5, 30.0, 5.0
 
@@ -51,13 +53,18 @@ class _NobodyThere(RendezvousError):
 
 
 async def find_job(
-    options: LaunchOptions, facts: Facts, listener: Listener, held: ExitStack
+    options: LaunchOptions, facts: Facts, plan: Plan | None, listener: Listener, held: ExitStack
 ) -> Welcome | None:
-    """None: this node is the first one, as long as `held` is open. Raises `RuntimeFault`."""
+    """Get the job's welcome; `plan` is this node's own, if it has one. Raises `RuntimeFault`.
+
+    Return None if this node is the first one, which it is as long as `held` is open.
+    """
     if options.join is not None and options.rdzv_endpoint is None:
         told: dict[str, Any] | None = await _at_door(options, facts)
     else:
-        told = await _at_endpoint(options, facts, listener, held)
+        job_id = options.join or options.job_id
+        me = describe_applicant(facts.own_names[0], plan.job if plan else None, job_id)
+        told = await _at_endpoint(options, facts, me, listener, held)
     if told is None:
         return None
     if not told["hello"]:
@@ -73,31 +80,38 @@ async def find_job(
 
 
 async def _at_door(options: LaunchOptions, facts: Facts) -> dict[str, Any]:
-    settings = ssh_settings(options, facts)
+    host = None
     if options.hosts is None:
         try:
             job = await queries.find(options.join)
-            first, others = await entrance(job), job.hosts
         except MisuseError as error:
-            raise MisuseError(f"{error}; --host names the host of the job's master") from None
+            raise MisuseError(f"{error}; --host names such a host") from None
     else:
-        host = parse_hosts(options.hosts, "--host")[0]
-        way = way_to(host, settings)
-        async with visit(JobHost(host.name, "", way=way, machine=host.name)) as ask:
-            others = jobs.from_plain((await ask("record", job=options.join))["record"]).hosts
-        first = min(
-            others, key=lambda one: (one.lost, host.name not in (one.name, one.machine))
-        )._replace(way=way)
-    async with visit(first) as ask:
-        if "gone" in (told := await ask("welcome")):
+        named = parse_hosts(options.hosts, "--host")[0]
+        way = way_to(named, ssh_settings(options, facts))
+        job, host = await queries.find_at(options.join, named.name, way)
+    told: dict[str, Any] = await _ask_for_welcome(job, host) if host else {"gone": True}
+    if "gone" in told:  # the named host may have left the job
+        host = await entrance(job)
+        told = await _ask_for_welcome(job, host)
+        if "gone" in told:
             raise MisuseError(
-                f"job {options.join} has ended, or is asked elsewhere than on its first host, {first.name}"
+                f"job {options.join} has no agent on {host.name}. Unless it has ended, "
+                "name a host on which it runs with --host"
             )
     roles = pickle.loads(told["assignment"]).job.roles.values()
     asks = any(role.resource.accelerator and not role.resource.implied for role in roles)
     if (asks or facts.gpu_count) and MASK not in facts.env:
-        await _refuse_member(list(others))
+        await _refuse_member(list(job.hosts))
     return told
+
+
+async def _ask_for_welcome(job: JobEndpoint, host: JobHost) -> dict[str, Any]:
+    if job.version != VERSION:
+        mismatch = describe_mismatch(f"job {job.job_id} on {host.name}", job.version)
+        raise ConfigError(f"{mismatch}; install the job's version here")
+    async with visit(host) as ask:
+        return await ask("welcome")
 
 
 async def _refuse_member(hosts: list[JobHost]) -> None:
@@ -111,7 +125,7 @@ async def _refuse_member(hosts: list[JobHost]) -> None:
 
 
 async def _at_endpoint(
-    options: LaunchOptions, facts: Facts, listener: Listener, held: ExitStack
+    options: LaunchOptions, facts: Facts, me: Applicant, listener: Listener, held: ExitStack
 ) -> dict[str, Any] | None:
     """Nodes come in any order, and the endpoint's name may not resolve before its own node runs."""
     at, key = byhand.endpoint(options), facts.env.get(byhand.KEY, "")
@@ -126,9 +140,7 @@ async def _at_endpoint(
                 f"port {at[1]} is in use here, where --node-rank 0 is to listen; give all nodes another one"
             )
         try:
-            return await rendezvous.knock(
-                at, options.join or options.job_id, key, options.port_range
-            )
+            return await rendezvous.knock(at, me, key, options.port_range)
         except OSError as error:
             # asyncio's own text is "Connect call failed", whatever the reason.
             said = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror

@@ -6,25 +6,31 @@ All of it goes through `visit`. No host waits for another, and one that cannot b
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, nullcontext, suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, TypeVar
 
 from runtime import aio
 from runtime.control.failures import STOPPED
-from runtime.errors import Closed, MisuseError, RuntimeFault
-from runtime.launcher.dial import allow_links, way_like
-from runtime.launcher.entrance import at_entrance, entrance
+from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault
+from runtime.launcher.dial import allow_links, way_like, way_to
+from runtime.launcher.entrance import at_entrance, entrance, learn, read_record, recall
+from runtime.launcher.ssh import DialSettings
 from runtime.launcher.visit import Ask, visit
-from runtime.processes.disks import on_disk
+from runtime.plan.plan import Host
+from runtime.processes.disks import in_a_home, on_disk
 from runtime.status import jobs, logfiles
 from runtime.status.logfiles import Piece, Query
 from runtime.status.outcome import from_plain
 from runtime.status.overview import job_status
-from runtime.status.records import Ended, JobEndpoint, JobHost, JobStatus, Missing
-from runtime.status.report import Outcome
+from runtime.status.records import Ended, JobEndpoint, JobHost, JobStatus, Missing, Way
+from runtime.status.report import Outcome, own_command
+from runtime.version import VERSION
 
 _LOGINS = 8
 _RECORDS_S = 15.0
@@ -67,6 +73,45 @@ async def find(which: str | None, *, only: bool = False) -> JobEndpoint:
     return (runs or meant)[0]
 
 
+async def find_at(which: str | None, name: str, way: Way) -> tuple[JobEndpoint, JobHost | None]:
+    """Fetch a job's record from the machine `name`. Raises `RuntimeFault`.
+
+    Return it with the newest of its hosts that is that machine, if any is.
+    """
+    asked = JobHost(name, "", way=way, machine=name)
+    try:
+        async with visit(asked) as ask:
+            answer = await ask("record", job=which)
+    except RuntimeFault as error:
+        raise RuntimeFault(f"host {name}: {error}") from None
+    job = jobs.from_plain(answer["record"])
+    machine = answer.get("machine", name)  # the door of 0.1.0 does not say it
+
+    # We run the commands that lead to a host, so we take none from another machine.
+    hosts = []
+    own_host = None
+    for host in job.hosts:
+        if machine in (host.machine, host.name):
+            own_host = host._replace(way=way)
+            hosts.append(own_host)
+        else:
+            hosts.append(host._replace(way=way_like(asked, host.machine)))
+    return job._replace(hosts=tuple(hosts)), own_host
+
+
+async def find_through(which: str | None, name: str) -> JobEndpoint:
+    """Find a job at one of its hosts, and store its record here. Raises `RuntimeFault`."""
+    way = None
+    with suppress(RuntimeFault):
+        known = (await records(jobs.matching, which))[0]
+        way = way_like(known.hosts[0], name)  # with the ssh options of its launch
+    way = way or way_to(Host(name), DialSettings(sys.executable, os.getcwd()))
+    job, _ = await find_at(which, name, way)
+    with suppress(OSError, ConfigError):
+        await in_a_home(partial(jobs.register_or_extend, job), _WAIT_S)
+    return await recall(job)
+
+
 async def look_at_all(some: Sequence[JobEndpoint]) -> list[Seen]:
     """`look` at each."""
     gate = asyncio.Semaphore(_LOGINS)
@@ -84,20 +129,31 @@ async def look(
         return known
 
     async def watch(host: JobHost, ask: Ask) -> Seen:
+        nonlocal job
+        if mismatch := job.describe_mismatch(host.name):
+            if (await ask("left", within=0))["left"]:
+                return Missing("unknown", mismatch)
+            return await _how_it_ended(job, host, ask)
         while "gone" not in (found := await ask("status")):
+            job = await learn(job, jobs.with_nodes(job, found["nodes"]))
             status = job_status(job, found, datetime.now(UTC).timestamp())
             if again is None or not again(status):
                 return status
             await ask("left", within=every_s)
         return await _how_it_ended(job, host, ask)
 
+    seen: Seen
     try:
-        return await at_entrance(job, watch, gate)
+        seen = await at_entrance(job, watch, gate)
     except RuntimeFault as error:
-        who = job.names[0] if len(job.hosts) < 3 else "its hosts"
-        return Missing(
-            "unknown", f"{who} cannot be asked ({error}); whether the job runs is not known"
-        )
+        who = "its hosts" if job.can_move else job.names[0]
+        reason = f"{who} cannot be asked ({error}); whether the job runs is not known"
+        seen = Missing("unknown", reason)
+    if seen.stage == "unknown" and job.is_open and job.version == VERSION:
+        assert isinstance(seen, Missing)
+        command = f"{own_command()} status {job.job_id} --host HOST"
+        return seen._replace(reason=f"{seen.reason}. If a host has joined it, ask there: {command}")
+    return seen
 
 
 async def _how_it_ended(job: JobEndpoint, first: JobHost, ask: Ask) -> Ended | Missing:
@@ -126,20 +182,12 @@ async def refreshed(job: JobEndpoint) -> JobEndpoint:
 
 
 async def _newest(job: JobEndpoint, ask: Ask) -> JobEndpoint:
-    """The record as that host or its agent has it: hosts may have joined, and workers may have moved."""
-    found = job
-    with suppress(RuntimeFault):
-        kept = jobs.from_plain((await ask("record", job=job.job_id))["record"])
-        found = kept if kept.peer == job.peer else job
-    if len(found.hosts) > 2:  # only the master writes the record
+    """Fetch the newest record from the visited host: hosts may have joined, and workers moved."""
+    newest = jobs.merge(await read_record(job, ask) or job, job)
+    if newest.can_move and job.version == VERSION:  # only the master keeps its record up to date
         with suppress(RuntimeFault):
-            found = jobs.with_nodes(found, (await ask("nodes")).get("nodes", ()))
-    # We run the commands that lead to a host, so we take none from another machine.
-    ways = [host.way for host in job.hosts]
-    ways += [way_like(job.hosts[0], host.machine) for host in found.hosts[len(ways) :]]
-    return job._replace(
-        hosts=tuple(h._replace(way=w) for h, w in zip(found.hosts, ways, strict=False))
-    )
+            newest = jobs.with_nodes(newest, (await ask("nodes")).get("nodes", ()))
+    return await learn(job, newest)
 
 
 async def wait(job: JobEndpoint) -> Ended | Missing:
@@ -156,7 +204,10 @@ async def wait(job: JobEndpoint) -> Ended | Missing:
 
 async def restart(job: JobEndpoint, role: str | None) -> None:
     """Start the workers of a role (None: of all) anew; returns when the old ones are gone. Raises `Closed` when the job ends."""
-    async with visit(await entrance(job)) as ask:
+    host = await entrance(job)
+    if mismatch := job.describe_mismatch(host.name):
+        raise MisuseError(mismatch)
+    async with visit(host) as ask:
         await ask("restart", role=role)
         while "gone" not in (found := await ask("status")):
             if not any(m["due"] and role in (None, m["role"]) for m in found["members"]):
@@ -183,11 +234,9 @@ async def stop(
             async with visit(await entrance(job)) as ask:
                 told = await ask("stop", reason=reason, force=force)
                 job = await _newest(job, ask)
-    job = job._replace(
-        hosts=tuple(
-            host for n, host in enumerate(job.hosts) if not (host.lost or n in told.get("lost", ()))
-        )
-    )
+    job = await recall(job)
+    lost = told.get("lost", ())
+    hosts = [host for number, host in enumerate(job.hosts) if not (host.lost or number in lost)]
     clock, gate = asyncio.get_running_loop().time, asyncio.Semaphore(_LOGINS)
     until = clock() + stop_limit(job, force)
 
@@ -199,16 +248,17 @@ async def stop(
                 if left and force:
                     left = (await ask("left", within=_WAIT_S, kill=True))["left"]
         except RuntimeFault as error:
-            return [] if host.joined else [f"{error}; what is left there is not known"]
+            if host.joined and told:  # it may have no sshd, and has its order from the master
+                return []
+            return [f"{error}; what is left there is not known"]
         return [f"process {pid} ({name}) is still there" for pid, name in left]
 
-    allow_links(len(job.hosts))
-    left = await asyncio.gather(*map(left_on, job.hosts))
-    if (
-        not ("gone" in told or left[0]) and (await look(job)).stage == "lost"
-    ):  # we have killed its agent
+    allow_links(len(hosts))
+    left = await asyncio.gather(*map(left_on, hosts))
+    if "gone" not in told and not any(left[:1]) and (await look(job)).stage == "lost":
+        # We have killed its agent, which therefore could not write down how the job ended.
         await _if_in_time(jobs.remember, job, Outcome(STOPPED, reason, job.job_id, job.name))
-    return dict(zip(job.names, left, strict=True))
+    return {host.name: words for host, words in zip(hosts, left, strict=True)}
 
 
 async def logs(

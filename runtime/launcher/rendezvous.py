@@ -1,8 +1,10 @@
 """The exchange at `--rdzv-endpoint`, by which a node gets into a job without ssh.
 
-1. The first agent sends the job's id and public key.
-2. The node makes a key pair, listens with it for that key alone, and sends its address and public key.
-3. The first agent calls the node there, encrypted, and hands over the job with its secret key. Then it says so.
+1. The first agent sends the job's id, version and public key.
+2. The node makes a key pair, listens with it for that key alone, and sends its address and public key,
+   its version, and who runs what there (`membership.py`).
+3. The first agent calls the node there, encrypted, and hands over the job with its secret key. Then it says so,
+   or why it has refused.
 
 Steps 1 and 2 are lines of JSON on plain TCP, each with an HMAC under `RUNTIME_JOB_KEY`. A line that is replayed is of no
 use without the secret half of its key. Without `RUNTIME_JOB_KEY`, whoever reaches the endpoint can join.
@@ -21,8 +23,10 @@ from typing import Any
 
 from runtime import aio
 from runtime.errors import ConfigError, RendezvousError, RuntimeFault
+from runtime.launcher import membership
 from runtime.launcher.around import source_towards
 from runtime.launcher.byhand import KEY
+from runtime.launcher.membership import Applicant
 from runtime.peer.context import PeerAddress
 from runtime.peer.endpoint import Endpoint
 from runtime.plan.assignment import Assignment
@@ -30,6 +34,7 @@ from runtime.plan.hosts import is_local
 from runtime.transport.address import Address, parse
 from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import SocketTransport, mint
+from runtime.version import UNSTATED, VERSION, describe_mismatch
 
 logger = logging.getLogger(__name__)
 
@@ -50,14 +55,15 @@ def unsealed(step: int, line: bytes, key: str) -> dict[str, Any]:
         raise ConnectionError(
             "another program answers there" if line else "it closed the connection"
         )
-    if not hmac.compare_digest(seal, _seal(step, body, key)):
-        how = (
-            "differs between this node and the first one"
-            if key
-            else "is set on the first node, but not here"
-        )
-        raise ConfigError(f"{KEY} {how}; set the same on all")
-    return dict(json.loads(body))
+    if hmac.compare_digest(seal, _seal(step, body, key)):
+        return dict(json.loads(body))
+    if not key:
+        how = "is set on the first node, but not here"
+    elif hmac.compare_digest(seal, _seal(step, body, "")):
+        how = "is set here, but not on the first node"
+    else:
+        how = "differs between this node and the first one"
+    raise ConfigError(f"{KEY} {how}; set the same on all")
 
 
 def _seal(step: int, body: bytes, key: str) -> bytes:
@@ -81,6 +87,7 @@ class Reception(aio.Service):
         super().__init__("reception")
         self._assignment, self._endpoint, self._welcome = assignment, endpoint, welcome
         self._key = assignment.env.get(KEY, "")
+        self._first = membership.describe_applicant(assignment.host, assignment.job)
         self._server: asyncio.Server | None = None
 
     async def _on_start(self) -> None:
@@ -110,11 +117,16 @@ class Reception(aio.Service):
             "name": self._assignment.job.name,
             "key": self._assignment.security[0].hex(),
             "ip": self._assignment.address,
+            "version": VERSION,
         }
         with closing(writer):
             writer.write(sealed(1, offer, self._key))
             try:
                 node = unsealed(2, await _line(reader, _LINE_S), self._key)
+                if refusal := self._examine(node):
+                    logger.warning("a node was refused: %s", refusal)
+                    writer.write(sealed(3, {"problem": refusal, "refused": True}, self._key))
+                    return
                 if parse(node["address"]).scheme != "tcp":
                     return
                 there = PeerAddress(f"@joining.{node['token']}", node["address"])
@@ -125,19 +137,39 @@ class Reception(aio.Service):
                 problem = str(error) if isinstance(error, RuntimeFault) else "not understood"
             writer.write(sealed(3, {"problem": problem}, self._key))
 
+    def _examine(self, node: Mapping[str, Any]) -> str:
+        """Return why the node that has sent this is refused; "" if it is not."""
+        version = node.get("version", UNSTATED)
+        if version != VERSION:
+            there = f"the node at {parse(node['address']).target}"
+            return describe_mismatch(there, version, f"the job on {self._first.host}")
+        applicant = Applicant(**node["applicant"])
+        refusal = membership.find_refusal(applicant, self._first, has_key=bool(self._key.strip()))
+        difference = membership.compare_programs(applicant, self._first)
+        if difference and not refusal:
+            logger.warning("%s; it joins, since it has the job's id or key", difference)
+        return refusal
+
 
 async def knock(
-    at: tuple[str, int], job_id: str | None, key: str, ports: tuple[int, int] | None
+    at: tuple[str, int], me: Applicant, key: str, ports: tuple[int, int] | None
 ) -> dict[str, Any]:
-    """A node's side: gives the welcome. Raises `OSError` where trying again may help, else `RuntimeFault`."""
+    """Ask the first node for the welcome.
+
+    Raises `OSError` where trying again may help, else `RuntimeFault`.
+    """
     async with asyncio.timeout(_LINE_S):
         reader, writer = await asyncio.open_connection(*at)
     with closing(writer):
         offer = unsealed(1, await _line(reader, _LINE_S), key)
-        if job_id not in (None, offer["job"], offer["name"]):
+        job = f"the job at {at[0]}:{at[1]}"
+        if me.job_id not in (None, offer["job"], offer["name"]):
             raise ConfigError(
-                f"the job at {at[0]}:{at[1]} has the id {offer['job']}, not {job_id}; each job needs a port of its own"
+                f"{job} has the id {offer['job']}, not {me.job_id}; each job needs a port of its own"
             )
+        version = offer.get("version", UNSTATED)
+        if version != VERSION:
+            raise ConfigError(f"{describe_mismatch(job, version)}; install the same on all nodes")
         keys = mint()._replace(allowed=frozenset([bytes.fromhex(offer["key"])]))
         token, got = os.urandom(8).hex(), dict[str, Any]()
         address = str(Address("tcp", source_towards(offer["ip"])))
@@ -150,8 +182,16 @@ async def knock(
 
         async with Endpoint(transport) as endpoint:
             endpoint.export("welcome", welcome)
-            writer.write(sealed(2, {"token": token, "address": endpoint.address.address}, key))
+            request = {
+                "token": token,
+                "address": endpoint.address.address,
+                "version": VERSION,
+                "applicant": me._asdict(),
+            }
+            writer.write(sealed(2, request, key))
             said = unsealed(3, await _line(reader, _WELCOME_S + _LINE_S), key)
+    if said.get("refused"):
+        raise ConfigError(f"{at[0]}:{at[1]} has refused this node: {said['problem']}")
     if not got:
         raise RendezvousError(
             f"the first node cannot call this one ({said['problem']}); nodes must reach each other on all ports, or on those of --port-range"

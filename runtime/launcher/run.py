@@ -122,7 +122,8 @@ class Run:
             from runtime.launcher import joining
 
             own = planned(options, self._facts) if by_hand else None
-            if welcome := await joining.find_job(options, self._facts, listener, self._files):
+            welcome = await joining.find_job(options, self._facts, own, listener, self._files)
+            if welcome:
                 self.is_first = False
                 host = Host(self._facts.own_names[0])
                 self._links = await dial_all(

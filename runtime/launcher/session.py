@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from runtime import aio
 from runtime.control.failures import HOST_LOST, USAGE
+from runtime.control.leading import VOTERS
 from runtime.errors import ConfigError, WireError
 from runtime.job import actor_name
 from runtime.launcher.link import AgentLink
@@ -254,11 +255,7 @@ class Session(aio.Service):
             # The launcher of a host that has joined knows only that host. When that becomes
             # master, its agent keeps the record of the whole job (`host/record.py`).
             case "hosts" if not self._has_joined:
-                self.job = jobs.with_nodes(self.job, event["nodes"])
-                self._ours = {
-                    name for name, node in event["placed"].items() if node < len(self._hosts)
-                }
-                self._maybe_detach()
+                await self._note_hosts(event)
             case "master" if event["view"] > self._master_view:
                 self._master_view, self._master = event["view"], event["node"]
                 if self._voters_view < event["view"]:
@@ -308,9 +305,26 @@ class Session(aio.Service):
             await self._listener(Event("message", f"nobody else can find this job: {why}"))
         self._first.tell("register", record=jobs.to_plain(self.job), written=self._first.link.local)
 
+    async def _note_hosts(self, event: Mapping[str, Any]) -> None:
+        """Bring the record up to date: hosts have joined or are lost, or workers have moved."""
+        before = self.job
+        self.job = jobs.with_nodes(before, event["nodes"])
+        self._ours = {name for name, node in event["placed"].items() if node < len(self._hosts)}
+        self._maybe_detach()
+        if self.job.peer and len(self.job.hosts) > len(before.hosts):
+            with suppress(ConfigError, OSError):
+                await on_disk(jobs.extend, self.job, limit=_FILES_S)
+
+    def _list_heirs(self) -> list[str]:
+        """Return the hosts that have joined and may carry the job on, now that ours are gone."""
+        needs_this_machine = any(host.link.local for host in self._hosts)
+        if self._end is not None or needs_this_machine or len(self.job.hosts) < VOTERS:
+            return []
+        return [host.name for host in self.job.hosts if host.joined and not host.lost]
+
     async def _keep(self, outcome: report.Outcome) -> None:
         """Write the outcome down on this machine, unless the first agent has."""
-        if self.job.peer:
+        if self.job.peer and not self._list_heirs():
             with suppress(OSError):
                 await on_disk(jobs.remember, self.job, outcome, limit=_FILES_S)
 
@@ -386,9 +400,11 @@ class Session(aio.Service):
                 )
         if (end := self._end) is None:
             code, words = self._stopped or (HOST_LOST, "lost a host")
-            return replace(
-                base, code=code, summary=words, detail=_lost_words(self._hosts, self._voters)
-            )
+            detail = _lost_words(self._hosts, self._voters)
+            if heirs := self._list_heirs():
+                status = f"{report.own_command()} status {self.job.job_id}"
+                detail += f". The job may go on at {', '.join(heirs)}: `{status}` tells"
+            return replace(base, code=code, summary=words, detail=detail)
         return from_plain(end["outcome"])
 
     def _where(self, host: _Host) -> str:

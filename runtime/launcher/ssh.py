@@ -19,6 +19,9 @@ from runtime.plan.plan import Host
 LOST = 255
 """ssh's own exit code: the host was not reached, or the connection ended."""
 
+NO_PACKAGE = "none"
+"""In place of a version: what is called `runtime` there is not this package."""
+
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 _MARKER = "runtime-agent"
 
@@ -106,8 +109,26 @@ def remote_command(python: str, code: str, token: str, env: Iterable[tuple[str, 
     return " ".join(map(shlex.quote, words))
 
 
+def announce_package(root: str, token: str, code: str) -> str:
+    """Return `code` with a second marker before it, which says the version of the package there.
+
+    That is the package in `root`, or else the installed one. Its modules may not be ours, but every
+    version has `runtime.__version__`.
+    """
+    steps = (
+        "import sys",
+        "path = sys.path[:]",
+        f"sys.path[: sys.path[0] == str()] = [{root!r}]",  # as in `spawn.bootstrap`
+        "import runtime",
+        "sys.path[:] = path",
+        f'print("{_MARKER} {token}", getattr(runtime, "__version__", "{NO_PACKAGE}"), flush=True)',
+        code,
+    )
+    return "; ".join(steps)
+
+
 def marked_version(line: bytes, token: str) -> str | None:
-    """The interpreter's version, if this is the line with the marker (noise may stand before it)."""
+    """Return the version that a marker says, if this line has one (noise may stand before it)."""
     match = re.search(rf"{_MARKER} {token} (\S+)\s*$", line.decode(errors="replace"))
     return match[1] if match else None
 

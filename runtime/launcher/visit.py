@@ -19,6 +19,7 @@ from runtime.processes.channel import Kind
 from runtime.status import jobs
 from runtime.status.door import Door
 from runtime.status.records import JobHost, Way
+from runtime.version import VERSION, describe_mismatch
 
 ANSWER_S = 10.0
 """How long a host has to be reached, and then for each answer."""
@@ -47,7 +48,7 @@ async def visit(host: JobHost, gate: asyncio.Semaphore | None = None) -> AsyncIt
 
 async def _ask(host: JobHost, answer: _Answer, op: str, /, **values: Any) -> dict[str, Any]:
     async with _in_time():
-        found = await answer({**host._asdict(), "op": op, **values})
+        found = await answer({**host._asdict(), "op": op, "version": VERSION, **values})
     if "problem" in found:
         raise RuntimeFault(str(found["problem"]))
     return found
@@ -55,19 +56,23 @@ async def _ask(host: JobHost, answer: _Answer, op: str, /, **values: Any) -> dic
 
 async def _log_in(name: str, way: Way, stack: AsyncExitStack) -> _Answer:
     token = secrets.token_hex(8)
-    command = ssh.remote_command(way.python, spawn.bootstrap("runtime.status.door"), token)
+    code = ssh.announce_package(spawn.ROOT, token, spawn.bootstrap("runtime.status.door"))
+    command = ssh.remote_command(way.python, code, token)
     link = await AgentLink.through(Host(name, local=False), [*way.words, command])
     stack.push_async_callback(link.close)
     stack.callback(link.kill)
     _, noise = await link.marker(token)
+    package, _ = await link.marker(token)
 
     async def answer(question: dict[str, Any]) -> dict[str, Any]:
         link.channel.send_message(Kind.COMMAND, question)
-        if (frame := await link.channel.receive()) is None:
-            raise RuntimeFault(
-                ssh.why(name, await link.words(noise), way.python, spawn.ROOT).reason
-            )
-        return frame.message()
+        frame = await link.channel.receive()
+        if frame is not None:
+            return frame.message()
+        if package not in (None, ssh.NO_PACKAGE, VERSION):
+            raise RuntimeFault(describe_mismatch(name, str(package)))
+        failure = ssh.why(name, await link.words(noise), way.python, spawn.ROOT)
+        raise RuntimeFault(failure.reason)
 
     return answer
 

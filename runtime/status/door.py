@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
@@ -44,12 +45,13 @@ class Door:
     """One visit to this host. Each question has an `op`, and the host's `name`, `log_dir`, `job_dir` and `process`.
 
     - outcome{peer}: how the job ended, if that is written down
-    - record{job}: the record of the newest job of that id or name
+    - record{job}: the record of the newest job of that id or name, and this machine's name
     - logs{query, ranks, positions}: a `logfiles.Batch`
     - left{within, kill}: the job's processes that are still there after so many seconds
     - all others go to the agent (`host/views.py`); {gone} if there is none
 
-    {problem} is the answer to what cannot be done.
+    {problem} is the answer to what cannot be done. Commands of other versions ask here, too, to
+    read logs and to stop jobs: add to these questions and answers, but change none.
     """
 
     def __init__(self) -> None:
@@ -104,9 +106,10 @@ class Door:
 def _from_files(question: Mapping[str, Any]) -> dict[str, Any]:
     if question["op"] == "record":
         try:
-            return {"record": jobs.to_plain(jobs.matching(question["job"])[0])}
+            job = jobs.matching(question["job"])[0]
         except RuntimeFault as error:
             return {"problem": str(error)}
+        return {"record": jobs.to_plain(job), "machine": socket.gethostname()}
     folder = find_log_folder(question["log_dir"])
     if question["op"] == "outcome":
         kept = jobs.kept(folder, question["peer"], os.path.basename(folder))

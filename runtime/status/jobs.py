@@ -1,6 +1,8 @@
 """Jobs as they can be found again: a private file each, and how each one ended.
 
 `~/.runtime/jobs/<job id>/endpoint.json` (folder 0700, file 0600) names a job's hosts and the commands that lead there.
+The launcher and each master write it. What others learn of the job's hosts goes into `learned.json` beside it, so that
+they never replace a master's newer file in a shared home.
 A file that is not ours, or that others may write, is not believed, since we run those commands. How a job ended stands
 in `outcome.json`: in its log folder, from its first agent, or beside the endpoint, from whoever heard of it here.
 """
@@ -22,11 +24,14 @@ from typing import IO, Any
 from runtime.errors import ConfigError, MisuseError
 from runtime.processes.disks import homes
 from runtime.status.outcome import FILE as OUTCOME
-from runtime.status.outcome import FORMAT, keep, read_kept
+from runtime.status.outcome import keep, read_kept
 from runtime.status.records import Ended, JobEndpoint, JobHost, Way
 from runtime.status.report import Outcome
+from runtime.version import UNSTATED, VERSION, describe_mismatch
 
+_FORMAT = 3
 _FILE = "endpoint.json"
+_LEARNED = "learned.json"
 _LARGEST = 16 * 1024 * 1024
 
 
@@ -45,6 +50,41 @@ def register(endpoint: JobEndpoint, home: str = "") -> None:
     _write(os.path.join(_made(endpoint.job_id, home), _FILE), to_plain(endpoint))
 
 
+def extend(job: JobEndpoint) -> None:
+    """Store what `job` adds to this machine's record of it. Raises `OSError` and `ConfigError`."""
+    stored = read(job.job_id)
+    if adds_to(stored, job):
+        _write(os.path.join(folder(job.job_id), _LEARNED), to_plain(merge(job, stored)))
+
+
+def register_or_extend(job: JobEndpoint, home: str) -> bool:
+    """Let the job be found on this machine. Return whether it had no record here before."""
+    with suppress(ConfigError):
+        if read(job.job_id).peer == job.peer:
+            extend(job)
+            return False
+    register(job, home)
+    return True
+
+
+def merge(job: JobEndpoint, other: JobEndpoint) -> JobEndpoint:
+    """Combine two records of a job. Where neither is known to be newer, `job` counts.
+
+    Hosts are only appended, and a lost one stays lost: it comes back as a new host.
+    """
+    if other.peer != job.peer:  # it is of another job that had this id
+        return job
+    hosts = list(other.hosts if len(other.hosts) > len(job.hosts) else job.hosts)
+    for number, pair in enumerate(zip(job.hosts, other.hosts, strict=False)):
+        hosts[number] = hosts[number]._replace(lost=any(host.lost for host in pair))
+    return job._replace(hosts=tuple(hosts))
+
+
+def adds_to(job: JobEndpoint, other: JobEndpoint) -> bool:
+    """Return whether `other` knows of a host, or of the loss of one, that `job` does not."""
+    return merge(job, other) != job
+
+
 def claim(job_id: str, home: str) -> IO[bytes] | None:
     """A lock on an id, until it is closed; None if another launcher has it. Raises `OSError`."""
     lock = open(os.path.join(_made(job_id, home), "lock"), "ab")  # noqa: SIM115
@@ -60,20 +100,29 @@ def claim(job_id: str, home: str) -> IO[bytes] | None:
 def to_plain(endpoint: JobEndpoint) -> dict[str, Any]:
     """What its file holds."""
     return endpoint._asdict() | {
-        "format": FORMAT,
+        "format": _FORMAT,
         "hosts": [host._asdict() for host in endpoint.hosts],
     }
 
 
 def from_plain(record: dict[str, Any]) -> JobEndpoint:
-    """What `to_plain` made, or a file of format 1, which knew the name of the launcher's machine only."""
-    hosts = []
-    for host in record["hosts"]:
-        if host.pop("local", False):
-            host["machine"] = record["machine"]
-        hosts.append(_host_from(host))
-    record = JobEndpoint._field_defaults | record
-    return JobEndpoint(*(record[key] for key in JobEndpoint._fields))._replace(hosts=tuple(hosts))
+    """Read what `to_plain` made, in today's format or an earlier one."""
+    record = JobEndpoint._field_defaults | _migrate(record)
+    job = JobEndpoint(*(record[key] for key in JobEndpoint._fields))
+    return job._replace(hosts=tuple(map(_host_from, record["hosts"])))
+
+
+def _migrate(record: dict[str, Any]) -> dict[str, Any]:
+    number = record.get("format", 1)
+    if number < 2:
+        # It knew the name of the launcher's machine only.
+        for host in record["hosts"]:
+            if host.pop("local", False):
+                host["machine"] = record["machine"]
+    if number < 3:
+        # Format 2 does not say whether hosts may join. Before it, none could.
+        record = record | {"version": UNSTATED, "is_open": number == 2}
+    return record
 
 
 def _host_from(host: Mapping[str, Any]) -> JobHost:
@@ -109,8 +158,15 @@ def forget(job_id: str) -> None:
 
 
 def read(job_id: str) -> JobEndpoint:
-    """Read a job's file. Raises `ConfigError` saying why it is not believed, or what is wrong with it."""
-    path = os.path.join(folder(job_id), _FILE)
+    """Read a job's record. Raises `ConfigError` saying why it is not believed, or what is wrong."""
+    where = folder(job_id)
+    job = _read_file(os.path.join(where, _FILE), job_id)
+    with suppress(ConfigError):
+        return merge(job, _read_file(os.path.join(where, _LEARNED), job_id))
+    return job
+
+
+def _read_file(path: str, job_id: str) -> JobEndpoint:
     try:
         _refuse_strangers(os.lstat(os.path.dirname(path)), os.path.dirname(path), stat.S_ISDIR)
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -119,12 +175,18 @@ def read(job_id: str) -> JobEndpoint:
     with open(fd, "rb") as file:
         _refuse_strangers(os.fstat(fd), path, stat.S_ISREG)
         text = file.read(_LARGEST)
+    version = VERSION
     try:
-        endpoint = from_plain(json.loads(text))
+        record = json.loads(text)
+        version = record.get("version", VERSION)
+        endpoint = from_plain(record)
         float(endpoint.started)  # jobs are sorted by it
         if endpoint.job_id != job_id:
             raise ValueError(f"it is of job {endpoint.job_id!r}")
     except (ValueError, TypeError, KeyError, AttributeError) as error:
+        if version != VERSION:
+            mismatch = describe_mismatch(f"job {job_id}", version, "this program")
+            raise ConfigError(f"cannot read {path}: {mismatch}") from error
         raise ConfigError(f"{path} is no endpoint file: {error!r}") from error
     return endpoint
 
@@ -157,7 +219,7 @@ def matching(which: str | None) -> list[JobEndpoint]:
         raise MisuseError(
             "\n".join(
                 (
-                    f"{what} was launched from here by this user ({socket.gethostname()}); ask where it was launched, or on its master's host",
+                    f"{what} was launched from here by this user ({socket.gethostname()}); ask where it was launched, on its master's host, or on a host that has joined it",
                     *refused,
                 )
             )

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from runtime.control.leading import VOTERS
 from runtime.status.report import Outcome
+from runtime.version import VERSION, describe_mismatch
 
 
 class Way(NamedTuple):
@@ -48,6 +50,22 @@ class JobEndpoint(NamedTuple):
     shutdown_timeout_s: float = 10.0
     command: str = ""
     drain_timeout_s: float = 0.0
+    is_open: bool = False
+    """Hosts may join it that this record does not name."""
+    version: str = VERSION
+    """Of the package that runs it."""
+
+    @property
+    def can_move(self) -> bool:
+        """Whether its master may be on another host than the first."""
+        return self.is_open or len(self.hosts) >= VOTERS
+
+    def describe_mismatch(self, host: str) -> str:
+        """Return why this package cannot talk to the job's agent on `host`; "" if it can."""
+        if self.version == VERSION:
+            return ""
+        mismatch = describe_mismatch(f"job {self.job_id} on {host}", self.version, "this program")
+        return f"{mismatch}. Use the job's version; only logs and stop work with another one"
 
     @property
     def names(self) -> list[str]:

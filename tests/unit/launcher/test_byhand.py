@@ -67,3 +67,16 @@ def test_what_would_not_become_one_job_is_refused_on_every_node(line, words):
     )
     with pytest.raises(ConfigError, match=words):
         prepare(parse_options(f"--rdzv-endpoint a {line}".split(), {}), facts)
+
+
+@pytest.mark.parametrize(
+    ("first", "here", "words"),
+    [
+        ("k", "", "is set on the first node, but not here"),
+        ("", "k", "is set here, but not on the first node"),
+        ("k", "other", "differs between"),
+    ],
+)
+def test_it_is_said_which_node_lacks_the_key(first, here, words):
+    with pytest.raises(ConfigError, match=words):
+        unsealed(1, sealed(1, {}, first), here)

@@ -375,3 +375,17 @@ async def test_a_joined_host_that_becomes_master_goes_on_and_announces_no_start(
     assert (await events.get()).kind == "message"
     agent.dies()
     await running
+
+
+async def test_a_job_that_may_go_on_at_hosts_that_joined_is_not_written_down_as_ended() -> None:
+    nodes = [{"name": name, "record": {}, "started": {}, "state": "up"} for name in ("h1", "h2")]
+    for name in ("h3", "h4"):
+        nodes.append({**nodes[0], "name": name, "record": JobHost(name, "")._asdict()})
+    async with play("h1", "h2") as job:
+        job.session.job = job.session.job._replace(peer="@agent-0.a")
+        await asyncio.to_thread(jobs.register, job.session.job)
+        job.agents[0].says("hosts", nodes=nodes, placed={})
+        for agent in job.agents:
+            agent.dies(Exit(code=255))
+    assert "The job may go on at h3, h4" in " ".join(job.box.split())
+    assert await asyncio.to_thread(jobs.outcome, job.session.job) is None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -160,3 +162,47 @@ def test_output_belongs_to_the_host_of_its_attempt_once_the_record_knows_the_wor
     job = JobEndpoint("j", "train", 0.0, (first, later), "")
     assert [job.host_of("t", 0, attempt) for attempt in range(4)] == ["h1", "h1", "h2", "h2"]
     assert job.host_of("t", 1, 0) is None
+
+
+def test_what_is_learned_of_hosts_never_replaces_the_file_of_the_master(home: Path) -> None:
+    first = endpoint()
+    jobs.register(first)
+    written = (home / "j1" / "endpoint.json").read_bytes()
+    joined = JobHost("h3", "", joined=True)
+    jobs.extend(first._replace(hosts=(*first.hosts, joined)))
+    assert jobs.read("j1").names == ["h1", "h2", "h3"]
+    assert (home / "j1" / "endpoint.json").read_bytes() == written
+
+    working = joined._replace(ranks=(("t", 0),))
+    newer = first._replace(hosts=(first.hosts[0]._replace(lost=True), first.hosts[1], working))
+    jobs.register(newer)
+    assert jobs.read("j1") == newer
+
+
+def test_what_was_learned_of_an_earlier_job_of_the_id_does_not_count(home: Path) -> None:
+    earlier = endpoint()
+    assert jobs.register_or_extend(earlier, "")
+    assert not jobs.register_or_extend(earlier._replace(hosts=earlier.hosts * 2), "")
+    later = endpoint(peer="@agent-0.cd")
+    assert jobs.register_or_extend(later, "")
+    assert jobs.read("j1") == later
+
+
+@pytest.mark.parametrize(("sample", "is_open"), [("format1", False), ("format2", True)])
+def test_a_record_of_an_earlier_format_is_of_the_first_version(
+    home: Path, sample: str, is_open: bool
+) -> None:
+    shutil.copytree(Path(__file__).parent / sample, home / "j1").chmod(0o700)
+    (home / "j1" / "endpoint.json").chmod(0o600)
+    job = jobs.read("j1")
+    assert (job.version, job.is_open, job.hosts[0].machine) == ("0.1.0", is_open, "node1")
+    jobs.register(job)
+    assert json.loads((home / "j1" / "endpoint.json").read_text())["format"] == 3
+    assert jobs.read("j1") == job
+
+
+def test_a_record_that_a_later_version_has_made_unreadable_names_that_version(home: Path) -> None:
+    jobs.register(endpoint())
+    (home / "j1" / "endpoint.json").write_text('{"format": 9, "version": "9.0.0"}')
+    with pytest.raises(ConfigError, match=r"job j1 has peer-runtime 9\.0\.0, but this program has"):
+        jobs.read("j1")

@@ -13,6 +13,8 @@ from runtime.checkpoint.paths import address_of, folder_at, store_at
 from runtime.checkpoint.store import TEMPORARY, Address, Stat, Store, put
 from runtime.errors import CheckpointError, MisuseError
 from runtime.given import whole
+from runtime.peer import context
+from runtime.processes import lease
 
 T = TypeVar("T")
 
@@ -25,7 +27,8 @@ class StorageBackend:
     """
 
     def __init__(self, address: Address) -> None:
-        self.address, self._store = address, store_at(address)
+        self.address = address
+        self._store = store_at(with_own_lease(address))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.address.path!r})"
@@ -102,6 +105,16 @@ class S3Backend(StorageBackend):
     ) -> None:
         url = bucket if ":/" in bucket else f"s3://{bucket}"
         super().__init__(address_of(url, "s3", config.read_config().storage, region, endpoint_url))
+
+
+def with_own_lease(address: Address) -> Address:
+    """Tie an address to the lease of this worker's host."""
+    spec = context.identity()
+    # A program that drives a job may outlive it, and has no successor.
+    if spec is None or spec.info.role not in spec.job.roles:
+        return address._replace(lease_path="")
+    job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
+    return address._replace(lease_path=lease.locate(job_dir))
 
 
 def _viewed(data: bytes) -> memoryview:

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Literal, ParamSpec, TypeVar
 from runtime import config
 from runtime.aio import first_done
 from runtime.checkpoint import compress, lone_shards, unseen
-from runtime.checkpoint.backends import StorageBackend
+from runtime.checkpoint.backends import StorageBackend, with_own_lease
 from runtime.checkpoint.files import Files
 from runtime.checkpoint.handing import Handing, SaveHandle, own_place, wait_for_earlier_saves
 from runtime.checkpoint.lane import Lane
@@ -103,7 +103,7 @@ class CheckpointManager:
                 address_of(storage_path, backend, settings.storage, region, endpoint_url)
             )
         self._backend = storage_path
-        self._address = series_at(storage_path.address, name)
+        self._address = with_own_lease(series_at(storage_path.address, name))
         self._path = self._address.path
         self._rank = None if rank is None else whole("rank", rank, 0)
         self._series = Series(

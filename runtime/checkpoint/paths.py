@@ -82,7 +82,9 @@ def series_at(address: Address, name: str | None) -> Address:
 
 
 def store_at(address: Address, files: Files | None = None) -> Store:
-    return Bucket(address) if _S3.match(address.path) else Folder(address.path, files)
+    if _S3.match(address.path):
+        return Bucket(address)
+    return Folder(address.path, files, address.lease_path)
 
 
 def role_folder(

@@ -14,10 +14,11 @@ import os
 import random
 import threading
 import time
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from runtime.checkpoint.store import Address
+from runtime.processes import lease
 
 log = logging.getLogger(__name__)
 
@@ -168,12 +169,20 @@ def _make_boto_client(address: Address) -> Any:
     core = botocore.session.get_session()
     session = boto3.Session(botocore_session=core)
     core.register_component("data_loader", _make_loader())
-    return session.client(
+    client = session.client(
         "s3",
         region_name=address.region or os.environ.get("AWS_REGION") or None,
         endpoint_url=address.endpoint_url or None,
         config=config,
     )
+    # boto3 emits this before each attempt, so also when it repeats a request that a freeze broke.
+    client.meta.events.register("before-send.s3", partial(_wait_for_lease, address.lease_path))
+    return client
+
+
+def _wait_for_lease(lease_path: str, request: Any, **_: Any) -> None:
+    if request.method not in ("GET", "HEAD"):
+        lease.wait_until_held(lease_path)
 
 
 @cache

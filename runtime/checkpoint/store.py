@@ -23,6 +23,7 @@ from runtime.checkpoint.compress import PIECE_BYTES
 from runtime.checkpoint.files import Files
 from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.locks import lock_folder, try_lock
+from runtime.processes import lease
 
 log = logging.getLogger(__name__)
 
@@ -37,12 +38,15 @@ T = TypeVar("T")
 
 
 class Address(NamedTuple):
-    """Where a store is, as plain data: an absolute path, or "s3://bucket/prefix" with the settings for that."""
+    """Where a store is, as plain data: an absolute path, or "s3://bucket/prefix" with the settings for that.
+
+    `lease_path` is the lease of this host (`processes/lease.py`), or "" outside of a job."""
 
     path: str
     region: str = ""
     endpoint_url: str = ""
     timeout_s: int = 60
+    lease_path: str = ""
 
 
 class Staged(NamedTuple):
@@ -60,7 +64,10 @@ class Stat(NamedTuple):
 
 
 class Store(Protocol):
-    """One folder of whole files. Every call blocks, and raises `OSError` for what the storage says."""
+    """One folder of whole files. Every call blocks, and raises `OSError` for what the storage says.
+
+    What replaces or removes a file first waits until this host is certain to be part of its job.
+    """
 
     path: str
 
@@ -135,8 +142,11 @@ def is_old(found: Stat) -> bool:
 class Folder:
     """See `Store`. `path` is absolute."""
 
-    def __init__(self, path: str | os.PathLike[str], files: Files | None = None) -> None:
+    def __init__(
+        self, path: str | os.PathLike[str], files: Files | None = None, lease_path: str = ""
+    ) -> None:
         self.path = os.fspath(path)
+        self._lease_path = lease_path
         self._files = files or Files()
 
     def names(self) -> list[str]:
@@ -184,7 +194,7 @@ class Folder:
 
     def below(self, name: str) -> Folder:
         """A folder in this one."""
-        return Folder(self._at(name), self._files)
+        return Folder(self._at(name), self._files, self._lease_path)
 
     def exists(self) -> bool:
         return os.path.isdir(self.path)
@@ -218,6 +228,7 @@ class Folder:
                 os.close(fd)
 
     def publish(self, staged: Staged, name: str, *, replace: bool = True) -> None:
+        lease.wait_until_held(self._lease_path)
         if replace:
             self._files.rename(staged.handle, self._at(name))
         else:
@@ -232,6 +243,7 @@ class Folder:
 
     def remove(self, name: str) -> None:
         """Remove a file; one that is not there is removed already."""
+        lease.wait_until_held(self._lease_path)
         try:
             self._files.unlink(self._at(name))
         except FileNotFoundError:

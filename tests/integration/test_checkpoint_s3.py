@@ -3,6 +3,7 @@
 import asyncio
 import random
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +18,8 @@ from runtime import (
 )
 from runtime.checkpoint import s3 as module
 from runtime.checkpoint import s3_client
+from runtime.checkpoint.store import Address, put
+from runtime.processes import lease
 
 DATA = random.Random(0).randbytes(3500)
 
@@ -192,3 +195,23 @@ def test_a_missing_bucket_is_not_a_first_run(s3):
     ):
         with pytest.raises(CheckpointError, match="NoSuchBucket"):
             call()
+
+
+def test_a_bucket_is_not_changed_while_the_lease_of_the_host_has_run_out(s3, tmp_path):
+    path = lease.locate(str(tmp_path))
+    store = module.Bucket(Address(s3.url, lease_path=path))
+    for name in ("replaced", "removed"):
+        put(store, name, [b"old"])
+
+    lease.renew(path, lease.read_clock())
+    with ThreadPoolExecutor(3) as threads:
+        changes = [
+            threads.submit(put, store, "replaced", [b"new"]),
+            threads.submit(put, store, "large", [DATA]),
+            threads.submit(store.remove, "removed"),
+        ]
+        wait(changes, timeout=0.5)
+        meanwhile = {name: store.read(name) for name in store.names()}
+        lease.renew(path, lease.read_clock() + 600)
+    assert meanwhile == {"removed": b"old", "replaced": b"old"}
+    assert {name: store.read(name) for name in store.names()} == {"large": DATA, "replaced": b"new"}

@@ -1,0 +1,77 @@
+"""Keep the processes of a lost host from changing checkpoints.
+
+A host that was frozen wakes without knowing that the job has gone on. So its agent notes in a file
+until when the master cannot have given the host up, and renews that *lease* with each heartbeat
+that is answered. Workers and writers look at it before each change. When it has run out they wait,
+until the agent either renews it or kills them. Only this host's own clock is read.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import struct
+import time
+from contextlib import suppress
+
+logger = logging.getLogger(__name__)
+
+_END = struct.Struct("d")
+_POLL_S = 0.02
+_WARN_AFTER_S = 5.0
+
+
+def locate(job_dir: str) -> str:
+    """Return the path of a host's lease."""
+    return f"{job_dir}/lease"
+
+
+def read_clock() -> float:
+    """Return the time that leases are counted in. It goes on while the machine is suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def renew(path: str, end: float) -> None:
+    """Let the lease last until `end`, a time of `read_clock`."""
+    try:
+        # The bytes are replaced in place, which needs no room on a full disk.
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
+        try:
+            os.write(fd, _END.pack(end))
+        finally:
+            os.close(fd)
+    except OSError as error:
+        # A lease that cannot be renewed would stop all saves of a healthy host.
+        logger.debug("%s cannot be renewed: %s", path, error)
+        with suppress(OSError):
+            os.unlink(path)
+
+
+def wait_until_held(path: str) -> None:
+    """Return once this host is certain to be part of its job.
+
+    Without a lease there is nothing to wait for: the job has one host, or has ended.
+    """
+    if not path:
+        return
+    warn_at: float | None = read_clock() + _WARN_AFTER_S
+    while _has_run_out(path):
+        if warn_at is not None and read_clock() >= warn_at:
+            logger.warning(
+                "a change of checkpoints waits: the master has not answered this host lately, "
+                "and the job may have gone on without it"
+            )
+            warn_at = None
+        time.sleep(_POLL_S)
+
+
+def _has_run_out(path: str) -> bool:
+    try:
+        with open(path, "rb", buffering=0) as file:
+            stored = file.read(_END.size)
+    except FileNotFoundError:
+        return False
+    if len(stored) < _END.size:
+        return False  # The agent has only just made it.
+    (end,) = _END.unpack(stored)
+    return bool(end <= read_clock())

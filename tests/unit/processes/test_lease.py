@@ -1,0 +1,34 @@
+"""The lease of a host: when it holds a change of checkpoints back, and when it does not."""
+
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+
+from runtime.checkpoint.paths import store_at
+from runtime.checkpoint.store import Address, put
+from runtime.processes import lease
+
+
+@pytest.mark.parametrize("then", ["renewed", "removed with the job"])
+def test_a_folder_is_not_changed_while_the_lease_has_run_out(tmp_path, then):
+    path = lease.locate(str(tmp_path))
+    store = store_at(Address(str(tmp_path), lease_path=path)).below("saves")
+    store.create()
+    put(store, "replaced", [b"old"])  # There is no lease yet.
+    lease.renew(path, lease.read_clock() + 600)
+    put(store, "removed", [b"old"])
+
+    lease.renew(path, lease.read_clock())
+    with ThreadPoolExecutor(2) as threads:
+        changes = [
+            threads.submit(put, store, "replaced", [b"new"]),
+            threads.submit(store.remove, "removed"),
+        ]
+        wait(changes, timeout=0.2)
+        meanwhile = {name: store.read(name) for name in store.names()}
+        if then == "renewed":
+            lease.renew(path, lease.read_clock() + 600)
+        else:
+            (tmp_path / "lease").unlink()
+    assert meanwhile == {"removed": b"old", "replaced": b"old"}
+    assert {name: store.read(name) for name in store.names()} == {"replaced": b"new"}

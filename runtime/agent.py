@@ -28,7 +28,7 @@ from typing import Any
 
 from runtime.config import LogSpec
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.host import adopted
+from runtime.host import adopted, death_notice
 from runtime.host.command import Tie
 from runtime.host.ports import refuse_taken
 from runtime.host.record import RecordKeeper
@@ -41,7 +41,7 @@ from runtime.observe.logs import configure_logging
 from runtime.peer.context import PeerAddress
 from runtime.peer.endpoint import Endpoint
 from runtime.plan.assignment import Assignment
-from runtime.processes import child, spawn, zygote
+from runtime.processes import child, guard, lease, spawn, zygote
 from runtime.processes.channel import Channel, Frame, Kind
 from runtime.processes.disks import in_a_home, make_log_folder, on_disk
 from runtime.processes.jobdir import make_job_dir, remove_job_dir
@@ -154,8 +154,7 @@ class _Agent:
         try:
             refuse_taken(assignment.ports)
             make_job_dir(assignment.job_dir)
-            if self._guard is not None:
-                os.write(self._guard, os.fsencode(assignment.job_dir))
+            self._leave_will(assignment)
         except RuntimeFault as error:
             return {"event": "refused", "text": str(error)}
         try:
@@ -182,7 +181,8 @@ class _Agent:
         first = await self._told_control(assignment) if assignment.node_rank else None
         if assignment.node_rank and first is None:
             return {"first": None, "others": []}
-        self._tie = tie = Tie(assignment, endpoint, first, self._emitted)
+        self._tie = tie = Tie(assignment, endpoint, first, partial(self._emitted, assignment))
+        self._leave_will(assignment)
         self._record.peer = (first or endpoint).peer
         supervisor = Supervisor(
             assignment, tie.control, starter=self._starter, outputs=outputs, notify=self._notify
@@ -207,6 +207,23 @@ class _Agent:
                 }
                 self._notify({"event": "listening", "log_dir": assignment.log_folder, **facts})
             return await self._carry_out(assignment, tie, supervisor)
+
+    def _leave_will(self, assignment: Assignment) -> None:
+        """Tell the guard what to do if this agent dies."""
+        if self._guard is None:
+            return
+        will = guard.Will(assignment.job_dir)
+        # A launcher that has started all hosts, and stays, reports the end of an agent itself.
+        is_unwatched = assignment.detached or assignment.node_rank < 0 or assignment.endpoint
+        if self._tie is not None and is_unwatched:
+            notice = self._tie.draft_death_notice()
+            if notice.recipients:
+                sender = death_notice.Sender(
+                    notice, assignment.address, assignment.security, assignment.port_range
+                )
+                will = will._replace(report=sender.send)
+        with suppress(OSError):  # Memory has run out. The heartbeats still tell of a death.
+            guard.leave_will(self._guard, will)
 
     async def _told_control(self, assignment: Assignment) -> PeerAddress | None:
         """Where the control plane is, from the launcher. None when that ends the job first."""
@@ -237,6 +254,8 @@ class _Agent:
             supervisor.spawn(tie.run(supervisor), "wanted")
             supervisor.serve(self._listen(tie, assignment, saves), "launcher")
             supervisor.serve(_on_terminated(tie, assignment.host, terminated), "SIGTERM")
+            if assignment.address:
+                supervisor.serve(_keep_lease(tie, assignment.job_dir), "lease")
             if "undecided" not in (end := await supervisor.ended):
                 await saves.drain(assignment.drain_timeout_s, of_all=tie.is_master)
         return await tie.last_word(end)
@@ -324,7 +343,9 @@ class _Agent:
 
     # -- what the parts say -------------------------------------------------------------------
 
-    def _emitted(self, event: Message) -> None:
+    def _emitted(self, assignment: Assignment, event: Message) -> None:
+        if event["kind"] in ("master", "voters", "agent", "hosts"):
+            self._leave_will(assignment)
         if event["kind"] == "hosts":
             self._record.update(event["nodes"])
         if event["kind"] == "master" and self._tie and self._tie.is_master:
@@ -377,6 +398,15 @@ async def _on_terminated(tie: Tie, host: str, terminated: asyncio.Event) -> None
     await terminated.wait()
     await tie.terminated(f"the agent of {host} got SIGTERM", _SIGTERM_HEAD_START_S)
     await asyncio.Event().wait()
+
+
+async def _keep_lease(tie: Tie, job_dir: str) -> None:
+    """Let this host's processes change checkpoints for as long as its heartbeats are answered."""
+    path = lease.locate(job_dir)
+    while True:
+        end = await tie.wait_for_lease()
+        with suppress(TimeoutError):
+            await on_disk(lease.renew, path, end)
 
 
 async def _keep(outcome: Outcome, me: str) -> None:

@@ -1,7 +1,8 @@
 """An agent's tie to the control plane, whichever agent is its master.
 
 It hands the wanted state of its host to a `Supervisor`, and it beats. When that is refused, or not answered for the
-heartbeat timeout, it ends its workers, for the job goes on without it or not at all.
+heartbeat timeout, it ends its workers, for the job goes on without it or not at all. It also takes the notices
+of other agents' deaths (`death_notice.py`).
 """
 
 from __future__ import annotations
@@ -21,10 +22,12 @@ from runtime.control.plane import Plane, standard_machines
 from runtime.control.replica import ELECTION_S, Replica
 from runtime.control.service import ControlService
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
+from runtime.host import death_notice
 from runtime.host.starting import Ask, Control
 from runtime.peer.context import PeerAddress
 from runtime.peer.endpoint import Endpoint
 from runtime.plan.assignment import Assignment
+from runtime.processes import lease
 from runtime.status.outcome import failures_of
 
 logger = logging.getLogger(__name__)
@@ -117,11 +120,15 @@ class Tie(Service):
         self._moved = asyncio.Event()
         self._answered = 0.0
         """When the last heartbeat that was answered was sent."""
+        self._was_answered = asyncio.Event()
+        self._dead_agents: dict[str, str] = {}
+        """The cause of each death that a guard has told of. A voter keeps it until it is master."""
         self._why = ""
         """Why this host is out of the job; the first reason stays."""
         self._stopping = False
         self._supervisor: Hands
         endpoint.export("control.master", self._next_master)
+        endpoint.export(death_notice.METHOD, self._agent_died)
 
     @property
     def is_master(self) -> bool:
@@ -135,6 +142,34 @@ class Tie(Service):
     def is_doubtful(self) -> bool:
         """Whether the job may go on elsewhere though this master ends: a majority has not confirmed that it stops."""
         return not (self._is_alone or self._stopping)
+
+    def draft_death_notice(self) -> death_notice.Notice:
+        """Say who must hear of it if this agent dies now: the master, and those who may become it."""
+        me = self._replica.me
+        agents = self._replica.master.plane.agents
+        ends_job = self._is_alone and len(agents) < VOTERS
+        peers = list(agents) if ends_job else self._replica.voters
+        known = {peer: self._service.agent(peer) for peer in peers}
+        known[self.client.address.peer] = self.client.address
+        recipients = [agent for agent in known.values() if agent.address and agent.peer != me]
+        return death_notice.Notice(me, recipients, ends_job)
+
+    async def _agent_died(self, agent: str, cause: str, ends_job: bool) -> None:
+        if ends_job:
+            self._lose(cause)
+        else:
+            self._dead_agents[agent] = cause
+            self._declare_dead_agents()
+
+    def _declare_dead_agents(self) -> None:
+        """As the master, declare the hosts lost whose agents are known to be dead."""
+        if not self.is_master:
+            return
+        for agent, cause in self._dead_agents.items():
+            about = self._replica.master.plane.agents.get(agent)
+            if about is not None:
+                gone = {"op": "gone", "node": about["node"], "cause": cause}
+                self.spawn(self.ask("actors", gone), "dead agent")
 
     async def _on_start(self) -> None:
         await self._service.start()
@@ -156,6 +191,7 @@ class Tie(Service):
             self._moved = asyncio.Event()
             if self.is_master:
                 self.spawn(self.ask("actors", {"op": "moved"}), "moved")
+                self._declare_dead_agents()
             self._emitted({**event, "node": self.client.address.rank})
         elif event["kind"] == "voters":
             self._emitted(
@@ -312,6 +348,18 @@ class Tie(Service):
 
     # -- the heartbeat ------------------------------------------------------------------------
 
+    async def wait_for_lease(self) -> float:
+        """Wait for the next answer to a heartbeat. Return the end of this host's `lease`.
+
+        It lasts for half the timeout only, since a launcher counts a host's silence on its own.
+        """
+        await self._was_answered.wait()
+        self._was_answered.clear()
+        # In this order, a freeze between the two readings can only shorten the lease.
+        now = lease.read_clock()
+        age_s = asyncio.get_running_loop().time() - self._answered
+        return now - age_s + self._limit / 2
+
     async def _beat(self) -> None:
         """Until it is refused, or unanswered for too long. One at a time: each is repeated until then.
 
@@ -332,6 +380,7 @@ class Tie(Service):
                         )
                         agents = told["agents"]
                 self._answered = max(self._answered, sent)
+                self._was_answered.set()
             except TimeoutError:
                 if clock() >= self._answered + limit:
                     moves = self._can_move and max(agents, len(self._replica.voters)) >= VOTERS

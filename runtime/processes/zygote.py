@@ -41,7 +41,7 @@ WORKERS_AT_ONCE = 63
 
 class Started(NamedTuple):
     """A zygote's process, and the descriptor of the agent's end of its socket. `guard`: where an agent that is
-    guarded tells its job's folder (`guard.py`)."""
+    guarded leaves its will (`guard.py`)."""
 
     pid: int
     control_fd: int

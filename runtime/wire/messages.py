@@ -102,6 +102,8 @@ _DECLARED: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
 }
 """By its number: a kind, the check of its fields before the body, and whether it has a body."""
 _BY_TYPE = {kind: (number, has_body) for number, (kind, _, has_body) in _DECLARED.items()}
+_ORIGIN = Call._fields.index("origin")
+"""The place of the field that a call leaves out if it is empty."""
 _new = tuple.__new__
 """Makes tuples with names in half the time that their classes take: for what is done for every call."""
 _unpack = msgpack.unpackb
@@ -114,6 +116,9 @@ def encode(message: Message) -> Record:
     number, has_body = _BY_TYPE[type(message)]
     if not has_body:
         return Record(_pack((number, *fields)))
+    if type(message) is Call and not message.origin:
+        # Every version reads this form, so processes can tell each other that theirs differ.
+        fields = fields[:_ORIGIN] + fields[_ORIGIN + 1 :]
     body, buffers = fields[-2], fields[-1]
     if len(body) <= INLINE_BODY:
         return _new(Record, (_pack((number, *fields[:-1])), buffers))
@@ -127,6 +132,8 @@ def decode(record: Record) -> Message:
         number, *fields = _unpack(header, max_array_len=len(Call._fields), max_map_len=0)
         kind, check, has_body = _DECLARED[number]
         body = fields.pop() if has_body else None
+        if kind is Call and len(fields) == _ORIGIN:
+            fields.append("")
         fits = check(*fields)  # `TypeError` for too many or too few
     except KeyError:
         raise WireError("unknown message", str(number)[:20]) from None

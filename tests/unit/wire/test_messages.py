@@ -40,6 +40,13 @@ def test_messages_come_out_as_they_went_in(sent: messages.Message) -> None:
     assert [tuple(field) if isinstance(field, list) else field for field in got] == list(sent)
 
 
+def test_a_plain_call_keeps_the_form_that_every_version_reads() -> None:
+    header = msgpack.packb([1, 5, "m", None, 0, b"body"])
+    call = Call(5, "m", None, 0, "", b"body", ())
+    assert messages.encode(call).header == header
+    assert messages.decode(Record(header)) == call
+
+
 def test_a_long_body_is_a_buffer_and_the_header_stays_short() -> None:
     body = bytes(messages.INLINE_BODY + 1)
     record = messages.encode(Result(1, body, (b"other",)))

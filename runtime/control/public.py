@@ -93,7 +93,8 @@ def lock(name: str, timeout: float | None = None) -> Iterator[int]:
     """`with lock(name) as number:` is entered by one caller of the job at a time, in the order of their coming.
 
     It is not reentrant. A holder that dies or is cut off loses it; `number` rises with each holder, so storage can refuse an
-    earlier one. Raises `Timeout` after `timeout` seconds, naming the holder."""
+    earlier one. A process that exits gives it up while its daemon threads may still run, so join a thread that takes a lock.
+    Raises `Timeout` after `timeout` seconds, naming the holder."""
     claim = {"name": name, "claim": os.urandom(8).hex()}
     try:
         yield blocking(

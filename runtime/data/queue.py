@@ -56,7 +56,7 @@ class QueueStatistics(NamedTuple):
 
 
 class Leased(Generic[T]):
-    """An item that comes back unless it is acknowledged."""
+    """An item that comes back unless it is acknowledged. The item itself is in `.value`."""
 
     __slots__ = ("_lease", "_queue", "value")
 

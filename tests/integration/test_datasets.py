@@ -111,6 +111,21 @@ def test_the_workers_of_a_plain_data_loader_follow_the_dataset(persistent):
     del loop, source
 
 
+def test_workers_draw_by_dataset_and_step_and_alike_on_tensor_parallel_ranks(monkeypatch):
+    def draw(dataset, process_seed):
+        with torch.random.fork_rng():
+            torch.manual_seed(process_seed)
+            noisy = ShardedDataset(dataset, rank=0, world_size=1).map(lambda _: torch.rand(()))
+            return [batch.tolist() for batch in loader(noisy, 2, num_workers=1)]
+
+    first = draw(range(4), 0)
+    assert first[0] != first[1]
+    assert draw(range(4), 0) == first != draw(range(4), 1)
+    assert draw(range(1, 5), 0) != first
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    assert draw(range(4), 0) == draw(range(4), 1)
+
+
 def test_a_position_of_one_rank_is_refused_for_others():
     def odd(world):
         return ShardedDataset("n", batch_size=12, world_size=world).filter(lambda n: n % 2)

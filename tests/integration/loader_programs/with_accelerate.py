@@ -1,0 +1,208 @@
+"""Run on 2 ranks: loaders under accelerate and transformers' Trainer. It makes its own assertions."""
+
+import json
+from itertools import chain, islice, product
+
+import datasets
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+from accelerate import Accelerator, DataLoaderConfiguration, skip_first_batches
+from torch.utils.data import DataLoader, IterableDataset
+
+import runtime
+from runtime import MisuseError, ShardedDataset
+from runtime.data import loader
+
+# Neither the ranks nor the batches divide this.
+ALL = list(range(27))
+STEPS = 4
+
+
+def gather(numbers):
+    """Return the numbers of all ranks, sorted."""
+    by_rank = [None] * dist.get_world_size()
+    dist.all_gather_object(by_rank, numbers)
+    return sorted(chain(*by_rank))
+
+
+def flatten(batches):
+    return [int(number) for batch in batches for number in batch["n"]]
+
+
+def make_dataset(**options):
+    return ShardedDataset("numbers", **options)
+
+
+def make_table_loader(**options):
+    table = datasets.Dataset.from_dict({"n": ALL})
+    return loader(table, 4, shuffle=True, seed=3, **options)
+
+
+def check_each_sample_comes_once():
+    makers = [
+        make_table_loader,
+        lambda: DataLoader(make_dataset(), 4),
+        lambda: DataLoader(make_dataset(), 4, num_workers=1),
+    ]
+    for dispatch, make in product((None, False, True), makers):
+        config = DataLoaderConfiguration(dispatch_batches=dispatch)
+        accelerator = Accelerator(cpu=True, dataloader_config=config, gradient_accumulation_steps=3)
+        batches = accelerator.prepare(make())
+        seen = []
+        synchronized = []
+        for batch in batches:
+            with accelerator.accumulate():
+                seen += flatten([batch])
+                synchronized.append(accelerator.sync_gradients)
+        assert gather(seen) == ALL
+        assert synchronized == [False, False, True, True]
+        assert len(batches) == STEPS
+        assert flatten(batches) != seen
+
+
+def check_settings_of_a_plain_loader():
+    config = DataLoaderConfiguration(split_batches=True)
+    splitting = Accelerator(cpu=True, dataloader_config=config)
+    batches = splitting.prepare(DataLoader(make_dataset(), 8, drop_last=True))
+    assert [len(batch["n"]) for batch in batches] == [4, 4, 4]
+
+    accelerator = Accelerator(cpu=True)
+    odd = make_dataset().filter(lambda row: row["n"] % 2)
+    batches = accelerator.prepare(DataLoader(odd, 4, collate_fn=list))
+    assert gather([row["n"] for batch in batches for row in batch]) == ALL[1::2]
+
+    # The device "meta" shows where batches go, without a GPU.
+    accelerator.state.device = torch.device("meta")
+    assert next(iter(accelerator.prepare(make_table_loader())))["n"].is_meta
+    accelerator.state.device = torch.device("cpu")
+
+
+def check_resumes():
+    accelerator = Accelerator(cpu=True)
+    whole = make_table_loader()
+    expected = [list(whole) for _ in range(3)]
+
+    for steps, skips in product((1, STEPS), (False, True)):
+        accelerator.free_memory()
+        batches = accelerator.prepare(make_table_loader())
+        batches.set_epoch(1)
+        loop = iter(batches)
+        list(islice(loop, steps))
+        accelerator.save_state(f"state-{steps}-{skips}")
+        accelerator.wait_for_everyone()
+        loop.close()
+
+        accelerator.free_memory()
+        batches = accelerator.prepare(make_table_loader())
+        accelerator.load_state(f"state-{steps}-{skips}")
+        if skips:
+            batches = accelerator.skip_first_batches(batches, steps % STEPS)
+        assert flatten(batches) == flatten(expected[1][steps:] or expected[2])
+
+    rest = skip_first_batches(accelerator.prepare(make_table_loader()), 3)
+    rest.set_epoch(2)
+    assert len(rest) == 1
+    assert flatten(rest) == flatten(expected[2][3:])
+
+
+def check_a_stream_around_the_dataset():
+    class Stream(IterableDataset):
+        def __init__(self, samples):
+            self.samples = samples
+
+        def __iter__(self):
+            yield from self.samples
+
+    config = DataLoaderConfiguration(dispatch_batches=False)
+    accelerator = Accelerator(cpu=True, dataloader_config=config)
+    with pytest.raises(MisuseError, match="a second time"):
+        list(accelerator.prepare(DataLoader(Stream(make_dataset()), 4)))
+
+    # With all samples on each rank, accelerate shards them, and pads the last batch.
+    for wrap in (Stream, lambda dataset: dataset):
+        unsharded = wrap(make_dataset(rank=0, world_size=1))
+        seen = gather(flatten(accelerator.prepare(DataLoader(unsharded, 4))))
+        assert (sorted(set(seen)), len(seen)) == (ALL, 32)
+    with pytest.raises(MisuseError, match="leave out rank="):
+        accelerator.prepare(make_table_loader(rank=0, world_size=1))
+
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(()))
+        self.seen = []
+
+    def forward(self, n, labels=None):
+        if self.training:
+            self.seen.append(n.tolist())
+        return {"loss": (self.weight * n).mean(), "logits": n.float()}
+
+
+class OwnLoader(transformers.Trainer):
+    def get_train_dataloader(self):
+        return make_table_loader()
+
+
+class OwnPreparedLoader(transformers.Trainer):
+    def get_train_dataloader(self):
+        return self.accelerator.prepare(make_table_loader())
+
+
+def make_trainer(kind, **data):
+    arguments = transformers.TrainingArguments(
+        kind.__name__,
+        max_steps=6,
+        gradient_accumulation_steps=2,
+        per_device_train_batch_size=4,
+        per_device_eval_batch_size=4,
+        save_steps=1,
+        use_cpu=True,
+        ddp_backend="gloo",
+        report_to=[],
+        disable_tqdm=True,
+    )
+    return kind(Model(), arguments, **data)
+
+
+def check_trainer():
+    for kind in (transformers.Trainer, OwnLoader, OwnPreparedLoader):
+        trainer = make_trainer(kind, train_dataset=make_dataset())
+        trainer.train()
+        seen = trainer.model.seen
+        epochs = [list(chain(*seen[first : first + STEPS])) for first in range(0, len(seen), STEPS)]
+        assert list(map(gather, epochs)) == [ALL] * 3
+        assert epochs[0] != epochs[1] != epochs[2]
+
+        # At the end of the first epoch, and within the second.
+        for step in (2, 3):
+            resumed = make_trainer(kind, train_dataset=make_dataset())
+            resumed.train(f"{kind.__name__}/checkpoint-{step}")
+            assert resumed.model.seen == seen[2 * step :], (kind, step)
+
+    labelled = make_dataset().map(lambda row: row | {"labels": 0})
+    predictions = make_trainer(transformers.Trainer).predict(labelled).predictions
+    assert sorted(predictions.tolist()) == ALL
+
+
+def main():
+    first = Accelerator(cpu=True)
+    if first.is_main_process:
+        with open("numbers.jsonl", "w") as file:
+            file.writelines(json.dumps({"n": number}) + "\n" for number in ALL)
+    first.wait_for_everyone()
+    runtime.DatasetRegistry().register("numbers", "numbers.jsonl", "jsonl", shuffle=True)
+
+    check_each_sample_comes_once()
+    check_settings_of_a_plain_loader()
+    check_resumes()
+    check_a_stream_around_the_dataset()
+    check_trainer()
+    print("all checks have passed")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

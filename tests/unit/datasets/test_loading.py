@@ -1,0 +1,184 @@
+"""`runtime.data.loader` over map-style datasets, with all ranks in one process."""
+
+import json
+import pickle
+import random
+from itertools import chain, islice
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import ChainDataset, ConcatDataset, DataLoader, Subset, TensorDataset
+
+from runtime import MisuseError, ShardedDataset
+from runtime.data import loader
+
+ALL = list(range(53))
+
+
+def make_ranks(world, dataset=ALL, **options):
+    return [
+        loader(dataset, collate_fn=list, rank=rank, world_size=world, **options)
+        for rank in range(world)
+    ]
+
+
+def take_steps(ranks, count=None):
+    """Return the samples of so many steps, in the order of the epoch."""
+    steps = islice(zip(*ranks, strict=True), count)
+    return [sample for step in steps for batch in step for sample in batch]
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 3), (2, 1), (3, 8), (4, 4)])
+def test_a_resume_on_other_ranks_goes_on_in_the_same_order(before, after):
+    whole = loader(ALL, 5, shuffle=True, seed=4, collate_fn=list)
+    epochs = [list(chain(*whole)) for _ in range(2)]
+    assert sorted(epochs[0]) == sorted(epochs[1]) == ALL != epochs[0] != epochs[1]
+
+    ranks = make_ranks(before, global_batch_size=7, shuffle=True, seed=4)
+    head = take_steps(ranks, 3)
+    state = json.loads(json.dumps(ranks[-1].state_dict()))
+
+    ranks = make_ranks(after, batch_size=2, shuffle=True, seed=4)
+    for batches in ranks:
+        batches.load_state_dict(state)
+    assert head + take_steps(ranks) == epochs[0]
+    assert {batches.epoch for batches in ranks} == {1}
+    assert take_steps(ranks) == epochs[1]
+
+
+def test_drop_last_leaves_the_rest_out():
+    ranks = make_ranks(2, batch_size=5, drop_last=True)
+    assert take_steps(ranks) == ALL[:50]
+    assert len(ranks[0]) == 5
+
+
+def test_a_huge_dataset_is_read_by_batch_and_only_from_the_position_on():
+    class Huge:
+        asked = []  # noqa: RUF012 - the class is made for this test alone
+
+        def __len__(self):
+            return 10**12
+
+        def __getitem__(self, number):
+            raise AssertionError("one call for each sample is slow")
+
+        def __getitems__(self, numbers):
+            self.asked.append(numbers)
+            return numbers
+
+    batches = loader(Huge(), 4, shuffle=True, rank=3, world_size=8)
+    batches.load_state_dict(batches.state_dict() | {"position": 10**12 - 32})
+    assert [batch.tolist() for batch in batches] == Huge.asked
+    assert len(Huge.asked) == 1
+
+
+class Augmented:
+    def __len__(self):
+        return 53
+
+    def __getitem__(self, number):
+        return random.random()
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda numbers: [{"text": str(number), "other": object()} for number in numbers],
+        np.array,
+        lambda numbers: TensorDataset(torch.tensor(numbers, dtype=torch.bfloat16)),
+        lambda numbers: Subset(Augmented(), numbers),
+        lambda numbers: ConcatDataset([numbers[:9], numbers[9:]]),
+    ],
+)
+def test_a_position_is_refused_for_other_samples(make):
+    state = loader(make(ALL)).state_dict()
+    loader(make(ALL)).load_state_dict(state)
+    for other, word in [(ALL[::-1], "content"), (ALL[1:], "samples 53")]:
+        with pytest.raises(MisuseError, match=word):
+            loader(make(other)).load_state_dict(state)
+    with pytest.raises(MisuseError, match="seed None"):
+        loader(make(ALL), shuffle=True).load_state_dict(state)
+
+
+@pytest.mark.parametrize(
+    ("dataset", "options", "words"),
+    [
+        (ALL, {"seed": 0}, "without shuffle=True"),
+        (ALL, {"sampler": ALL}, "takes no sampler"),
+        (ALL, {"batch_size": 2, "global_batch_size": 3}, "batch size once"),
+        (ALL, {"rank": 2, "world_size": 2}, "must be below"),
+        ([], {}, "no samples"),
+        ({"train": ALL}, {}, "choose a split"),
+        (iter(ALL), {}, "no map-style dataset"),
+        (ChainDataset([]), {}, "no map-style dataset"),
+        (Path("rows.jsonl"), {}, "register"),
+        ("rows", {"shuffle": True}, "go to register"),
+    ],
+)
+def test_bad_arguments_are_named(dataset, options, words):
+    with pytest.raises(MisuseError, match=words):
+        loader(dataset, **options)
+
+
+def test_a_dataset_that_grows_is_refused():
+    growing = [1, 2]
+    batches = loader(growing)
+    growing.append(3)
+    with pytest.raises(MisuseError, match="has 3 now"):
+        list(batches)
+
+
+def test_the_default_collate_explains_itself(caplog):
+    with pytest.raises(RuntimeError, match="collate_fn"):
+        list(loader([{"ids": [1]}, {"ids": [1, 2]}], 2))
+    list(loader([(1, 2)] * 4, 2))
+    assert not caplog.messages
+    list(loader([{"ids": [1, 2]}] * 4, 2))
+    (message,) = caplog.messages
+    assert "transposes" in message
+
+
+@pytest.mark.parametrize("follows", ["nothing", "set_epoch", "epoch"])
+def test_an_empty_loop_after_a_resume_is_silent_only_if_the_epoch_is_followed(follows, caplog):
+    saved = loader(ALL, 60)
+    loop = iter(saved)
+    next(loop)
+    resumed = loader(ALL, 60)
+    resumed.load_state_dict(saved.state_dict())
+    if follows == "set_epoch":
+        resumed.set_epoch(0)
+    elif follows == "epoch":
+        assert resumed.epoch == 0
+    assert [len(list(resumed)) for _ in range(2)] == [0, 1]
+    assert ("that epoch is lost" in caplog.text) == (follows == "nothing")
+
+
+def test_skipping_yields_to_a_restored_position():
+    batches = loader(ALL, 10, collate_fn=list)
+    assert list(chain(*batches.skip(4))) == ALL[40:]
+    assert list(batches.skip(9)) == []
+    batches.load_state_dict(batches.state_dict() | {"position": 33})
+    assert list(chain(*batches.skip(4))) == ALL[33:]
+
+
+def test_ranks_that_need_not_agree_get_a_warning(caplog):
+    state = ShardedDataset(ALL).state_dict()
+    with pytest.raises(MisuseError, match="resume on 2 ranks"):
+        ShardedDataset(ALL).load_state_dict(state | {"ranks_differed": [[0, 4], [0, 6]]})
+    ShardedDataset(ALL, world_size=1).load_state_dict(state | {"ranks_differed": [[0, 4], [0, 6]]})
+    ShardedDataset(ALL).load_state_dict(state | {"ranks_differed": [[0, 4], [0, 0]]})
+    assert caplog.text.count("different amounts") == 2
+
+
+def test_a_loader_that_is_rebuilt_from_its_parts_is_refused():
+    batches = loader(ALL, 4)
+    with pytest.raises(MisuseError, match="a DataLoader of its own"):
+        list(DataLoader(batches.dataset, batches.batch_size, collate_fn=batches.collate_fn))
+
+
+def test_a_loader_can_be_pickled_for_a_spawned_rank():
+    batches = loader(ALL, 50, collate_fn=list)
+    next(iter(batches))
+    assert list(pickle.loads(pickle.dumps(batches))) == [ALL[50:]]

@@ -59,11 +59,11 @@ if TYPE_CHECKING:
     from runtime.dataflow import StopSignal as StopSignal
     from runtime.dataflow import TaskContext as TaskContext
     from runtime.dataflow.graph import Stream as Stream
-    from runtime.datasets.dataset import ShardedDataset as ShardedDataset
     from runtime.datasets.iterator import Shard as Shard
     from runtime.datasets.iterator import ShardIterator as ShardIterator
     from runtime.datasets.offload import DataLoaderIter as DataLoaderIter
     from runtime.datasets.offload import patch_dataloader as patch_dataloader
+    from runtime.datasets.public import ShardedDataset as ShardedDataset
     from runtime.datasets.registry import DatasetRegistry as DatasetRegistry
     from runtime.datasets.registry import ShardAssignment as ShardAssignment
     from runtime.datasets.ring import ConsistentHash as ConsistentHash
@@ -196,7 +196,7 @@ _NAMES_BY_MODULE = {
     "runtime.datasets.shares": ("ShardManager",),
     "runtime.datasets.registry": ("DatasetRegistry", "ShardAssignment"),
     "runtime.datasets.iterator": ("Shard", "ShardIterator"),
-    "runtime.datasets.dataset": ("ShardedDataset",),
+    "runtime.datasets.public": ("ShardedDataset",),
     "runtime.coordinator.service": ("CoordinatorService",),
     "runtime.coordinator.orchestrator": ("TrainingOrchestrator",),
     "runtime.config": ("Config",),

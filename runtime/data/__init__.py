@@ -7,4 +7,4 @@ from typing import Any
 def __getattr__(name: str) -> Any:
     if name != "loader":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("runtime.datasets.loading").loader
+    return import_module("runtime.datasets.public").loader

@@ -8,7 +8,6 @@ from typing import Any
 
 from torch.utils.data import IterableDataset, get_worker_info
 
-from runtime.datasets.accelerating import wrap_accelerate
 from runtime.datasets.cursors import Cursor, Task
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.opening import choose_seed, make_cursor, open_files, open_source
@@ -56,7 +55,6 @@ class ShardedDataset(IterableDataset[Any]):
         self._stages: tuple[Stage, ...] = ()
         self._progress = Progress(make_cursor(self._source, files, mode, epoch, options))
         self._source.prepare()
-        wrap_accelerate()
 
     def map(self, function: Callable[[Any], Any]) -> ShardedDataset:
         """Return a dataset of `function(item)`. As with the next three methods, nothing is read

@@ -11,7 +11,6 @@ import torch
 from torch.utils.data import DataLoader, Sampler
 
 from runtime.datasets import groups
-from runtime.datasets.accelerating import wrap_accelerate
 from runtime.datasets.batches import Batches, Collate, DefaultCollate, keep
 from runtime.datasets.cursors import Cursor, Ordered, Task
 from runtime.datasets.dataset import ShardedDataset
@@ -112,7 +111,6 @@ class Loader(DataLoader[Any]):
         self._skipped: int | None = None
         # `DataLoader` forbids setting this attribute, and takes no sampler for such a dataset.
         vars(self)["sampler"] = _EpochSampler(self._progress, size)
-        wrap_accelerate()
 
     def __iter__(self) -> Any:
         def read(cursor: Cursor) -> Marked:
@@ -184,8 +182,8 @@ def _refuse_rebuilt(sample: Any) -> Any:
     """Stand as a `Loader`'s `collate_fn`, which only a loader made of its attributes would call."""
     raise MisuseError(
         "a library has made a DataLoader of its own from the parts of runtime.data.loader(), which "
-        "would give other batches. With accelerate, import it before you make the loader, "
-        "and call accelerator.skip_first_batches()"
+        "would give other batches. Give it the dataset instead, with rank=0, world_size=1. "
+        "With accelerate, call accelerator.skip_first_batches()"
     )
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from torch.utils.data import ChainDataset, DataLoader, Dataset
 
-from runtime.datasets.accelerating import list_callers
+from runtime.datasets.callers import list_callers
 from runtime.datasets.cursors import Group, Ordered
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.loading import BatchSize, Loader

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import get_worker_info
 
-from runtime.datasets import accelerating, groups
+from runtime.datasets import callers, groups
 from runtime.datasets.cursors import Cursor, Ordered, Task
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.stages import Marked
@@ -81,7 +81,7 @@ class Progress:
     def set_epoch(self, epoch: int) -> None:
         """Go to the beginning of an epoch, unless it is the current one."""
         epoch = whole("epoch", epoch, 0)
-        accelerating.refuse_second_sharding(self._cursor)
+        callers.refuse_second_sharding(self._cursor)
         current = self.get_epoch()
         if epoch == current:
             return
@@ -116,7 +116,7 @@ class Progress:
                 "the workers of a plain DataLoader do not tell how far they are: "
                 "use runtime.data.loader(dataset, num_workers=...)"
             )
-        if self._is_read_ahead and self._reading and not accelerating.is_called_by_accelerate():
+        if self._is_read_ahead and self._reading and not callers.is_called_by_accelerate():
             log.warning(
                 "accelerate has read ahead in %r, so a resume from this position skips samples: "
                 "prepare runtime.data.loader(dataset) instead of a DataLoader",
@@ -172,8 +172,8 @@ class Progress:
                 "two loops read from one position: make a ShardedDataset for each, "
                 "and call map or filter on that"
             )
-        accelerating.refuse_second_sharding(self._cursor)
-        self._is_read_ahead = accelerating.is_called_by_accelerate()
+        callers.refuse_second_sharding(self._cursor)
+        self._is_read_ahead = callers.is_called_by_accelerate()
         self._stages = stages
         self._leave_spent_epoch()
         self._check_agreement()
@@ -206,7 +206,7 @@ class Progress:
                 "use runtime.data.loader(dataset, num_workers=...)"
             )
         self._follow_torch_group()
-        accelerating.refuse_second_sharding(cursor)
+        callers.refuse_second_sharding(cursor)
 
         shared = self._shared.numpy()
         if self._worker_state and self._worker_state.get("resumes"):

@@ -1,0 +1,57 @@
+"""Tells whether one of accelerate's loaders is reading a dataset.
+
+They announce themselves in no way, and may read through a dataset of the user's, so only the call
+stack shows them. It is looked at once for each loop.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+
+from runtime.datasets.cursors import Cursor
+from runtime.errors import MisuseError
+
+_SHARDING = "IterableDatasetShard"
+_DISPATCHING = "DataLoaderDispatcher"
+_READING_AHEAD = "DataLoaderShard"
+
+
+def refuse_second_sharding(cursor: Cursor) -> None:
+    """Refuse a caller that would keep only a part of what is this rank's part already."""
+    if "accelerate" not in sys.modules:
+        return
+    classes = _list_calling_classes()
+    if cursor.mode == "dynamic":
+        # If rank 0 reads for all, it leases all shards, and none is lost.
+        loses_samples = _SHARDING in classes
+    else:
+        loses_samples = cursor.world > 1 and bool(classes & {_SHARDING, _DISPATCHING})
+    if loses_samples:
+        raise MisuseError(
+            f"accelerate would shard {cursor.source.name!r} a second time, and most samples would "
+            "never be seen: prepare runtime.data.loader(dataset) instead. For an IterableDataset "
+            "of your own around it, leave the sharding to accelerate: "
+            "ShardedDataset(..., rank=0, world_size=1)"
+        )
+
+
+def is_called_by_accelerate() -> bool:
+    """Tell whether the caller runs for one of accelerate's loaders, which read one batch ahead."""
+    if "accelerate" not in sys.modules:
+        return False
+    return bool(_list_calling_classes() & {_DISPATCHING, _READING_AHEAD})
+
+
+def list_callers() -> list[str]:
+    """Return the qualified names of the functions on this thread's stack."""
+    names = []
+    frame = inspect.currentframe()
+    while frame is not None:
+        names.append(frame.f_code.co_qualname)
+        frame = frame.f_back
+    return names
+
+
+def _list_calling_classes() -> set[str]:
+    return {name.partition(".")[0] for name in list_callers()}

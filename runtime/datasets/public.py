@@ -1,0 +1,9 @@
+"""`ShardedDataset` and `loader` as programs get them: with accelerate made aware of them."""
+
+from runtime.datasets.accelerating import wrap_accelerate
+from runtime.datasets.dataset import ShardedDataset
+from runtime.datasets.loading import loader
+
+__all__ = ["ShardedDataset", "loader"]
+
+wrap_accelerate()

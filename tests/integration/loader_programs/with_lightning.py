@@ -6,7 +6,9 @@ import lightning
 import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
+from torch.utils.data import DataLoader
 
+from runtime import ShardedDataset
 from runtime.data import loader
 
 ALL = list(range(27))
@@ -90,7 +92,7 @@ def main():
     assert model.seen == epochs[0] + epochs[2][:2]
     assert list(map(gather, model.validations[1:])) == [ALL] * 6
 
-    assert gather(make_trainer().predict(Model(), loader(ALL, 4))) == ALL
+    assert gather(make_trainer().predict(Model(), DataLoader(ShardedDataset(ALL), 4))) == ALL
     print("all checks have passed")
 
 

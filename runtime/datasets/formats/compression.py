@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import gzip
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import import_module
-from typing import IO
+from typing import IO, Any
 
-from runtime.datasets.formats.scanning import Scan, import_package
+from runtime.datasets.formats.scanning import Scan, import_package, is_system_error
 
 _BEGINNINGS = {
     "gzip": rb"\x1f\x8b\x08",
@@ -46,13 +47,21 @@ def unpack(scan: Scan, codec: str) -> None:
 
 
 def _read_pieces(scan: Scan, codec: str) -> Iterator[bytes]:
-    damage: tuple[type[Exception], ...] = (OSError, zlib.error)
-    if codec == "zstd":
-        damage += (import_package("zstandard").ZstdError,)
+    # bz2 and lzma are imported late, since some builds of Python lack them.
+    damage: type[Exception]
+    if codec == "gzip":
+        pieces = _read_gzip(scan.file)
+        damage = zlib.error
+    elif codec == "zstd":
+        pieces = _read_zstd(scan.file)
+        damage = import_package("zstandard").ZstdError
     elif codec == "xz":
-        damage += (import_module("lzma").LZMAError,)
+        pieces = _read_streams(scan.file, import_module("lzma").LZMADecompressor)
+        damage = import_module("lzma").LZMAError
+    else:
+        pieces = _read_streams(scan.file, import_module("bz2").BZ2Decompressor)
+        damage = OSError
 
-    pieces = _read_zstd(scan.file) if codec == "zstd" else _read_builtin(scan.file, codec)
     row = 1
     try:
         for piece in pieces:
@@ -60,16 +69,33 @@ def _read_pieces(scan: Scan, codec: str) -> Iterator[bytes]:
             yield piece
     except EOFError:
         raise scan.error(f"the {codec} data is cut off here; copy the file again", row) from None
-    except damage as error:
+    except (damage, gzip.BadGzipFile) as error:
+        if is_system_error(error):
+            raise
         raise scan.error(f"the {codec} data is damaged about here: {error}", row) from None
 
 
-def _read_builtin(file: IO[bytes], codec: str) -> Iterator[bytes]:
-    # These are imported late, since some builds of Python lack bz2 or lzma.
-    module = import_module({"gzip": "gzip", "bzip2": "bz2", "xz": "lzma"}[codec])
-    with module.open(file) as unpacked:
+def _read_gzip(file: IO[bytes]) -> Iterator[bytes]:
+    with gzip.open(file) as unpacked:
         while piece := unpacked.read1(_PIECE_BYTES):
             yield piece
+
+
+def _read_streams(file: IO[bytes], make_decompressor: Callable[[], Any]) -> Iterator[bytes]:
+    """Unpack stream by stream, since `bz2.open` and `lzma.open` end silently at a damaged one."""
+    packed = file.read(_PIECE_BYTES)
+    while packed:
+        stream = make_decompressor()
+        yield stream.decompress(packed, _PIECE_BYTES)
+        while not stream.eof:
+            packed = file.read(_PIECE_BYTES) if stream.needs_input else b""
+            if stream.needs_input and not packed:
+                raise EOFError
+            yield stream.decompress(packed, _PIECE_BYTES)
+        # xz allows zeros between streams.
+        packed = stream.unused_data.lstrip(b"\0")
+        while not packed and (more := file.read(_PIECE_BYTES)):
+            packed = more.lstrip(b"\0")
 
 
 def _read_zstd(file: IO[bytes]) -> Iterator[bytes]:

@@ -48,6 +48,7 @@ def scan(current: Scan) -> Iterator[int]:
             "has a quote that csv does not allow, so all quotes of this file are read as text. "
             "quoting=False confirms that"
         )
+        current.forget_warnings()
         current.warn("quoting", doubt, error.row)
         table = _Table(current, quoting=False)
         try:
@@ -148,6 +149,7 @@ class _Table:
         self._lines = Lines(current)
         self._row_lines: list[str] = []  # The lines of the row that is being read,
         self._first_row = 1  # and the number of the first of them.
+        self._previous_row = 0
 
     def scan(self) -> Iterator[int]:
         """Find the columns, check each row, and yield the marks."""
@@ -164,6 +166,7 @@ class _Table:
             for number, row in enumerate(rows):
                 self._check_lines()
                 self._check_cells(row, unnamed, is_first=number == 0)
+                self._previous_row = self._lines.row
                 self._row_lines.clear()
                 yield self._lines.end
         except csv.Error as error:
@@ -213,8 +216,8 @@ class _Table:
             )
 
         if any(row[len(columns) :]) or any(columns[len(row) :]):
-            if self._has_stray_return():
-                advice = "It ends at a carriage return; text with one goes in quotes"
+            if self._has_stray_return() or self._first_row == self._previous_row:
+                advice = "A carriage return splits this row; text with one goes in quotes"
             elif len(self._row_lines) > 1:
                 advice = f"A quote in row {self._first_row} goes on to here; see quoting=False"
             else:

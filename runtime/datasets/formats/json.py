@@ -27,6 +27,8 @@ def scan(current: Scan) -> Iterator[int]:
         yield from _scan_values(current)
     elif "field" in how:
         yield from _scan_field(current, how["field"])
+    elif "orient" in how and first != "{":
+        raise current.error("is no JSON object, so its rows need no orient: leave orient= out")
     elif first == "[" and _is_array_of_rows(current):
         stream = JsonStream(current)
         yield from _scan_items(stream)
@@ -159,6 +161,7 @@ def _skip(stream: JsonStream) -> None:
 
 def _scan_objects(current: Scan) -> Iterator[int]:
     """Scan a file that begins with an object: jsonl, a DataFrame, or a single sample."""
+    _refuse_large_wrapper(current)
     stream = JsonStream(current)
     stream.peek()
     document = stream.read_value()
@@ -177,6 +180,22 @@ def _scan_objects(current: Scan) -> Iterator[int]:
     else:
         _warn_of_document(current, document)
         yield from _scan_values(current)
+
+
+def _refuse_large_wrapper(current: Scan) -> None:
+    """Name the key of the rows if they make the first object too large, without holding them."""
+    stream = JsonStream(current)
+    for key in stream.read_keys():
+        if stream.peek() != "[":
+            stream.read_value()
+            continue
+        start = stream.count_characters()
+        for _ in stream.read_items():
+            if stream.count_characters() - start > LONGEST_ROW:
+                raise stream.error(
+                    f"has a JSON object of more than {LONGEST_ROW >> 20} MiB. "
+                    f"If the rows are under {key!r}, register with field={key!r}"
+                )
 
 
 def _detect_orient(document: dict[str, Any]) -> str | None:

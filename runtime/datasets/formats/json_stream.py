@@ -34,6 +34,7 @@ class JsonStream:
         self._has_ended = False
 
         self._buffer = ""
+        self._dropped = 0  # So many characters came before the buffer.
         self._position = 0
         self._measured = 0  # `_offset` is the byte offset of this place in the buffer.
         self._first_row = 1  # The buffer begins in this row,
@@ -52,6 +53,10 @@ class JsonStream:
         self._offset += len(passed)
         self._measured = self._position
         return self._offset
+
+    def count_characters(self) -> int:
+        """Return how many characters have been passed."""
+        return self._dropped + self._position
 
     def peek(self) -> str:
         """Skip blanks and return the next character, or "" at the end of the file."""
@@ -158,8 +163,8 @@ class JsonStream:
         held = len(self._buffer) - self._position
         if held > LONGEST_ROW + _LONGEST_TOKEN:
             raise self.error(
-                f"has a JSON value of more than {LONGEST_ROW >> 20} MiB. If an array in it holds "
-                "the rows, give its key as field=. Save a DataFrame with orient='records'"
+                f"has a JSON value of more than {LONGEST_ROW >> 20} MiB. If it holds many rows, "
+                "save them as jsonl or as one array, as DataFrame.to_json(orient='records') does"
             )
 
         self.tell()
@@ -168,6 +173,7 @@ class JsonStream:
             dropped -= 1  # CRLF must stay together, to count as one line end.
         self._first_row, self._first_column = self._locate(dropped)
         self._buffer = self._buffer[dropped:]
+        self._dropped += dropped
         self._position -= dropped
         self._measured = self._position
 

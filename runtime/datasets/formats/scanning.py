@@ -80,13 +80,21 @@ class Scan:
             self._warned.add(kind)
             self.how.setdefault("warnings", []).append(str(self.error(doubt, row)))
 
+    def forget_warnings(self) -> None:
+        """Drop the warnings of a reading that was given up."""
+        self._warned.clear()
+        self.how.pop("warnings", None)
 
-def import_package(name: str, extra: str = "data") -> Any:
+
+def is_system_error(error: Exception) -> bool:
+    """Tell a failure of the disk from the `OSError` that some libraries raise for damaged data."""
+    return isinstance(error, OSError) and error.errno is not None
+
+
+def import_package(name: str) -> Any:
     """Import an optional package, or say how to install it."""
     try:
         return import_module(name)
     except ImportError:
         package = name.partition(".")[0]
-        raise ConfigError(
-            f"this file needs {package}: pip install 'peer-runtime[{extra}]'"
-        ) from None
+        raise ConfigError(f"this file needs {package}: pip install 'peer-runtime[data]'") from None

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from runtime.datasets.formats import packing
-from runtime.datasets.formats.scanning import Decoder, How, Scan, import_package
+from runtime.datasets.formats.scanning import Decoder, How, Scan, import_package, is_system_error
 from runtime.errors import RuntimeFault
 
 BATCH_BYTES = 2 << 20
@@ -51,6 +51,8 @@ def reporting_damage(scan: Scan, what: str, row: int | None = None) -> Iterator[
     except RuntimeFault:
         raise
     except (arrow_error, OSError, ValueError, OverflowError, KeyError) as error:
+        if is_system_error(error):
+            raise
         raise scan.error(f"cannot read {what}: {str(error).strip():.300}", row) from None
 
 

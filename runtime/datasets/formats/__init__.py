@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from io import BytesIO
 from typing import IO, Any, NamedTuple
 
-from runtime.datasets.formats import arrow, compression, csv, json, parquet, tables, text, tfrecord
+from runtime.datasets.formats import arrow, compression, csv, json, tables, text, tfrecord
 from runtime.datasets.formats.scanning import Decoder, How, Scan
 from runtime.errors import DatasetError, MisuseError, nearest
 
@@ -30,9 +30,10 @@ class Format(NamedTuple):
     """The functions of a format, and the options of `register` that it takes.
 
     Tables have no `rescan`, since their samples have no byte ranges in the file itself.
+    Parquet has no `scan` either: see `parquet.count_rows` and `parquet.read_rows`.
     """
 
-    scan: Callable[[Scan], Iterator[int]]
+    scan: Callable[[Scan], Iterator[int]] | None
     rescan: Callable[[Scan, int], Iterator[int]] | None
     make_decoder: Callable[[How], Decoder]
     options: tuple[str, ...] = ()
@@ -46,7 +47,7 @@ _FORMATS = {
         csv.scan, csv.rescan, csv.make_decoder, ("encoding", "delimiter", "columns", "quoting")
     ),
     "text": Format(text.scan, text.rescan, text.make_decoder, ("encoding", "split_at_cr")),
-    "parquet": Format(parquet.scan, None, tables.make_decoder, ("columns",)),
+    "parquet": Format(None, None, tables.make_decoder, ("columns",)),
     "arrow": Format(arrow.scan, None, tables.make_decoder, ("columns",)),
     "tfrecord": Format(tfrecord.scan, tfrecord.rescan, tfrecord.make_decoder),
 }
@@ -121,13 +122,14 @@ def scan(
     mark, for an empty file to write and read. The marks are then offsets in that copy.
     """
     current = Scan(file, path, how, create_copy)
-    current.refuse_other_content()
+    current.refuse_other_content(format)
     codec = compression.detect(current.read_head())
-    if codec and format in ("parquet", "arrow"):
-        raise current.error(f"is compressed with {codec} as a whole: unpack it")
-    if codec:
+    if codec and format != "arrow":
         compression.unpack(current, codec)
-    yield from _FORMATS[format].scan(current)
+
+    find_marks = _FORMATS[format].scan
+    assert find_marks is not None
+    yield from find_marks(current)
 
 
 def rescan(format: str, file: IO[bytes], path: str, how: How, start: int) -> Iterator[int]:

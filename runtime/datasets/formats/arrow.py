@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
-from runtime.datasets.formats import tables
+from runtime.datasets.formats import compression, tables
 from runtime.datasets.formats.scanning import Scan, import_package
 
 _FILE_BEGINNING = b"ARROW1"
@@ -16,12 +16,10 @@ def scan(current: Scan) -> Iterator[int]:
     """Convert the file to a copy, and yield the marks of its rows."""
     ipc = import_package("pyarrow.ipc")
     size = current.file.seek(0, os.SEEK_END)
-    head = current.read_head()
-    if head.startswith(b"PAR1"):
-        raise current.error("is a parquet file: register it as 'parquet'")
+    compression.refuse(current)
 
-    with tables.reporting_damage(current, "it as Arrow"):
-        if head.startswith(_FILE_BEGINNING):
+    with tables.reporting_damage(current, "it as Arrow (it may be cut off)"):
+        if current.read_head().startswith(_FILE_BEGINNING):
             reader = ipc.open_file(current.file)
             batches = map(reader.get_batch, range(reader.num_record_batches))
             checked = _validate(batches)

@@ -32,6 +32,13 @@ def detect(head: bytes) -> str | None:
     return None
 
 
+def refuse(scan: Scan) -> None:
+    """Refuse a compressed table. Tables have compression of their own, within the file."""
+    codec = detect(scan.read_head())
+    if codec:
+        raise scan.error(f"is compressed with {codec} as a whole: unpack it")
+
+
 def unpack(scan: Scan, codec: str) -> None:
     """Unpack all members or frames of the file, and let the scan go on in the copy."""
     copy = scan.open_copy()

@@ -1,4 +1,7 @@
-"""Reads parquet files with pyarrow, in small batches, and checks the checksums of their pages."""
+"""Reads parquet files with pyarrow, in small batches, and checks the checksums of their pages.
+
+Parquet has no scan: its footer counts the rows, and row groups are converted when they are needed.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from io import BytesIO
 from itertools import accumulate, islice
 from typing import IO, Any
 
-from runtime.datasets.formats import tables
+from runtime.datasets.formats import compression, tables
 from runtime.datasets.formats.scanning import How, Scan, import_package
 
 log = logging.getLogger(__name__)
@@ -19,28 +22,21 @@ _MOST_BATCH_ROWS = 1024
 """The sizes in the footer are those after dictionary encoding, so rows may be far larger."""
 
 
-def scan(current: Scan) -> Iterator[int]:
-    """Convert the file to a copy, and yield the marks of its rows."""
-    parquet_file = _open(current)
-    groups = range(parquet_file.num_row_groups)
-    batches = (batch for group in groups for batch in _read_group(current, parquet_file, group))
-    yield from tables.write_copy(current, tables.read_rows(current, batches))
-
-
 def count_rows(file: IO[bytes], path: str, how: How) -> int:
     """Return the number of rows, and note the columns and the `ends` of the row groups.
 
     This reads only the footer.
     """
     current = Scan(file, path, how, BytesIO)
-    current.refuse_other_content()
+    current.refuse_other_content("parquet")
+    compression.refuse(current)
     counts = _count_by_group(_open(current))
     how["ends"] = list(accumulate(counts))
     return sum(counts)
 
 
 def read_rows(file: IO[bytes], path: str, how: How, start: int, end: int) -> Iterator[Any]:
-    """Yield a range of rows without a copy. Their row groups are read from the beginning."""
+    """Yield a range of rows. Their row groups are read from the beginning."""
     current = Scan(file, path, how | {"warnings": []}, BytesIO)
     parquet_file = _open(current)
     group_start = 0

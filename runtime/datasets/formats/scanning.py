@@ -17,7 +17,9 @@ Decoder = Callable[[bytes], Any]
 _OTHER_CONTENT = {
     b"version https://git-lfs": "is only a pointer: run `git lfs pull`",
     b"PK\x03\x04": "is a zip archive or a workbook: unpack it, or save it as csv",
+    b"\x04\x22\x4d\x18": "is compressed with lz4: unpack it, or use gzip or zstd",
 }
+_TABLE_BEGINNINGS = {b"PAR1\x15": "parquet", b"ARROW1\0\0": "arrow"}
 
 
 class Scan:
@@ -40,12 +42,15 @@ class Scan:
         self.file.seek(0)
         return head
 
-    def refuse_other_content(self) -> None:
-        """Refuse what people often have in the place of a data file."""
+    def refuse_other_content(self, format: str) -> None:
+        """Refuse what people often have in the place of a file of this format."""
         head = self.read_head()
         for beginning, problem in _OTHER_CONTENT.items():
             if head.startswith(beginning):
                 raise DatasetError(f"{self.path} {problem}", self.path)
+        for beginning, actual in _TABLE_BEGINNINGS.items():
+            if head.startswith(beginning) and actual != format:
+                raise self.error(f"is not {format}, but {actual}: register it as {actual!r}")
 
     def has_ending(self, ending: str) -> bool:
         """Tell whether the name has this ending, such as ".tsv", also before that of a codec."""

@@ -70,6 +70,11 @@ def test_the_index_of_pandas_is_left_out_unless_all_files_have_it():
         read_all(indexed, write({"m": [1]}))
 
 
+def test_a_parquet_file_is_recognized_under_another_format(read):
+    with pytest.raises(DatasetError, match="register it as 'parquet'"):
+        read(write({"n": [1]}), "a.jsonl")
+
+
 def test_a_value_that_python_cannot_hold_is_named():
     days = pa.array([0, 2**30], pa.date32())
     with pytest.raises(DatasetError, match="row 2: cannot read the value of 'day'"):

@@ -135,7 +135,8 @@ class JsonStream:
             return
         yield
         while self._take("," + closing) == ",":
-            self.peek()
+            if self.peek() == closing:
+                raise self.error(f"has a comma before {closing!r}, which JSON does not allow")
             yield
 
     def _take(self, signs: str) -> str:
@@ -147,11 +148,13 @@ class JsonStream:
 
     def _may_be_incomplete(self, failure: int) -> bool:
         """Tell whether parsing may have failed at this place only because the buffer ends."""
-        if failure + _LONGEST_TOKEN >= len(self._buffer):
-            return True
-        if self._buffer[failure] != '"':
+        is_near_end = failure + _LONGEST_TOKEN >= len(self._buffer)
+        return is_near_end or self._is_open_string(failure)
+
+    def _is_open_string(self, failure: int) -> bool:
+        """Tell whether a string without an end begins here. `json` reports it at its beginning."""
+        if not self._buffer.startswith('"', failure):
             return False
-        # A string without an end is reported at its beginning.
         try:
             _parse(self._buffer, failure)
         except json.JSONDecodeError as error:
@@ -200,7 +203,7 @@ class JsonStream:
         row, column = self._locate(error.pos)
         beginning = re.split(r"[\r\n]", self._buffer[self._position : self._position + 40])[0]
         problem = f"{beginning!r} is no JSON ({error.msg}: row {row}, column {column})"
-        if error.pos == len(self._buffer) or self._may_be_incomplete(error.pos):
+        if error.pos == len(self._buffer) or self._is_open_string(error.pos):
             problem += "; is the file cut off?"
         return self.error(problem)
 

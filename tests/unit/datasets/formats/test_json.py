@@ -76,7 +76,7 @@ def test_a_line_is_not_rows_in_one_file_and_a_sample_in_another():
         (b'[\n{},\n{"a" 1}\n]', {}, "row 3: .*':' delimiter: row 3, column 6"),
         (b"[\r\n{},\r\n{}\r\n", {}, "row 4: .*cut off"),
         (b'[{}, {"a": "b', {}, "row 1: .*cut off"),
-        (b"[{},\n]", {}, "row 2: .*no JSON"),
+        (b"[{},\n]", {}, "row 2: has a comma before"),
         (b"[{}\n{}]", {}, "row 2: .*needs ',' or ']'"),
         (b"[\n1]\n[2]", {}, "row 3: .*lines=True"),
         (b"{}\n{} {}", {}, "row 2: has text after"),

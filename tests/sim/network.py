@@ -44,6 +44,7 @@ class MemoryNetwork:
         self._random = random.Random(seed)
         self._listening: dict[str, MemoryTransport] = {}
         self._parted: set[frozenset[str]] = set()
+        self._stalled_until: dict[str, float] = {}
 
     def transport(self, peer: str, address: str | None = None) -> MemoryTransport:
         """A transport of `peer`, by default at "mem://<peer>"."""
@@ -61,6 +62,15 @@ class MemoryNetwork:
     def heal(self) -> None:
         """Undo every `part`."""
         self._parted.clear()
+
+    def stall(self, peer: str, until: float) -> None:
+        """Hold back what a peer sends until that time, as TCP does on a host that is cut off."""
+        self._stalled_until[peer] = until
+
+    def draw_arrival(self, sender: str, now: float) -> float:
+        """Return when a record arrives that is sent now."""
+        departure = max(now, self._stalled_until.get(sender, now))
+        return departure + self.draw_delay()
 
     def kill(self, peer: str) -> None:
         """End a peer as SIGKILL would: nothing is flushed, the others notice."""
@@ -255,7 +265,8 @@ class MemoryLink:
         if network.draw_loss():
             self.cut("connection lost")
             return
-        arrival = max(self._last_arrival, self._loop.time() + network.draw_delay())
+        arrival = network.draw_arrival(self._transport.peer, self._loop.time())
+        arrival = max(self._last_arrival, arrival)
         self._last_arrival = arrival
         self._transport.count("out", len(records), sum(size for _, size in records))
         self._flying.append((arrival, records))
@@ -276,7 +287,7 @@ class MemoryLink:
         self._transport.count("out", 1, size)
         self._flights += 1
         self._alone[self._flights] = record, size
-        arrival = self._loop.time() + network.draw_delay()
+        arrival = network.draw_arrival(self._transport.peer, self._loop.time())
         self._loop.call_at(arrival, self._arrive_alone, self._flights)
 
     def _arrive(self) -> None:

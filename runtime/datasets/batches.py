@@ -51,6 +51,9 @@ class Batches(Dataset[Any]):
 
         if not items:
             return task, []
+        # Only the very first batch is looked at, or each worker of each rank would warn.
+        if self._collate is collate_as_torch and (task.epoch, task.start) == (0, 0):
+            _warn_of_transposing(items[0])
         return task, self._collate(items[0] if is_batched else items)
 
     def _seed_generators(self, task: Task) -> None:
@@ -61,28 +64,15 @@ class Batches(Dataset[Any]):
         np.random.seed(seed)
 
 
-class DefaultCollate:
-    """Collates as torch does, and explains what that makes of rows of token ids."""
-
-    def __init__(self) -> None:
-        self._is_first = True
-
-    def __call__(self, samples: list[Any]) -> Any:
-        try:
-            batch = default_collate(samples)
-        except RuntimeError as error:
-            raise RuntimeError(
-                f"{error}. To pad samples of different lengths, give loader() a collate_fn; "
-                "collate_fn=list leaves them as they are"
-            ) from error
-        if self._is_first and _has_list_of_integers(samples[0]):
-            log.warning(
-                "torch's default_collate transposes lists: a batch has one tensor for each place "
-                "in the list, not a row for each sample. For rows of token ids, make tensors of "
-                "them first, or give loader() a collate_fn"
-            )
-        self._is_first = False
-        return batch
+def collate_as_torch(samples: list[Any]) -> Any:
+    """Collate with torch's default, and say what to write if that fails."""
+    try:
+        return default_collate(samples)
+    except RuntimeError as error:
+        raise RuntimeError(
+            f"{error}. To pad samples of different lengths, give loader() a collate_fn; "
+            "collate_fn=list leaves them as they are"
+        ) from error
 
 
 def keep(value: Any) -> Any:
@@ -90,9 +80,12 @@ def keep(value: Any) -> Any:
     return value
 
 
-def _has_list_of_integers(sample: Any) -> bool:
+def _warn_of_transposing(sample: Any) -> None:
     values = sample.values() if isinstance(sample, Mapping) else [sample]
-    return any(
-        isinstance(value, list) and len(value) > 1 and set(map(type, value)) == {int}
-        for value in values
-    )
+    lists = [value for value in values if isinstance(value, list) and len(value) > 1]
+    if any(set(map(type, value)) == {int} for value in lists):
+        log.warning(
+            "torch's default_collate transposes lists: a batch has one tensor for each place in "
+            "the list, not a row for each sample. For rows of token ids, make tensors of them "
+            "first, or give loader() a collate_fn"
+        )

@@ -20,6 +20,9 @@ from runtime.peer import context
 
 log = logging.getLogger(__name__)
 
+_MOST_COMPARED = 100
+"""Each comparison is remembered, and a program may make a new loader in every step."""
+
 
 def find_group(link: Link, options: Mapping[str, Any]) -> Group:
     """Return the group that the options `rank` and `world_size` name, or else all ranks."""
@@ -61,9 +64,13 @@ def check_agreement(cursor: Ordered, number: int) -> None:
     which counts them in the order in which each process has made them. Nobody waits: the ranks
     that come later compare themselves with one that came earlier.
     """
+    if number >= _MOST_COMPARED:
+        return
     facts = cursor.source.describe()
     content = facts.pop("content", "")
-    key = f"source {number} of {cursor.world} ranks"
+    # A restarted process counts anew, and what its predecessor has published may still be there.
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    key = f"source {number} of {cursor.world} ranks in attempt {attempt}"
     name = cursor.source.name
 
     if _differs(key, facts, cursor.rank):
@@ -82,7 +89,8 @@ def check_agreement(cursor: Ordered, number: int) -> None:
     if _differs(f"content of {key}", content, cursor.rank):
         log.warning(
             "%r has other samples on rank %d than on another rank, or has them in another order. "
-            "The ranks share it by position, so some samples may come twice and others never",
+            "The ranks share it by position, so some samples may come twice and others never. "
+            "Data that is this rank's own takes rank=0, world_size=1",
             name,
             cursor.rank,
         )
@@ -100,10 +108,8 @@ def _differs(key: str, value: Any, rank: int) -> bool:
     distributed = _get_distributed()
     if distributed is None:
         return False
-    # torchrun's store outlives a restart of the workers.
-    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     store = distributed.distributed_c10d._get_default_store()
-    first: bytes = store.compare_set(f"peer-runtime/{attempt}/{key}", "", digest)
+    first: bytes = store.compare_set(f"peer-runtime/{key}", "", digest)
     return first.decode() != digest
 
 

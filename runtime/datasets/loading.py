@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, Sampler
 
 from runtime.datasets import groups
-from runtime.datasets.batches import Batches, Collate, DefaultCollate, keep
+from runtime.datasets.batches import Batches, Collate, collate_as_torch, keep
 from runtime.datasets.cursors import Cursor, Ordered, Task
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.offload import DataLoaderIter
@@ -62,7 +62,7 @@ def loader(
     if any(drops_last for _, drops_last in batch_stages):
         raise MisuseError("with loader(), drop_last= goes to ShardedDataset(), not to .batch()")
     if collate_fn is None:
-        collate_fn = keep if batch_stages else DefaultCollate()
+        collate_fn = keep if batch_stages else collate_as_torch
 
     rank_sizes = [size for size, _ in batch_stages]
     if batch_size is not None:

@@ -1,6 +1,7 @@
 """Run on 2 ranks: loaders under accelerate and transformers' Trainer. It makes its own assertions."""
 
 import json
+import random
 from itertools import chain, islice, product
 
 import datasets
@@ -10,6 +11,7 @@ import torch.distributed as dist
 import transformers
 from accelerate import Accelerator, DataLoaderConfiguration, skip_first_batches
 from torch.utils.data import DataLoader, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import runtime
 from runtime import MisuseError, ShardedDataset
@@ -38,6 +40,29 @@ def make_dataset(**options):
 def make_table_loader(**options):
     table = datasets.Dataset.from_dict({"n": ALL})
     return loader(table, 4, shuffle=True, seed=3, **options)
+
+
+def check_tables_are_told_apart():
+    table = datasets.Dataset.from_dict({"n": ALL})
+    state = loader(table).state_dict()
+    augmented = table.with_transform(lambda rows: {"n": [random.random() for _ in rows["n"]]})
+    loader(augmented).load_state_dict(state)
+    with pytest.raises(MisuseError, match="content"):
+        loader(table.shuffle(seed=1)).load_state_dict(state)
+
+    splits = datasets.DatasetDict(train=table)
+    for unfit in (splits, table.to_iterable_dataset(), table.to_pandas()):
+        with pytest.raises(MisuseError, match=type(unfit).__name__):
+            loader(unfit)
+
+
+def check_torchdata_resumes():
+    saved = StatefulDataLoader(make_dataset(), 2, num_workers=2)
+    loop = iter(saved)
+    list(islice(loop, 3))
+    resumed = StatefulDataLoader(make_dataset(), 2, num_workers=2)
+    resumed.load_state_dict(saved.state_dict())
+    assert flatten(resumed) == flatten(loop) != []
 
 
 def check_each_sample_comes_once():
@@ -195,6 +220,8 @@ def main():
     first.wait_for_everyone()
     runtime.DatasetRegistry().register("numbers", "numbers.jsonl", "jsonl", shuffle=True)
 
+    check_tables_are_told_apart()
+    check_torchdata_resumes()
     check_each_sample_comes_once()
     check_settings_of_a_plain_loader()
     check_resumes()

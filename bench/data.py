@@ -5,6 +5,7 @@ Run `python -m bench.data [CASE...]`, after `pip install datasets torchdata`.
 
 from __future__ import annotations
 
+import gc
 import json
 import multiprocessing
 import os
@@ -157,10 +158,10 @@ def measure_first_use(open_loader: Open, case: Case, paths: list[str]) -> Metric
     """Measure the way to the first batch while the side's own cache is empty."""
     memory_kib = read_counter("status", "VmRSS")
     bytes_read = read_counter("io", "rchar")
-    began = time.perf_counter()
+    cpu_s = time.process_time()
     next(iter(open_loader(case, paths)))
     return {
-        "first use, s": time.perf_counter() - began,
+        "first use, CPU s": time.process_time() - cpu_s,
         "first use, MB read": (read_counter("io", "rchar") - bytes_read) / MB,
         "first use, MiB": (read_counter("status", "VmHWM") - memory_kib) / 1024,
     }
@@ -174,6 +175,7 @@ def measure_epoch(open_loader: Open, case: Case, paths: list[str]) -> Metrics:
 
     bytes_read = count_bytes_read()
     disk_bytes = read_counter("io", "read_bytes")
+    cpu_s = time.process_time()
     began = time.perf_counter()
     samples = sum(map(len, loader))
     figures = {"samples/s": samples / (time.perf_counter() - began)}
@@ -182,6 +184,7 @@ def measure_epoch(open_loader: Open, case: Case, paths: list[str]) -> Metrics:
     if case.is_cold:
         figures["MB from the disk"] = (read_counter("io", "read_bytes") - disk_bytes) / MB
     if not case.workers:  # The counters are those of this process alone.
+        figures["samples/CPU s"] = samples / (time.process_time() - cpu_s)
         figures["MB read"] = (count_bytes_read() - bytes_read) / MB
         figures["MiB"] = (read_counter("status", "VmHWM") - memory_kib) / 1024
     return figures
@@ -198,12 +201,12 @@ def stop_in_mid_epoch(open_loader: Open, case: Case, paths: list[str]) -> Any:
 def measure_resume(open_loader: Open, case: Case, paths: list[str], state: Any) -> Metrics:
     loader = open_loader(case, paths)
     bytes_read = count_bytes_read()
-    began = time.perf_counter()
+    cpu_s = time.process_time()
     loader.load_state_dict(state)
     batches = iter(loader)
     next(batches)
     return {
-        "resume, ms": (time.perf_counter() - began) * 1000,
+        "resume, CPU ms": (time.process_time() - cpu_s) * 1000,
         "resume, MB read": (count_bytes_read() - bytes_read) / MB,
     }
 
@@ -214,12 +217,17 @@ def run_forked(function: Callable[..., Any], *values: Any) -> Any:
         return pool.submit(function, *values).result()
 
 
-def run_turn(open_loader: Open, case: Case, paths: list[str], first_use: Metrics) -> Metrics:
-    figures = dict(run_forked(measure_epoch, open_loader, case, paths))
+def measure_once(open_loader: Open, case: Case, paths: list[str]) -> Metrics:
+    """Measure the first use, which fills the side's cache, and a resume."""
+    first_use = run_forked(measure_first_use, open_loader, case, paths)
     if case.workers or case.is_cold:
-        return figures
+        return {}
     state = run_forked(stop_in_mid_epoch, open_loader, case, paths)
-    return figures | run_forked(measure_resume, open_loader, case, paths, state) | first_use
+    return {**first_use, **run_forked(measure_resume, open_loader, case, paths, state)}
+
+
+def run_turn(open_loader: Open, case: Case, paths: list[str], once: Metrics) -> Metrics:
+    return {**run_forked(measure_epoch, open_loader, case, paths), **once}
 
 
 def compare(name: str, turns: int, folder: Path) -> Any:
@@ -232,10 +240,14 @@ def compare(name: str, turns: int, folder: Path) -> Any:
 
     sides = []
     for side, open_loader in SIDES.items():
-        first_use = run_forked(measure_first_use, open_loader, case, paths)
-        sides.append(Side(side, partial(run_turn, open_loader, case, paths, first_use)))
+        once = measure_once(open_loader, case, paths)
+        sides.append(Side(side, partial(run_turn, open_loader, case, paths, once)))
     peers = ("map-style", "streaming")
-    goals = [Goal("samples/s", "ours", peer, ratio=1, at_least=True) for peer in peers]
+    goals = [
+        Goal(metric, "ours", peer, ratio=1, at_least=True)
+        for metric in ("samples/s", "samples/CPU s")
+        for peer in peers
+    ]
     goals.append(Goal("MiB", "ours", absolute=512))
     return take_turns(name, sides, turns, goals)
 
@@ -249,6 +261,8 @@ def main() -> None:
     import torchdata.stateful_dataloader  # noqa: F401
 
     import runtime.datasets.dataset  # noqa: F401
+
+    gc.freeze()  # Otherwise each child's first collection copies all of their pages.
 
     results = []
     for name in options.parts:

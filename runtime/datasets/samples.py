@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 import weakref
 from bisect import bisect
@@ -124,6 +125,7 @@ class SampleReader:
         self._earlier: dict[str, _Ready] = {}
         """Parts from before `expect` by their keys. They serve again if their file is unchanged."""
         self._next_touch = 0.0
+        self._wanted: Sequence[range] = ()
         self._prefetching = Lane("dataset-prefetch")
         weakref.finalize(self, loading.close_files)
 
@@ -145,7 +147,8 @@ class SampleReader:
         }
         self._start_anew()
         if self._is_remote:
-            self._prefetching.submit(self._prefetch, [*soon, *later])
+            self._wanted = [*soon, *later]
+            self._prefetching.submit(self._prefetch, self._wanted)
 
     def read(self, numbers: Sequence[int]) -> list[Any]:
         """Return new samples with these numbers. Raises `DatasetError`."""
@@ -264,14 +267,21 @@ class SampleReader:
         return list(parts.values())
 
     def _prefetch(self, wanted: Sequence[range]) -> None:
+        def is_still_wanted() -> bool:
+            # The interpreter's exit waits for this thread.
+            return wanted is self._wanted and threading.main_thread().is_alive()
+
         def fetch(part: Part) -> None:
             with suppress(Busy):
                 self._store.make(part.key, lambda writer: part.build(writer, _ignore), wait=False)
 
         # The read that needs a part meets the same error again, and raises it to the user.
         with suppress(DatasetError, Unwritable):
-            parts = [part for part in self._list_parts(wanted) if not self._store.find(part.key)]
-            list(side_by_side(fetch, parts, S3_THREADS))
+            parts = self._list_parts(wanted) if is_still_wanted() else []
+            missing = (
+                part for part in parts if is_still_wanted() and not self._store.find(part.key)
+            )
+            list(side_by_side(fetch, missing, S3_THREADS))
 
 
 def _decode(parts: Sequence[_Ready], numbers: Sequence[int], records: list[bytes]) -> list[Any]:

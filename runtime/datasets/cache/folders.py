@@ -57,12 +57,16 @@ class Cache:
     def __init__(self) -> None:
         settings = config.read_config().dataset
         limit = settings.cache_limit_gib << 30
-        user_cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
-        path = settings.cache_dir or os.path.join(user_cache, "peer-runtime", "datasets")
-        path = os.path.abspath(os.path.expanduser(path))
         temporary = os.environ.get("TMPDIR") or "/tmp"
-        spare = os.path.abspath(f"{temporary}/peer-runtime-datasets-{os.geteuid()}")
-        self._folders = [_get_folder(path, limit, False), _get_folder(spare, limit, True)]
+        spare_path = os.path.abspath(f"{temporary}/peer-runtime-datasets-{os.geteuid()}")
+        spare = _get_folder(spare_path, limit, is_public=True)
+
+        user_cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+        path = os.path.expanduser(settings.cache_dir or f"{user_cache}/peer-runtime/datasets")
+        if path.startswith("~"):  # The user has no home, as in some containers.
+            self._folders = spare, spare
+        else:
+            self._folders = _get_folder(os.path.abspath(path), limit, is_public=False), spare
 
     def find(self, key: str) -> str | None:
         """Return the path of an entry, if it is there."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 from collections.abc import Iterator, Sequence
@@ -76,7 +77,9 @@ class Loaded:
         try:
             file = _open(self._place, self._owner)
             return os.pread(file.descriptor, size, offset)
-        except OSError:
+        except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE):
+                raise sources.explain(error, self._place) from error
             raise DamagedEntry from None
 
     def _read_original(self, size: int, offset: int) -> bytes:

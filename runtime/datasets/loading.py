@@ -14,7 +14,7 @@ from runtime.datasets import groups
 from runtime.datasets.batches import Batches, Collate, collate_as_torch, keep
 from runtime.datasets.cursors import Cursor, Ordered, Task
 from runtime.datasets.dataset import ShardedDataset
-from runtime.datasets.offload import DataLoaderIter
+from runtime.datasets.offload import DataLoaderIter, is_dataloader_patched
 from runtime.datasets.progress import Progress
 from runtime.datasets.stages import Marked
 from runtime.errors import MisuseError
@@ -163,6 +163,9 @@ class Loader(DataLoader[Any]):
             "worker_init_fn": self.worker_init_fn,
         }
         tasks = _Tasks(cursor, self._size)
+        if not (self.num_workers or self.pin_memory or is_dataloader_patched()):
+            # A `DataLoader` would add nothing but its time, which is that of several samples.
+            return _MadeHere(batches, tasks)
         inner = DataLoader(batches, None, sampler=tasks, collate_fn=keep, **options)
         if not self.num_workers:
             return inner
@@ -196,6 +199,18 @@ class _Tasks:
 
     def __iter__(self) -> Iterator[Task]:
         return self._cursor.tasks(self._size.for_all(self._cursor))
+
+
+class _MadeHere:
+    """The batches of the tasks, made in the training process."""
+
+    def __init__(self, batches: Batches, tasks: _Tasks) -> None:
+        self._batches = batches
+        self._tasks = tasks
+
+    def __iter__(self) -> Iterator[tuple[Task, Any]]:
+        for task in self._tasks:
+            yield self._batches[task]
 
 
 class _EpochSampler(Sampler[None]):

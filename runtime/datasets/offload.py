@@ -70,6 +70,13 @@ def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], Non
     return partial(patch, before)
 
 
+def is_dataloader_patched() -> bool:
+    """Tell whether `patch_dataloader`, or another library, makes the iterators of all loaders."""
+    from torch.utils.data import DataLoader
+
+    return DataLoader._get_iterator.__module__ != DataLoader.__module__
+
+
 def _helpers(loader: Any, processes: int, prefetch: int) -> Any:
     from runtime.datasets.helpers import Helpers
 

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
 from typing import Any
 
 from runtime.datasets.formats.json_stream import JsonStream
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW
-from runtime.datasets.formats.scanning import Decoder, How, Scan
+from runtime.datasets.formats.scanning import Decoder, How, Scan, import_package
 from runtime.errors import DatasetError, listed
 
 ORIENTS = ("columns", "index", "split")
 """The layouts of `DataFrame.to_json` in which a row is not one item of an array."""
 
+_HAS_MSGSPEC = find_spec("msgspec") is not None
 _BETWEEN_SAMPLES = BLANK + ","
 _KEYS_OF_MESSAGES = {"role", "from"}
 _ONE_VALUE_ADVICE = "If each whole value is a sample, register with lines=True"
@@ -54,7 +56,20 @@ def make_decoder(how: How) -> Decoder:
     def decode(data: bytes) -> Any:
         return json.loads(data.decode(encoding).strip(_BETWEEN_SAMPLES))
 
-    return decode
+    if encoding != "utf-8" or not _HAS_MSGSPEC:
+        return decode
+    msgspec = import_package("msgspec")
+    parse = msgspec.json.Decoder().decode
+
+    def decode_quickly(data: bytes) -> Any:
+        # msgspec is several times faster. It gives what `json` gives, or refuses the value, as it
+        # does NaN and half of a surrogate pair.
+        try:
+            return parse(data.lstrip(b",\r\n"))
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            return decode(data)
+
+    return decode_quickly
 
 
 def refuse_mixed_lists(paths: Sequence[str], hows: Sequence[How]) -> None:

@@ -81,6 +81,18 @@ def test_a_rank_reads_little_more_than_its_share(tmp_path, ending):
     assert count_bytes_read() - before < 1.3 * share
 
 
+def test_odd_json_values_are_those_of_the_standard_library(tmp_path):
+    lines = [
+        *("NaN", "[-Infinity]", "1e400", "1e-400", "-0", "-0.0", "1.0", "1E2", "5e-324"),
+        *(str(2**64), str(-(2**63) - 1), "9" * 50, "0.1234567890123456789012345678901"),
+        *(r'"\ud83d"', r'"\ud83d\ude00 \u0000"', '"\xa0ü"', '{"a": 1, "b": 2, "a": 3}'),
+    ]
+    path = tmp_path / "odd.jsonl"
+    path.write_text("\n".join(lines))
+    DatasetRegistry().register("d", path, "jsonl")
+    assert ascii(list(ShardedDataset("d"))) == ascii([json.loads(line) for line in lines])
+
+
 def test_a_resume_and_a_second_registration_read_nothing_again(tmp_path):
     path = register(tmp_path, "jsonl.gz", shuffle=True)
     dataset = ShardedDataset("d")

@@ -1,10 +1,12 @@
-"""Queues. `runtime.data.loader` is the public name of `datasets.loading.loader`, which imports torch."""
+"""Queues, and the public names of `loader` and `blend`, which import torch at their first use."""
 
 from importlib import import_module
 from typing import Any
 
+_MODULE_OF = {"blend": "runtime.datasets.blend", "loader": "runtime.datasets.public"}
+
 
 def __getattr__(name: str) -> Any:
-    if name != "loader":
+    if name not in _MODULE_OF:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("runtime.datasets.public").loader
+    return getattr(import_module(_MODULE_OF[name]), name)

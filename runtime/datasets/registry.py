@@ -160,7 +160,7 @@ class DatasetRegistry:
         if reports:
             _reported[name] = facts, found.warnings
             samples = index.total or self._look_up(name).index.total
-            _say(f"dataset {name!r}: {found.summarize(samples)}")
+            announce(f"dataset {name!r}: {found.summarize(samples)}")
 
     def _await_turn(self, name: str, facts: str) -> bool:
         """Wait while another process reads the files. Return whether this one has to read them."""
@@ -251,7 +251,7 @@ class DatasetRegistry:
         return self._link.ask("ledger", {"op": op, **values})
 
 
-def _say(line: str) -> None:
+def announce(line: str) -> None:
     """Show a line that is no warning wherever warnings are shown. `log.info` would be hidden."""
     if log.isEnabledFor(logging.WARNING) and sys.stderr is not None:
         sys.stderr.write(f"runtime: {line}\n")

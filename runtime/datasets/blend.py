@@ -1,0 +1,220 @@
+"""`blend`: several datasets as one, in given proportions.
+
+A blend is one endless sequence (`blend_order.py`), and its epochs are stretches of equal length.
+Each source goes through its own epochs at its own pace, whatever the epoch of the blend is. So a
+sample comes again only after all others of its source have come.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from numbers import Real
+from typing import Any
+
+from runtime import config
+from runtime.datasets.blend_order import WHOLE, BlendOrder
+from runtime.datasets.dataset import ShardedDataset
+from runtime.datasets.opening import choose_seed, open_source
+from runtime.datasets.registry import announce
+from runtime.datasets.source import Source
+from runtime.errors import MisuseError, listed
+from runtime.given import whole
+
+
+def blend(
+    datasets: Sequence[Any],
+    weights: Iterable[float],
+    *,
+    epoch_size: int | str = "first_exhausted",
+    shuffle: bool = False,
+    seed: int | None = None,
+) -> Blend:
+    """Return a dataset for `loader` or `ShardedDataset` that takes from `datasets` by `weights`.
+
+    Each of them is the id of registered files, a map-style dataset, another blend, or a
+    `ShardedDataset` with `map` stages of its own. `shuffle` and `seed` are for the map-style ones.
+    `epoch_size` is a number of samples, "first_exhausted" (until a dataset would have to repeat a
+    sample), or "all_exhausted" (until each has given all of its samples).
+    """
+    if not isinstance(datasets, list | tuple) or not datasets:
+        raise MisuseError(
+            f"blend() takes a list of datasets, not {datasets!r:.60}: "
+            "write blend([first, second], weights=[0.7, 0.3])"
+        )
+    checked_weights = _check_weights(weights, len(datasets))
+    seed = choose_seed(datasets, shuffle, seed)
+
+    sources = []
+    for number, dataset in enumerate(datasets):
+        if checked_weights[number] > 0:
+            # With one seed for all, datasets of equal length would have the same order.
+            own_seed = None if seed is None else seed + number
+            sources.append(_open_member(dataset, own_seed))
+    blended = Blend(sources, [weight for weight in checked_weights if weight > 0], epoch_size)
+    if config.own_rank() == 0:
+        announce(blended.summarize())
+    return blended
+
+
+class Blend(Source):
+    """Reads `sources` in the proportions of `weights`. See `blend`."""
+
+    def __init__(
+        self, sources: Sequence[Source], weights: Sequence[float], epoch_size: int | str
+    ) -> None:
+        self.name = f"blend of {listed([source.name for source in sources], 4)}"
+        self._sources = sources
+        self._sizes = [len(source) for source in sources]
+        self._order = BlendOrder(weights)
+        self._length = self._measure_epoch(epoch_size)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def describe(self) -> dict[str, Any]:
+        facts = [source.describe() for source in self._sources]
+        # Ranks compare "content" less strictly than the other facts, so it stays apart.
+        contents = [own_facts.pop("content", None) for own_facts in facts]
+        return {
+            "samples": self._length,
+            "weights": [parts / WHOLE for parts in self._order.parts],
+            # These are texts, since torch's checkpoints refuse a state with other nested keys
+            # before `find_differences` can say why.
+            "sources": json.dumps(facts),
+            "content": json.dumps(contents),
+        }
+
+    def find_differences(self, saved: Mapping[str, Any]) -> list[str]:
+        if "sources" not in saved:
+            return ["a single dataset (now a blend)"]
+        saved_sources = json.loads(saved["sources"])
+        if len(saved_sources) != len(self._sources):
+            return [f"{len(saved_sources)} sources (now {len(self._sources)})"]
+
+        # Each source judges its own facts, since not every change voids a position.
+        of_blend = {key: saved.get(key) for key in ("samples", "weights")}
+        differences = super().find_differences(self.describe() | of_blend)
+        saved_contents = json.loads(saved["content"])
+        for number, source in enumerate(self._sources):
+            saved_facts = saved_sources[number] | {"content": saved_contents[number]}
+            for difference in source.find_differences(saved_facts):
+                differences.append(f"{difference} in source {number}, {source.name!r}")
+        return differences
+
+    def prepare(self) -> None:
+        for source in self._sources:
+            source.prepare()
+
+    def read(self, epoch: int, positions: Sequence[int]) -> list[Any]:
+        # Each source is asked once for all that is needed of one of its epochs.
+        requests = defaultdict[tuple[int, int], list[tuple[int, int]]](list)
+        for slot, position in enumerate(positions):
+            number, given_before = self._order.locate(epoch * self._length + position)
+            own_epoch, own_position = divmod(given_before, self._sizes[number])
+            requests[number, own_epoch].append((slot, own_position))
+
+        samples: list[Any] = [None] * len(positions)
+        for (number, own_epoch), wanted in requests.items():
+            slots, own_positions = zip(*wanted, strict=True)
+            own_samples = self._sources[number].read(own_epoch, own_positions)
+            for slot, sample in zip(slots, own_samples, strict=True):
+                samples[slot] = sample
+        return samples
+
+    def summarize(self) -> str:
+        """Say in one line how much of each source the first epoch takes."""
+        counts = self._order.count(self._length)
+        shares = [
+            f"{count:,} of the {len(source):,} in {source.name!r}"
+            if count <= len(source)
+            else f"{count / len(source):,.2f} times the {len(source):,} in {source.name!r}"
+            for source, count in zip(self._sources, counts, strict=True)
+        ]
+        return f"an epoch of the blend has {self._length:,} samples: {listed(shares)}"
+
+    def _measure_epoch(self, epoch_size: int | str) -> int:
+        if epoch_size == "first_exhausted":
+            return self._order.find_first_exhausted(self._sizes)
+        if epoch_size == "all_exhausted":
+            return self._order.find_all_exhausted(self._sizes)
+        if isinstance(epoch_size, str):
+            raise MisuseError(
+                f"epoch_size={epoch_size!r}: allowed are 'first_exhausted', 'all_exhausted' "
+                "and a number of samples"
+            )
+        return whole("epoch_size", epoch_size, 1)
+
+
+class _Mapped(Source):
+    """Applies the `map` stages of one dataset in a blend."""
+
+    def __init__(self, source: Source, functions: Sequence[Callable[[Any], Any]]) -> None:
+        self.name = source.name
+        self._source = source
+        self._functions = functions
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def describe(self) -> dict[str, Any]:
+        return self._source.describe()
+
+    def find_differences(self, saved: Mapping[str, Any]) -> list[str]:
+        return self._source.find_differences(saved)
+
+    def prepare(self) -> None:
+        self._source.prepare()
+
+    def read(self, epoch: int, positions: Sequence[int]) -> list[Any]:
+        samples = self._source.read(epoch, positions)
+        for function in self._functions:
+            samples = [function(sample) for sample in samples]
+        return samples
+
+
+def _check_weights(weights: Any, count: int) -> list[float]:
+    # Arrays and tensors become lists of Python's numbers.
+    values = weights.tolist() if hasattr(weights, "tolist") else weights
+    is_list = isinstance(values, Iterable) and not isinstance(values, Mapping | set)
+    values = list(values) if is_list else []
+    are_numbers = all(isinstance(value, Real) and 0 <= float(value) < math.inf for value in values)
+    if len(values) != count or not are_numbers or not any(values):
+        raise MisuseError(
+            f"weights={weights!r:.80}: give a number for each of the {count} datasets. "
+            "None may be negative, and one at least must be above 0"
+        )
+    return [float(value) for value in values]
+
+
+def _open_member(dataset: Any, seed: int | None) -> Source:
+    """Return the source of one dataset of a blend. With a `seed` it must come out shuffled."""
+    if isinstance(dataset, ShardedDataset):
+        source = _unwrap(dataset)
+    else:
+        source = open_source(dataset, seed=seed)
+    facts = source.describe()
+    if seed is not None and "seed" in facts and facts["seed"] is None:
+        raise MisuseError(
+            f"blend(shuffle=True) cannot shuffle {source.name!r}, which has an order of its own: "
+            "give shuffle=True to its register() or to its ShardedDataset()"
+        )
+    return source
+
+
+def _unwrap(dataset: ShardedDataset) -> Source:
+    """Return the samples of a `ShardedDataset`. The blend does not use its position."""
+    source = dataset._source
+    extras = [f".{kind}()" for kind, _ in dataset._stages if kind != "map"]
+    if dataset._size is not None:
+        extras.append("batch_size=")
+    if dataset._progress.cursor.mode != "ordered":
+        extras.append("dynamic mode")
+    if extras:
+        raise MisuseError(
+            f"{source.name!r} has {extras[0]}, but within a blend a dataset may have only .map(). "
+            "Filters and batches go to ShardedDataset(blend(...)), in ordered mode"
+        )
+    return _Mapped(source, [function for _, function in dataset._stages])

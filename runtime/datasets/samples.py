@@ -156,17 +156,15 @@ class SampleReader:
         while True:
             parts = self._find_ready(numbers)
             try:
-                records = self._read_records(parts, numbers)
+                return self._read_samples(parts, numbers)
             except _Outdated as outdated:
                 ready = outdated.ready
                 failures[ready.first] += 1
                 if failures[ready.first] > _MOST_RETRIES:
-                    path = ready.loaded.part.file.path
+                    path = ready.loaded.path
                     problem = f"{path}, or its cache, changes while it is read"
                     raise DatasetError(problem, path) from None
                 self._start_anew()
-            else:
-                return _decode(parts, numbers, records)
 
     def _start_anew(self) -> None:
         """Make the next read look which version of each file is there."""
@@ -194,22 +192,34 @@ class SampleReader:
                 ready.loaded.touch()
         return parts
 
-    def _read_records(self, parts: Sequence[_Ready], numbers: Sequence[int]) -> list[bytes]:
-        """Return the bytes of the samples. Raises `_Outdated`."""
-        records = []
+    def _read_samples(self, parts: Sequence[_Ready], numbers: Sequence[int]) -> list[Any]:
+        """Read and decode each sample from its part. Raises `_Outdated`."""
+        samples = []
         for ready, number in zip(parts, numbers, strict=True):
             try:
-                records.append(ready.loaded.read_sample(number - ready.first))
+                samples.append(ready.decode(ready.loaded.read_sample(number - ready.first)))
             except DamagedEntry:
                 ready.loaded.discard()
                 raise _Outdated(ready) from None
+            except DatasetError:
+                raise
+            except ValueError as error:
+                self._check_versions([ready])
+                path = ready.loaded.path
+                raise DatasetError(
+                    f"{path}: sample {number} of the dataset cannot be decoded: {error}", path
+                ) from None
+        # Looking after the reads notices an edit during them, too.
+        self._check_versions(parts)
+        return samples
 
-        # Looking after the reads notices an edit during them, too. S3 is asked after `expect` only.
-        if not self._is_remote:
-            for ready in {ready.first: ready for ready in parts}.values():
-                if ready.loaded.part.file.has_changed():
-                    raise _Outdated(ready)
-        return records
+    def _check_versions(self, parts: Sequence[_Ready]) -> None:
+        """Raise `_Outdated` if a local file was edited. S3 is asked only after `expect`."""
+        if self._is_remote:
+            return
+        for ready in {ready.loaded.path: ready for ready in parts}.values():
+            if ready.loaded.part.file.has_changed():
+                raise _Outdated(ready)
 
     def _make_layouts(self, files: Sequence[int]) -> Iterator[_Layout]:
         if self._is_remote and len(files) > 1:
@@ -282,22 +292,6 @@ class SampleReader:
                 part for part in parts if is_still_wanted() and not self._store.find(part.key)
             )
             list(side_by_side(fetch, missing, S3_THREADS))
-
-
-def _decode(parts: Sequence[_Ready], numbers: Sequence[int], records: list[bytes]) -> list[Any]:
-    samples = []
-    records.reverse()  # Popping them frees each record as soon as it is decoded.
-    for ready, number in zip(parts, numbers, strict=True):
-        try:
-            samples.append(ready.decode(records.pop()))
-        except ValueError as error:
-            path = ready.loaded.part.file.path
-            raise DatasetError(
-                f"{path}: sample {number} of the dataset cannot be decoded: {error}. If the "
-                "file was edited, registering it under a new id names the row",
-                path,
-            ) from None
-    return samples
 
 
 def _ignore(done: int) -> None:

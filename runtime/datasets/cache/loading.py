@@ -50,7 +50,8 @@ class Loaded:
 
     def __init__(self, part: Part, place: str | bytes) -> None:
         self.part = part
-        self._original = part.file.path
+        self.path = part.file.path
+        """The path of the dataset's file, not that of the entry."""
         self._place = place
         self._owner = object()
         try:
@@ -84,10 +85,10 @@ class Loaded:
 
     def _read_original(self, size: int, offset: int) -> bytes:
         try:
-            file = _open(self._original, self._owner)
+            file = _open(self.path, self._owner)
             return os.pread(file.descriptor, size, offset)
         except OSError as error:
-            raise sources.explain(error, self._original) from error
+            raise sources.explain(error, self.path) from error
 
 
 def load_parts(store: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Loaded]]:

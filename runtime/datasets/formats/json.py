@@ -65,7 +65,7 @@ def make_decoder(how: How) -> Decoder:
         # msgspec is several times faster. It gives what `json` gives, or refuses the value, as it
         # does NaN and half of a surrogate pair.
         try:
-            return parse(data.lstrip(b",\r\n"))
+            return parse(data.removeprefix(b","))
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return decode(data)
 

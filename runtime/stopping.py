@@ -17,6 +17,8 @@ from runtime.processes import spawn
 
 _STOPPED = 128 + signal.SIGTERM
 _NUDGE_S, _STUCK_S = 0.05, 0.3
+_AGENTS_WORD_S = 1.0
+"""How long a worker that serves waits to learn whether a SIGTERM was meant for the whole job."""
 
 
 class _CtrlC(SystemExit, KeyboardInterrupt):
@@ -29,6 +31,9 @@ class StopRequest:
     Nobody looks at `should_stop`: the main thread gets `SystemExit(143)`, which after Ctrl-C is a
     `KeyboardInterrupt` as well; if it is stuck in code that does not return to the interpreter, a helper
     thread ends the process instead. Somebody does look: they decide, until the agent's patience ends.
+
+    A scheduler signals all processes of a job at once. A worker that `serves` others then stays
+    until its agent asks it to stop, which is after the drivers have returned.
     """
 
     def __init__(self, grace_s: float, deadline_link: str = "") -> None:
@@ -38,6 +43,8 @@ class StopRequest:
         self.requested = False
         self._deadline: float | None = None
         self.watched = False
+        self.serves = False
+        self._consulting = threading.Lock()
         self._instead: Callable[[], None] | None = None
 
     @property
@@ -52,6 +59,18 @@ class StopRequest:
         except OSError:
             return 0.0, 0
         return float(deadline), int(code)
+
+    @property
+    def is_from_agent(self) -> bool:
+        """Tell whether the agent has asked this worker to stop."""
+        deadline, _ = self._agents_note()
+        return deadline > 0
+
+    @property
+    def ends_job(self) -> bool:
+        """Tell whether the whole job is being stopped, and not only this worker."""
+        _, code = self._agents_note()
+        return code != 0
 
     def _by_ctrl_c(self) -> bool:
         return self._agents_note()[1] == 128 + signal.SIGINT
@@ -102,7 +121,11 @@ class StopRequest:
         return signal.getsignal(signal.SIGTERM) == self._on_signal
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        first, self._seen = not self._seen, True
+        if number == signal.SIGTERM and self._may_be_too_early():
+            start_new_thread(self._consult_agent, ())
+            return
+        first = not self._seen
+        self._seen = True
         self._request()
         if self._instead is not None:
             self._instead()
@@ -110,6 +133,24 @@ class StopRequest:
             # pdb would catch a KeyboardInterrupt, and prompt again.
             in_pdb = any(f.f_globals.get("__name__") == "pdb" for f, _ in walk_stack(frame))
             raise (_CtrlC if self._by_ctrl_c() and not in_pdb else SystemExit)(_STOPPED)
+
+    def _may_be_too_early(self) -> bool:
+        return self.serves and not self.requested and not self.is_from_agent
+
+    def _consult_agent(self) -> None:
+        """Send the SIGTERM again, to be obeyed, unless the agent says that it will send its own."""
+        if not self._consulting.acquire(blocking=False):
+            return
+        try:
+            limit = time.monotonic() + _AGENTS_WORD_S
+            while not os.path.lexists(self._link):
+                if time.monotonic() >= limit:
+                    self.serves = False
+                    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+                    return
+                time.sleep(0.01)
+        finally:
+            self._consulting.release()
 
     def _request(self) -> None:
         if self.requested:
@@ -128,7 +169,10 @@ class StopRequest:
             if not numbers:
                 return
             if signal.SIGTERM in numbers and self._is_ours():
-                self._end_if_stuck()
+                if self._may_be_too_early():
+                    self._consult_agent()  # The main thread may be in C code.
+                else:
+                    self._end_if_stuck()
             elif any(number in numbers for number in spawn.WARNING_SIGNALS):
                 self._request()  # the program's own handler has it, in place of SIGTERM
 

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _USAGE = 2
+_STOPPED = 128 + signal.SIGTERM
 _NODE_CLOSE_S = 3.0
 _OUTLIVE_S = 60.0
 """How long a rank under torchrun, srun or mpirun stays for the items of its queues: nobody can tell it to go."""
@@ -320,6 +321,7 @@ class _Run:
     def to_the_end(self) -> int:
         error: BaseException | None = None
         try:
+            self._stop.serves = not self._spec.job.roles[self._spec.info.role].driver
             self._stop.install()
             alarms.warn_off_main_thread()
             if not os.environ.get("PYTHONBREAKPOINT"):
@@ -431,6 +433,7 @@ class _Run:
             and spec.job.roles[spec.info.role].driver
         ):
             peer.run(peer.node.control.ask("actors", {"op": "serves"}))
+            self._stop.serves = True
         for function in method.rpc_functions(loaded.module):
             endpoint.export_function(function)
         with rank_setup.prepare_rank(spec):
@@ -510,7 +513,7 @@ class _Run:
         except Closed:
             helper = not self._spec.job.roles[self._spec.info.role].driver
             if helper and self._worker.stop_event.wait(_STOP_FOLLOWS_S):
-                raise SystemExit(128 + signal.SIGTERM) from None
+                raise SystemExit(_STOPPED) from None
             raise
 
     def _report(self, error: BaseException | None) -> None:
@@ -533,7 +536,7 @@ class _Run:
         limit = self._grace if code or self._stop.requested else None
         with entrypoint.bounded("what the program left running", limit, code):
             entrypoint.finish_program(self._stages.close)
-        failure = (_failed_save() or get_failure()) if code == 0 else None
+        failure = self._find_late_failure(code)
         if failure is not None:
             code = 1
             self._report(failure)
@@ -543,17 +546,29 @@ class _Run:
             self._peer.stop(_NODE_CLOSE_S, leave=code == 0)
         return code
 
+    def _find_late_failure(self, code: int) -> Exception | None:
+        """Return what has gone wrong behind the back of a program that has not failed itself."""
+        if code == 0:
+            return _failed_save() or get_failure()
+        # After somebody else's SIGTERM the exit code has to stay, for the worker to be restarted.
+        if code == _STOPPED and self._stop.is_from_agent:
+            return _failed_save()
+        return None
+
     def _see_through(self, peer: BlockingNode, limit: float | None = None) -> None:
         """Stay for what others want of this process, until all drivers have returned, or for `limit` seconds."""
         installed = context.installed()
-        if self._stop.requested or installed is None or not installed.before_leaving:
+        if installed is None or not installed.before_leaving or not peer.running:
             return
-        if peer.running:
-            over: SimpleQueue[None] = SimpleQueue()  # its `put` is safe in a signal handler
+        over: SimpleQueue[None] = SimpleQueue()  # its `put` is safe in a signal handler
+        if not self._stop.requested:
+            self._stop.serves = limit is None  # Only our own agents stop a job in order.
             self._stop.leave_to(partial(over.put, None))
-            peer.call_soon(peer.node.see_through, partial(over.put, None))
-            with contextlib.suppress(Empty):
-                over.get(timeout=limit)
+        elif not self._stop.ends_job:
+            return
+        peer.call_soon(peer.node.see_through, partial(over.put, None))
+        with contextlib.suppress(Empty):
+            over.get(timeout=limit)
 
 
 def _failed_save() -> Exception | None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any
 
-from runtime.control import admission, answers, reservations, restart
+from runtime.control import admission, answers, last_saves, reservations, restart
 from runtime.control.failures import TIMED_OUT
 from runtime.control.messages import asked, flag, mapping, operation, text, whole
 from runtime.control.roster import Actor, Node, Role, Roster, Settings
@@ -39,7 +39,11 @@ class Actors:
     # -- the machine --------------------------------------------------------------------------
 
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        call, self._job.now = asked(message, call), now
+        self._job.now = now
+        if call is None and message.get("kind") == "save":
+            self._note_save(message)
+            return []
+        call = asked(message, call)
         if question := answers.QUESTIONS.get(message.get("op", "")):
             answer = question(self._job, message)
             return [answer if isinstance(answer, Later) else Reply(call, answer)]
@@ -67,7 +71,10 @@ class Actors:
         return self._advance()
 
     def deadline(self) -> float | None:
-        due = (self._job.until, *(role.until for role in self._job.roles.values()))
+        job = self._job
+        due = [job.until, *(role.until for role in job.roles.values())]
+        if job.draining is not None:
+            due.append(job.draining.until)
         return min((at for at in due if at is not None), default=None)
 
     def cancelled(self, call: Call, now: float) -> list[Effect]:
@@ -112,8 +119,17 @@ class Actors:
             return actor.rank == 0
         if op == "exited" and actor.code:
             # A failure of its own, unless the others are stopping, too.
-            return not any(other.want in ("stop", "kill") for other in role.actors)
+            stopping = (other for other in role.actors if other.want in ("stop", "kill"))
+            return all(other.returned for other in stopping)
         return not any(other.want and not other.returned for other in role.actors)
+
+    def _note_save(self, event: Message) -> None:
+        """Take the event "save" of the machine "commits"."""
+        if "error" in event:
+            error = f"step {event['step']}: {event['error']}"
+            last_saves.note_failure(self._job, event["role"], error)
+        else:
+            last_saves.note_commit(self._job, event["role"], event["step"], event["path"])
 
     # -- entries of agents --------------------------------------------------------------------
 
@@ -242,7 +258,11 @@ class Actors:
     def _serves(self, message: Message, call: Call) -> None:
         """The caller's role never returns. The job does not wait for such a role if it was added."""
         role = self._job.roles[self._caller(call).role]
-        role.serves, role.driver = True, role.driver and not role.added
+        if not role.serves:
+            for node in dict.fromkeys(actor.node for actor in role.actors):
+                self._job.wake(node)
+        role.serves = True
+        role.driver = role.driver and not role.added
 
     def _caller(self, call: Call) -> Actor:
         actor = self._job.of_peer(call.client)
@@ -259,7 +279,7 @@ class Actors:
     def _remove(self, message: Message, call: Call) -> bool:
         """{role}: stop its workers, then forget it. Gives whether the caller is one of them."""
         (role,) = self._roles(text(message, "role"))
-        if self._job.stage == "running":
+        if self._job.stage == "running" or self._job.draining is not None:
             restart.remove(self._job, role, "its role is removed", message.get("grace_s"))
         return any(actor.peer == call.client for actor in role.actors)
 
@@ -289,12 +309,17 @@ class Actors:
         self._job.held = flag(message, "held")
 
     def _stop(self, message: Message, call: Call) -> None:
-        restart.stop_job(
-            self._job,
-            text(message, "reason"),
-            whole(message, "code"),
-            grace_s=message.get("grace_s"),
-        )
+        """{reason, code, grace_s}. `by_scheduler`: every process may have got the same signal."""
+        job = self._job
+        is_first = job.stage == "running"
+        reason = text(message, "reason")
+        restart.stop_job(job, reason, whole(message, "code"), grace_s=message.get("grace_s"))
+        if job.draining is None:
+            return
+        if not message.get("by_scheduler"):
+            job.draining.awaits_program = False
+        elif is_first:
+            job.draining.awaits_program = True
 
     def _kill(self, message: Message, call: Call) -> None:
         self._stop(message, call)

@@ -7,6 +7,7 @@ from dataclasses import asdict
 from itertools import takewhile
 from typing import Any
 
+from runtime.control import last_saves
 from runtime.control.failures import in_order, root_of
 from runtime.control.messages import text, whole
 from runtime.control.roster import Actor, Roster
@@ -44,6 +45,7 @@ def wanted(job: Roster, message: Message) -> Any:
                 "workers": workers,
                 "devices": [a.devices for a in sorted(here, key=lambda a: a.local_rank)],
                 "added": role.added,
+                "drives": role.drives,
                 "master": [job.nodes[role.actors[0].node].ip, role.port]
                 if role.kind == "elastic"
                 else None,
@@ -56,6 +58,7 @@ def wanted(job: Roster, message: Message) -> Any:
         "roles": roles,
         "layout": layout(job, {}) if runs else None,
         "code": job.code,
+        "draining": job.draining is not None,
         "end": end,
     }
 
@@ -146,16 +149,20 @@ def removed(job: Roster, message: Message) -> Any:
 
 
 def finished(job: Roster, message: Message) -> Any:
-    """Waits until all drivers have returned, or the job stops."""
-    return Later("stage", "waiting for the other drivers") if job.stage == "running" else None
+    """Wait until all drivers have returned or, in a stop, their time is up."""
+    if job.stage == "running" or job.draining is not None:
+        return Later("stage", "waiting for the other drivers")
+    return None
 
 
 def end(job: Roster, message: Message) -> Any:
-    """How the job has ended, once it has; with `alone`, once all other agents have said their last word."""
+    """Say how the job has ended, once it has. With `alone`, wait for all other agents' last word."""
     others = message.get("alone") and sum(node.state == "up" for node in job.nodes) > 1
-    return (
-        Later("stage", "waiting for the job's end") if job.stage != "ended" or others else _end(job)
-    )
+    if job.stage != "ended" or others:
+        return Later("stage", "waiting for the job's end")
+    # Not in the wanted state: that is sent while checkpoints may still be being written.
+    is_stopped = job.code not in (None, 0)
+    return _end(job) | {"checkpoints": last_saves.describe(job) if is_stopped else []}
 
 
 QUESTIONS: dict[str, Callable[[Roster, Message], Any]] = {

@@ -20,7 +20,7 @@ from typing import Any
 
 from runtime.control.messages import asked, mapping, operation, text, whole
 from runtime.errors import listed
-from runtime.machine import Call, Changed, Effect, Later, Message, Reply
+from runtime.machine import Call, Changed, Effect, Emit, Later, Message, Reply
 
 GATHER_S = 300.0
 """A save fails if some rank has not begun it so long after the first."""
@@ -243,6 +243,8 @@ class Commits:
             "worker_id": worker,
             **about,
         }
+        event = {"kind": "save", "role": worker.rpartition("-")[0]}
+        self._out.append(Emit(event | {"step": message["step"], "path": message["path"]}))
 
     def _member(self, event: Message) -> None:
         role = event["role"]
@@ -267,6 +269,9 @@ class Commits:
         if (save := self._open.pop(token, None)) is not None:
             self._outcomes[token] = {"error": error, "discard": discard or save.committer is None}
             self._out.append(Changed(f"save {token}"))
+            if error:
+                event = {"kind": "save", "role": save.role, "step": save.step, "error": error}
+                self._out.append(Emit(event))
             if len(save.agents) < save.world:
                 self._failed[token], save.offers = save, {}
             else:  # all ranks are past the earlier ones

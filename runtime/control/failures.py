@@ -87,6 +87,13 @@ class Death:
         return not self.error and (bool(self.signal) or 128 < self.code < 160)
 
     @property
+    def summary(self) -> str:
+        """Say in one line what it raised, or else how it ended."""
+        lines = str(self.error.get("message") or self.cause).splitlines() or [""]
+        is_syntax_error = lines[0].lstrip().startswith('File "')  # Its name comes last.
+        return lines[-1] if is_syntax_error else lines[0]
+
+    @property
     def kind(self) -> Kind:
         """Tell how likely this death is to have caused others."""
         if self.lost:

@@ -9,9 +9,9 @@ A command carries a `Call`, (client, number), that stays the same when it is sen
 keeps each answer until the client no longer asks for it: every command brings the numbers that are
 still `open` over there, and whatever is lower and not among them is forgotten and never run again.
 
-What machines emit can concern other machines. Two kinds of events are handed on in the same entry:
-"lost" (to `lost` of every machine) and "member" (as a message to those that listen). A process that
-was lost is fenced: nothing that it says later is heard.
+What machines emit can concern other machines. These events are handed on in the same entry: "lost"
+(to `lost` of every machine), "member" (as a message to those that listen) and "save" (to "actors").
+A process that was lost is fenced: nothing that it says later is heard.
 """
 
 from __future__ import annotations
@@ -312,6 +312,8 @@ class Plane:
         if event.get("kind") == "lost":
             return self._apply_lost(str(event["peer"]), str(event["cause"]), now)
         effects: list[Effect] = []
+        if event.get("kind") == "save" and "actors" in self._machines:
+            effects += self._sift(self._machines["actors"].handle(event, None, now), now)
         if event.get("kind") == "member":
             for name in self._listeners:
                 told = self._machines[name].handle({"op": "member", **event}, None, now)

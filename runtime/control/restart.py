@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 
-from runtime.control import placing
+from runtime.control import last_saves, placing, stop_order
 from runtime.control.failures import HOST_LOST, Death, first_of
 from runtime.control.roster import Actor, Role, Roster
 from runtime.errors import listed
@@ -44,12 +44,17 @@ def ended(job: Roster, actor: Actor, report: Message) -> None:
     if job.code == 0 and death.has_lost_a_save:
         job.code = None
         job.reason = f"{actor.name} could not save at the end of the job"
+    elif job.code is not None:
+        # The job has finished, or is stopped from outside. Nothing changes its exit code.
+        if death.has_lost_a_save:
+            last_saves.note_failure(job, role.name, death.summary)
+        return
     elif want != "run":
         dismissed = job.stage == "running" and not actor.due
-        if dismissed or _only_obeyed(job, role, report):
+        if dismissed or _only_obeyed(role, report):
             return
     job.failures.append(death)
-    if want != "run":
+    if want != "run" or job.stage != "running":
         return
     if role.policy == "never" or death.error.get("final"):
         _give_up(job, role, role.actors, "")
@@ -133,19 +138,23 @@ def stop_job(
     stage: str = "stopping",
     grace_s: float | None = None,
 ) -> None:
-    """Without `code` the job fails, with the code of its first failure."""
+    """End the job. Without `code` it fails, with the code of its first failure."""
+    # A job that has failed, or has lost its launcher, cannot finish a step any more.
+    is_orderly = code not in (None, HOST_LOST)
     if job.stage in ("stopping", "ended"):
+        if not is_orderly:
+            stop_order.stop_the_rest(job)
         return
     job.enter(stage)
-    job.reason, job.code = reason, code
+    job.reason = reason
+    job.code = code
     for role in job.roles.values():
         role.until = None
         job.set_due(role.actors, False)
-        job.stop(
-            role,
-            reason or ("the job has failed" if code is None else "the job is finished"),
-            grace_s,
-        )
+    why = reason or ("the job has failed" if code is None else "the job is finished")
+    stop_order.stop_drivers(job, why, grace_s or job.settings.stop_timeout_s)
+    if not is_orderly:
+        stop_order.stop_the_rest(job)
 
 
 def advance(job: Roster) -> None:
@@ -154,8 +163,10 @@ def advance(job: Roster) -> None:
         _advance_roles(job)
     if job.stage == "running" and not job.held:
         _maybe_finish(job)
+    stop_order.advance(job)
     if job.stage in ("stopping", "finishing") and not any(r.busy for r in job.roles.values()):
         job.enter("ended")
+        job.draining = None
         job.out.append(Emit({"kind": "ended"}))
         job.until = None
         for node in range(len(job.nodes)):
@@ -304,11 +315,8 @@ def _give_up(job: Roster, role: Role, actors: list[Actor], reason: str) -> None:
         return stop_job(job, reason, None if first else HOST_LOST)
     role.driver = False
     if first is not None:
-        lines = str(first.error.get("message") or first.cause).splitlines() or [""]
-        is_syntax_error = lines[0].lstrip().startswith('File "')  # its name comes last
-        words = lines[-1 if is_syntax_error else 0]
-        role.actors[first.rank].cause = words
-        reason = f"{first.name} failed ({words})"
+        role.actors[first.rank].cause = first.summary
+        reason = f"{first.name} failed ({first.summary})"
     job.say(f"{reason}; the job goes on without {listed([actor.name for actor in actors], 4)}")
     dismiss(job, role, actors, reason)
 
@@ -346,11 +354,9 @@ def _forgive(job: Roster, failures: list[Death]) -> None:
     job.failures = past[-_FAILURES_KEPT:] + current
 
 
-def _only_obeyed(job: Roster, role: Role, report: Message) -> bool:
+def _only_obeyed(role: Role, report: Message) -> bool:
     """Tell whether a worker that was to stop has ended because of that."""
     if report.get("lost"):
         return False  # The loss of its host may have caused the stop.
     # Where no failure has begun the stop, one worker's obedience may be another one's error.
-    if role.renewing or job.code is not None:
-        return True
-    return bool(report.get("stopped"))
+    return role.renewing or bool(report.get("stopped"))

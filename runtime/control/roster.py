@@ -137,7 +137,12 @@ class Role:
     renewing: bool = False
     """It is restarted though none has failed. How its actors end from now on is no failure."""
     stop: dict[str, Any] = field(default_factory=dict)
-    """How they were asked: grace_s, why."""
+    """How they were asked: why, grace_s, and limit_s, the time that the whole stop has."""
+
+    @property
+    def drives(self) -> bool:
+        """Tell whether its actors do work of their own, for which they may need the other roles."""
+        return self.driver and not self.serves
 
     @property
     def busy(self) -> bool:
@@ -192,6 +197,29 @@ class Settings:
     """torchrun, srun or mpirun has started the workers."""
 
 
+@dataclass(slots=True)
+class Draining:
+    """The first part of a stop, in which only the drivers have been asked (`stop_order.py`)."""
+
+    why: str
+    grace_s: float
+    until: float
+    awaits_program: bool = False
+    """The program that holds the job has got the scheduler's signal, too, and may be saving."""
+
+
+@dataclass(slots=True)
+class LastSave:
+    """The last checkpoint that a role has committed (`last_saves.py`)."""
+
+    step: int | None = None
+    path: str = ""
+    is_of_stop: bool = False
+    """It was committed while the job was being stopped."""
+    error: str = ""
+    """Why a save failed during the stop."""
+
+
 class Request(NamedTuple):
     """An addition of roles, or a reservation, that waits for room."""
 
@@ -219,6 +247,9 @@ class Roster:
     """The user was told that the job waits for a role that never returns."""
     code: int | None = None
     reason: str = ""
+    draining: Draining | None = None
+    last_saves: dict[str, LastSave] = field(default_factory=dict)
+    """By role."""
     failures: list[Death] = field(default_factory=list)
     restarts: int = 0
     version: int = 0
@@ -255,6 +286,8 @@ class Roster:
         parts["reservations"] = {
             key: Reservation.from_state(one) for key, one in state["reservations"].items()
         }
+        parts["draining"] = state["draining"] and Draining(**state["draining"])
+        parts["last_saves"] = {role: LastSave(**one) for role, one in state["last_saves"].items()}
         return cls(**state | parts | {"roles": roles, "requests": requests})
 
     # -- reading ------------------------------------------------------------------------------
@@ -339,11 +372,20 @@ class Roster:
             started[actor.name] = incarnation
             self.hosts_changed()
 
-    def stop(self, role: Role, why: str, grace_s: float | None = None) -> None:
-        """Ask the processes of a role to stop, unless they have been asked."""
-        for actor in role.actors:
+    def stop(
+        self,
+        role: Role,
+        why: str,
+        grace_s: float | None = None,
+        actors: Iterable[Actor] | None = None,
+        *,
+        limit_s: float | None = None,
+    ) -> None:
+        """Ask the processes of a role, or only these `actors`, to stop, unless they have been asked."""
+        grace_s = grace_s or self.settings.stop_timeout_s
+        for actor in role.actors if actors is None else actors:
             if actor.want == "run":
-                role.stop = {"why": why, "grace_s": grace_s or self.settings.stop_timeout_s}
+                role.stop = {"why": why, "grace_s": grace_s, "limit_s": limit_s or grace_s}
                 actor.want = "stop"
                 self.wake(actor.node)
 

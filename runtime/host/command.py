@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from runtime.aio import Service
 from runtime.control.client import ControlClient
-from runtime.control.failures import HOST_LOST
+from runtime.control.failures import HOST_LOST, STOPPED
 from runtime.control.leading import VOTERS
 from runtime.control.master import Master
 from runtime.control.plane import Plane, standard_machines
@@ -38,6 +38,7 @@ _LAST_WORD_S = 0.7
 _END_S = 1.0
 _OTHERS_S = 2.5
 _THAWED_S = 1.5
+_FIRST_NODES_HEAD_START_S = 1.0
 
 
 class Hands(Protocol):
@@ -276,6 +277,11 @@ class Tie(Service):
 
     async def _withdraw(self, message: Mapping[str, Any]) -> None:
         """Take this host out of the job, which goes on."""
+        if message["op"] == "stop" and message["code"] == STOPPED:
+            # Kubernetes signals all pods of a job at once. Then the master's order of stops holds.
+            await asyncio.sleep(_FIRST_NODES_HEAD_START_S)
+            if self._stopping:
+                return
         grace_s = message.get("grace_s") or self._assignment.shutdown_timeout_s
         self.spawn(self._tell("leaving", {"grace_s": grace_s}), "leaving")
         await self._supervisor.leave(grace_s * (message["op"] == "stop"))
@@ -302,6 +308,8 @@ class Tie(Service):
             self._may_report.clear()
         # Who ends all processes of a job signals the launcher, too: its word goes first.
         await asyncio.sleep(others_s)
+        if self._stopping:
+            return  # The workers keep the time that this stop gives them.
         await (self._end_job(reason) if self._is_alone else self._resign(reason, others_s))
 
     @property

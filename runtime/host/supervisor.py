@@ -49,6 +49,8 @@ logger = logging.getLogger(__name__)
 
 _LAST_OUTPUT_S = 1.0
 _LOOK_S = 0.02
+_DRIVERS_SHARE = 0.8
+"""Of the time that a host has to leave the job, its drivers may take so much before the rest is asked."""
 
 
 @dataclass
@@ -105,6 +107,8 @@ class Supervisor(aio.Service):
         self._leftovers = Leftovers(self, self._warn)
         self._done: dict[str, str] = {}
         """By process, the last thing that was done for it: "port", "run", "stop" or "kill"."""
+        self._drivers: set[str] = set()
+        """The names of the workers here that may need the others until they have returned."""
         self._left = False
         self._fewer = asyncio.Event()
         self._ahead_s = assignment.clock_ahead_s
@@ -123,6 +127,8 @@ class Supervisor(aio.Service):
         """Take the newest wanted state (`control.answers.wanted`); earlier ones may have been skipped."""
         peers = {worker["peer"] for role in wanted["roles"].values() for worker in role["workers"]}
         self._done = {peer: self._done.get(peer, "") for peer in peers}
+        driving = [role for role in wanted["roles"].values() if role["drives"]]
+        self._drivers = {worker["name"] for role in driving for worker in role["workers"]}
         for name, role in wanted["roles"].items() if not self._left else ():
             changed = [w for w in role["workers"] if w["want"] != self._done[w["peer"]]]
             if new := [worker for worker in changed if worker["want"] == "run"]:
@@ -132,10 +138,13 @@ class Supervisor(aio.Service):
                     self._report_unstarted([worker])
                 elif worker["want"] == "stop":
                     logger.info("asking %s to stop: %s", worker["name"], role["why"])
-                    self._ask_to_stop(worker["name"], role["grace_s"], wanted["code"] or 0)
+                    code = wanted["code"] or 0
+                    self._ask_to_stop(worker["name"], role["grace_s"], code, role["limit_s"])
                 else:
                     self._kill(worker["name"])
                 self._done[worker["peer"]] = worker["want"]
+        if wanted["draining"]:
+            self._tell_to_stay()
         if wanted["end"] is not None:
             self._reports.put_nowait(dict(wanted["end"]))
 
@@ -168,18 +177,33 @@ class Supervisor(aio.Service):
         """The scheduler has signalled this host: the whole job stops, as if the launcher had got the signal."""
         if self.running:
             stop = {"op": "stop", "reason": f"stopped by {number.name}", "code": 128 + number}
-            stop["grace_s"] = self._assignment.notice_s
+            stop |= {"grace_s": self._assignment.notice_s, "by_scheduler": True}
+            self._tell_to_stay()
             self.spawn(self._ask("actors", stop), number.name)
 
     async def leave(self, grace_s: float) -> None:
         """The job is over for this host, for whatever reason: end all workers within `grace_s` seconds and
         tell nobody. What starts or lives after that is the caller's to kill."""
         self._left = True
-        for name in {*self._starts, *self._processes}:
-            self._ask_to_stop(name, grace_s)
+        clock = asyncio.get_running_loop().time
+        until = clock() + grace_s
+        everybody = {*self._starts, *self._processes}
+        # Without a process there is nobody whom the others could serve.
+        drivers = self._drivers & self._processes.keys()
+        if drivers and grace_s:
+            for name in drivers:
+                self._ask_to_stop(name, grace_s)
+            self._tell_to_stay()
+            await self._wait_for_ends(drivers, grace_s * _DRIVERS_SHARE)
+            everybody -= drivers
+        for name in everybody:
+            self._ask_to_stop(name, until - clock(), limit_s=grace_s)
+        await self._wait_for_ends(everybody | drivers, until - clock())
+
+    async def _wait_for_ends(self, names: set[str], timeout_s: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(grace_s):
-                while self._processes:
+            async with asyncio.timeout(timeout_s):
+                while names & self._processes.keys():
                     self._fewer.clear()
                     await self._fewer.wait()
 
@@ -239,30 +263,40 @@ class Supervisor(aio.Service):
 
     # -- stopping -----------------------------------------------------------------------------
 
-    def _ask_to_stop(self, name: str, grace_s: float, code: int = 0) -> None:
-        """`code`: what the job is going to exit with, which names the signal that has stopped it."""
+    def _tell_to_stay(self) -> None:
+        """Have workers that serve ignore a SIGTERM that was sent to all processes of the job."""
+        for process in self._processes.values():
+            if not process.dismissed:
+                _leave_note(process.spec, deadline=0.0, code=0)
+
+    def _ask_to_stop(
+        self, name: str, grace_s: float, code: int = 0, limit_s: float | None = None
+    ) -> None:
+        """Send a worker SIGTERM, and kill it after `grace_s`.
+
+        `code` is what the job is going to exit with, which names the signal that has stopped it.
+        `limit_s` is the time that the whole stop has, if the drivers have used some of it.
+        """
         if process := self._processes.get(name):
             process.dismissed = True
             if process.watch.exit is None:
                 process.note_stop()
-                note = f"{time.monotonic() + grace_s} {code}"
-                with suppress(OSError):
-                    os.symlink(note, deadline_link(process.spec.address))
+                _leave_note(process.spec, time.monotonic() + grace_s, code)
                 number = code - 128 if code - 128 in spawn.WARNING_SIGNALS else signal.SIGTERM
                 process.asked = spawn.ask_to_stop(process.watch.pid, number)
             process.kill_timer = asyncio.get_running_loop().call_later(
-                grace_s, self._too_slow, name, grace_s
+                grace_s, self._too_slow, name, limit_s or grace_s
             )
         elif task := self._starts.get(name):
             task.cancel()
 
-    def _too_slow(self, name: str, grace_s: float) -> None:
+    def _too_slow(self, name: str, limit_s: float) -> None:
         flags = {
             self._assignment.drain_timeout_s: "--drain-timeout",
             self._assignment.shutdown_timeout_s: "--shutdown-timeout",
         }
-        if grace_s in flags and name in self._processes:
-            text = f"{name} has not stopped within {grace_s:g} s ({flags[grace_s]}) and is killed"
+        if limit_s in flags and name in self._processes:
+            text = f"{name} has not stopped within {limit_s:g} s ({flags[limit_s]}) and is killed"
             self._warn(text)
         self._kill(name)
 
@@ -290,8 +324,8 @@ class Supervisor(aio.Service):
         self._fewer.set()
         if process.kill_timer is not None:
             process.kill_timer.cancel()
-            with suppress(OSError):
-                os.unlink(deadline_link(process.spec.address))
+        with suppress(OSError):
+            os.unlink(deadline_link(process.spec.address))
         self._starting.release(process.spec)
         if not self._seen:
             asyncio.get_running_loop().call_soon(self._report_seen)
@@ -403,6 +437,20 @@ class Supervisor(aio.Service):
                 failure.update(log_dir=capture.folder or "", last_lines=capture.last_lines())
         if not self.ended.done():
             self.ended.set_result(end)
+
+
+def _leave_note(spec: WorkerSpec, deadline: float, code: int) -> None:
+    """Write the note that `stopping.py` reads. Without a `deadline` it tells the worker to stay.
+
+    The first deadline stands, since its timer runs.
+    """
+    link = deadline_link(spec.address)
+    with suppress(OSError):
+        if float(os.readlink(link).split()[0]):
+            return
+    with suppress(OSError):
+        os.symlink(f"{deadline} {code}", f"{link}.new")
+        os.replace(f"{link}.new", link)
 
 
 async def _with_error(process: _Process, death: Death) -> tuple[_Process, Death]:

@@ -48,13 +48,21 @@ def outcome_of(
         HOST_LOST: "lost a host",
         TIMED_OUT: "ran longer than --timeout",
     }.get(code)
-    return replace(base, code=code, summary=summary or reason, detail=reason if summary else "")
+    return replace(
+        base,
+        code=code,
+        summary=summary or reason,
+        detail=reason if summary else "",
+        checkpoints=tuple(end.get("checkpoints", ())),
+    )
 
 
 def from_plain(state: Mapping[str, Any]) -> Outcome:
     """The outcome of which `asdict` has made `state`."""
-    values = {key: state[key] for key in Outcome.__dataclass_fields__}
-    return Outcome(**values | {"failures": tuple(map(Death.of, state["failures"]))})
+    values = {key: state[key] for key in Outcome.__dataclass_fields__ if key != "checkpoints"}
+    values["failures"] = tuple(map(Death.of, state["failures"]))
+    values["checkpoints"] = tuple(state.get("checkpoints", ()))  # Older files have none.
+    return Outcome(**values)
 
 
 def _migrated(record: dict[str, Any]) -> dict[str, Any]:

@@ -29,7 +29,8 @@ MAX_LINE = 2000
 @dataclass(frozen=True)
 class Outcome:
     """How a job ended. `code` is its exit code; `summary` says it in words ("failed after 2 restarts", "stopped by
-    Ctrl-C"), `detail` in more. `failures`: the first, then those that followed."""
+    Ctrl-C"), `detail` in more. `failures`: the first, then those that followed. `checkpoints` says of a job that was
+    stopped, for each role that saves, whether it committed one during the stop."""
 
     code: int = 0
     summary: str = "finished"
@@ -39,6 +40,7 @@ class Outcome:
     detail: str = ""
     log_dir: str = ""
     restarts: int = 0
+    checkpoints: tuple[str, ...] = ()
 
     @property
     def reason(self) -> str:
@@ -116,6 +118,7 @@ def failure_box(outcome: Outcome, width: int = 80, took: str = "") -> str:
     lines = [_rule(f" job {_job_words(outcome)} {outcome.summary} ", width, "═")]
     if outcome.detail:
         lines += _wrapped(outcome.detail, width)
+    lines += checkpoint_lines(outcome)
     if outcome.failures:
         lines += _first(outcome.failures[0], outcome, width)
     elif outcome.log_dir:
@@ -125,6 +128,11 @@ def failure_box(outcome: Outcome, width: int = 80, took: str = "") -> str:
     lines += _field("exit code", str(outcome.code), width)
     lines.append("═" * width)
     return "\n".join(lines) + "\n"
+
+
+def checkpoint_lines(outcome: Outcome) -> list[str]:
+    """Say whether checkpoints were committed during the stop. Paths stay whole, to be copied."""
+    return [f"checkpoint {_whole(line)}" for line in outcome.checkpoints]
 
 
 def _job_words(outcome: Outcome) -> str:

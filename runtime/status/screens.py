@@ -191,6 +191,8 @@ def ended_text(
     if isinstance(end, Ended) and end.outcome.failures:
         status = status._replace(reason="", exit_code=None)  # both are in the box
         box = "\n" + report.failure_box(end.outcome, min(width, _WIDEST_BOX))
+    elif isinstance(end, Ended):
+        box = "".join(f"{line}\n" for line in report.checkpoint_lines(end.outcome))
     return status_text(status, now, width, colour=colour) + box
 
 

@@ -218,7 +218,7 @@ def test_the_time_limit_stops_the_job_with_124() -> None:
     assert rig.machine.tick(104.0) == []
     (stop,) = rig.sent(rig.machine.tick(105.0))
     assert stop["op"] == "stop"
-    assert rig.machine.deadline() is None, "it has passed"
+    assert rig.machine.deadline() == 115.0, "only the time to stop is left"
     end = end_of(rig.exits("w-0", code=0, signal=15, cause="SIGTERM"))
     assert end["code"] == 124
     assert rig.machine.deadline() is None

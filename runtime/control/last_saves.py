@@ -1,0 +1,34 @@
+"""What the last screen of a stopped job says about checkpoints. Functions on the `Roster`."""
+
+from __future__ import annotations
+
+from runtime.control.roster import LastSave, Roster
+
+
+def note_commit(job: Roster, role: str, step: int, path: str) -> None:
+    """Remember that a role has committed a checkpoint."""
+    save = job.last_saves.setdefault(role, LastSave())
+    save.step = step
+    save.path = path
+    save.is_of_stop = job.stage != "running"
+
+
+def note_failure(job: Roster, role: str, error: str) -> None:
+    """Remember why a role could not save, if that is its first such failure during the stop."""
+    if job.stage != "running":
+        save = job.last_saves.setdefault(role, LastSave())
+        save.error = save.error or error
+
+
+def describe(job: Roster) -> list[str]:
+    """Say for each role that has saved, or has tried to, what the stop has left of its work."""
+    lines = []
+    for role, save in job.last_saves.items():
+        what = f"step {save.step} in {save.path}" if save.path else f"step {save.step}"
+        if save.error:
+            lines.append(f"{role} could not save during the stop: {save.error}")
+        if save.is_of_stop:
+            lines.append(f"{role} committed {what} during the stop")
+        elif save.step is not None:
+            lines.append(f"{role} committed none during the stop; its last is {what}")
+    return lines

@@ -1,0 +1,132 @@
+"""A job that is stopped: drivers first, then the roles that serve them, and a word on checkpoints."""
+
+import os
+import signal
+
+import pytest
+
+PROGRAM = """
+import pathlib, time
+import runtime
+from runtime import DataQueue, RoleGroup, VirtualCluster, WorkerGroup, current_worker, rpc
+
+class Rollout:
+    @rpc
+    def generate(self):
+        return "text"
+
+    def teardown(self):
+        print("rollout ends, saved:", pathlib.Path("saved").exists())
+
+class Reward:
+    @rpc
+    def score(self):
+        return 1
+
+    def run(self):
+        time.sleep(1000)
+
+class Critic:
+    def value(self):
+        return 2
+
+def produce():
+    queue = DataQueue("samples", is_master=True)
+    queue.put("last")
+    stop = current_worker().stop_event
+    pathlib.Path("producing").touch()
+    stop.wait()
+
+def train():
+    critic = WorkerGroup(VirtualCluster([1]), Critic)
+    samples = DataQueue("samples")
+
+    def step():
+        assert RoleGroup("rollout").call("generate").result() == ["text"]
+        assert RoleGroup("reward").call("score").result() == [1]
+        assert critic.run_all_workers_single_data("value") == [2]
+
+    step()
+    stop = current_worker().stop_event
+    pathlib.Path("training").touch()
+    stop.wait()
+    time.sleep(1.5)  # By now a role that does not stay has gone.
+    step()
+    assert samples.get(1) == ["last"]
+    runtime.CheckpointManager("ckpt").save({"weights": 1}, step=7)
+    pathlib.Path("saved").touch()
+"""
+JOB = """
+[roles.trainer]
+entry = "rl:train"
+[roles.producer]
+entry = "rl:produce"
+[roles.rollout]
+entry = "rl:Rollout"
+[roles.reward]
+entry = "rl:Reward"
+driver = false
+"""
+
+
+@pytest.mark.parametrize("signalled", ["launcher", "all, by Slurm"])
+def test_a_trainer_finishes_its_step_with_all_that_serve_it(write, launch, signalled):
+    write("rl.py", PROGRAM)
+    env = {} if signalled == "launcher" else {"SLURM_JOB_ID": "7"}
+    job = launch("--job", write("job.toml", JOB), env=env)
+    job.wait_for_files("training", "producing", timeout=90)
+    if signalled == "launcher":
+        job.signal(signal.SIGTERM)
+    else:
+        for process in job.processes():
+            os.kill(process.pid, signal.SIGTERM)
+    assert job.wait(90) == 143, job.describe()
+    assert "rollout ends, saved: True" in job.out, job.describe()
+    assert "checkpoint trainer committed step 7 in" in job.err, job.describe()
+    assert "Traceback" not in job.err
+    job.assert_nothing_left()
+
+
+FAILING_SAVE = """
+import asyncio, pathlib, shutil, time
+from runtime import CheckpointManager
+
+class Buffer:
+    def run(self):
+        manager = CheckpointManager("folder/ckpt")
+        shutil.rmtree("folder", ignore_errors=True)
+        pathlib.Path("folder").touch()
+        asyncio.run(manager.save_async(b"state", step=3))
+        pathlib.Path("begun").touch()
+        time.sleep(1000)
+
+def train():
+    while not pathlib.Path("over").exists():
+        time.sleep(0.05)
+"""
+FAILING_JOB = """
+[roles.trainer]
+entry = "rl:train"
+[roles.buffer]
+entry = "rl:Buffer"
+driver = false
+"""
+
+
+@pytest.mark.parametrize(
+    ("end", "code", "words"),
+    [
+        ("finished", 1, "buffer-0 could not save at the end of the job"),
+        ("stopped", 143, "checkpoint buffer could not save during the stop"),
+    ],
+)
+def test_a_failed_save_is_told_though_a_stop_ended_the_program(write, launch, end, code, words):
+    write("rl.py", FAILING_SAVE)
+    job = launch("--job", write("job.toml", FAILING_JOB))
+    job.wait_for_files("begun")
+    if end == "finished":
+        write("over", "")
+    else:
+        job.signal(signal.SIGTERM)
+    assert job.wait() == code, job.describe()
+    assert words in job.err, job.describe()

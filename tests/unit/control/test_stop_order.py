@@ -1,0 +1,133 @@
+"""A stop goes in order, and its end says what was saved."""
+
+import pytest
+
+from runtime.control.plane import Plane, standard_machines
+from runtime.machine import Call, Later
+from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
+
+SIGTERM = {"op": "stop", "reason": "stopped by SIGTERM", "code": 143, "grace_s": 60.0}
+
+
+def make_rig(**more) -> Rig:
+    return Rig(role("trainer", 2), role("rollout", 1, "one", driver=False), **more)
+
+
+def asked(changes) -> list[str]:
+    return [name for change in changes if change["op"] == "stop" for name in change["names"]]
+
+
+def test_roles_that_serve_are_asked_when_the_drivers_have_ended_and_get_the_time_left():
+    rig = make_rig()
+    assert asked(rig.tell(**SIGTERM)) == ["trainer-0", "trainer-1"]
+    assert rig.exits("trainer-0", **WELL) == []
+    (stop,) = rig.exits("trainer-1", **STOPPED)
+    assert (stop["names"], stop["grace_s"], stop["limit_s"]) == (["rollout-0"], 58.0, 60.0)
+    assert end_of(rig.exits("rollout-0", **WELL))["code"] == 143
+    assert rig.machine.deadline() is None
+
+
+def test_when_the_time_is_up_they_get_a_moment_of_their_own():
+    rig = make_rig()
+    rig.tell(**SIGTERM)
+    (stop,) = rig.waits()
+    assert (rig.now, stop["names"], stop["grace_s"]) == (160.0, ["rollout-0"], 2.0)
+
+
+def test_a_driver_that_only_serves_or_has_returned_stays_as_well():
+    rig = Rig(role("trainer", 1), role("model", 1), role("owner", 1))
+    rig.tell(rig.peers["model-0"], op="serves")
+    rig.tell(rig.peers["owner-0"], op="returned")
+    assert asked(rig.tell(**SIGTERM)) == ["trainer-0"]
+    assert asked(rig.exits("trainer-0", **WELL)) == ["model-0", "owner-0"]
+
+
+def test_a_driver_that_returns_during_the_stop_waits_for_the_other_drivers():
+    rig = make_rig()
+    rig.tell(**SIGTERM)
+    rig.tell(rig.peers["trainer-0"], op="returned")
+    (answer,) = rig.machine.handle({"op": "finished"}, Call("c", 0), rig.now)
+    assert isinstance(answer, Later)
+    assert asked(rig.exits("trainer-1", **STOPPED)) == ["rollout-0"]
+    assert rig.ask("finished") is None
+
+
+def test_a_role_that_dies_while_it_stays_is_neither_restarted_nor_blamed():
+    rig = make_rig()
+    rig.tell(**SIGTERM)
+    assert rig.exits("rollout-0", **KILLED) == []
+    rig.exits("trainer-0", **WELL)
+    end = end_of(rig.exits("trainer-1", **WELL))
+    assert (end["code"], end["first"]) == (143, None)
+
+
+def test_a_driver_can_remove_a_role_during_the_stop():
+    rig = make_rig()
+    rig.tell(**SIGTERM)
+    assert asked(rig.tell(op="remove", role="rollout")) == ["rollout-0"]
+
+
+def test_nobody_stays_after_a_kill_or_the_loss_of_the_launcher():
+    rig = make_rig()
+    rig.tell(**SIGTERM)
+    assert ops(rig.tell(**SIGTERM | {"op": "kill"})) == ["kill", "kill"]
+    rig = make_rig()
+    rig.tell(**SIGTERM)
+    assert asked(rig.tell(op="stop", reason="the launcher is gone", code=69)) == ["rollout-0"]
+
+
+@pytest.mark.parametrize("last_word", [{"op": "hold", "held": False}, SIGTERM])
+def test_the_groups_of_a_program_stay_while_it_may_be_saving(last_word):
+    rig = Rig(role("group", 1, driver=False), held=True)
+    assert rig.tell(**SIGTERM, by_scheduler=True) == []
+    assert rig.tell(**SIGTERM, by_scheduler=True) == [], "each agent says so"
+    assert asked(rig.tell(**last_word)) == ["group-0"]
+
+
+def test_a_program_that_has_got_no_signal_is_not_waited_for():
+    rig = Rig(role("group", 1, driver=False), held=True)
+    assert asked(rig.tell(**SIGTERM)) == ["group-0"]
+
+
+COMMIT = {"step": 5, "path": "/ckpt"}
+NONE = "trainer committed none during the stop; its last is step 5 in /ckpt"
+FAILED = "trainer could not save during the stop: step 6: disk full"
+
+
+@pytest.mark.parametrize(
+    ("before", "during", "lines"),
+    [
+        (None, None, []),
+        (COMMIT, None, [NONE]),
+        (COMMIT, COMMIT | {"step": 6}, ["trainer committed step 6 in /ckpt during the stop"]),
+        (COMMIT, {"step": 6, "error": "disk full"}, [FAILED, NONE]),
+        ({"step": 4, "error": "long ago"}, None, []),
+    ],
+)
+def test_the_end_says_whether_a_checkpoint_was_committed(before, during, lines):
+    rig = Rig(role("trainer", 1))
+
+    def saves(event):
+        if event is not None:
+            rig.machine.handle({"kind": "save", "role": "trainer", **event}, None, rig.now)
+
+    saves(before)
+    rig.tell(**SIGTERM)
+    rig.exits("trainer-0", **WELL)
+    saves(during)  # The writer outlives the worker.
+    assert rig.ask("end")["checkpoints"] == lines
+
+
+def test_the_plane_tells_the_actors_of_a_save_that_fails():
+    plane = Plane(standard_machines("driver"))
+    begin = {"op": "begin", "token": "t", "path": "/ckpt", "role": "w", "step": 6, "world": 1}
+    messages = [
+        ("actors", SIGTERM),
+        ("commits", begin | {"rank": 0}),
+        ("commits", {"op": "failed", "token": "t", "rank": 0, "error": "disk full"}),
+        ("actors", {"op": "end"}),
+    ]
+    for number, (machine, message) in enumerate(messages):
+        command = {"op": "ask", "machine": machine, "message": message}
+        effects = plane.handle(command, Call("agent", number), 0.0)
+    assert effects[0][-1]["checkpoints"] == ["w could not save during the stop: step 6: disk full"]

@@ -117,6 +117,8 @@ class Actors:
         role = job.roles[actor.role]
         if op == "serves":
             return actor.rank == 0
+        if op == "exited" and actor.due and not role.restarting:
+            return True  # It starts again by itself, or others wait to move with it.
         if op == "exited" and actor.code:
             # A failure of its own, unless the others are stopping, too.
             stopping = (other for other in role.actors if other.want in ("stop", "kill"))

@@ -94,6 +94,11 @@ class Death:
         return lines[-1] if is_syntax_error else lines[0]
 
     @property
+    def way(self) -> str:
+        """Name how it failed, without what differs from one time to the next."""
+        return str(self.error.get("type") or self.exit_code)
+
+    @property
     def kind(self) -> Kind:
         """Tell how likely this death is to have caused others."""
         if self.lost:

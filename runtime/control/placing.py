@@ -87,16 +87,49 @@ def move_homeless(job: Roster) -> None:
     on = _by_node(job)
     for bundle in _bundles(job, filter(job.homeless, [a for there in on.values() for a in there])):
         lost = bundle[0].node
+        failing = {n for actor in bundle for n in job.roles[actor.role].failing_nodes}
         order = sorted(
-            (node.replaces != lost, not node.spare, len(on[n]), n)
+            (n in failing, node.replaces != lost, not node.spare, len(on[n]), n)
             for n, node in enumerate(job.nodes)
         )
         for *_, n in order:
-            if not on[n] and len({job.nodes[n].order, job.nodes[lost].order} - {None}) == 2:
-                continue  # it has come for the workers of its own --node-rank
+            if not on[n] and _has_other_rank(job.nodes[n], job.nodes[lost]):
+                continue
             if (devices := _fit(job, bundle, n, on[n])) is not None:
                 _move(job, bundle, n, devices, on[n])
                 break
+
+
+def find_bundle(job: Roster, actor: Actor) -> list[Actor]:
+    """Return the actors that must move with one that is due, itself included; none if it cannot move."""
+    bundles = _bundles(job, _by_node(job)[actor.node])
+    return next((bundle for bundle in bundles if actor in bundle), [])
+
+
+def find_stand_in(job: Roster, bundle: list[Actor]) -> int | None:
+    """Return an idle node with room for a bundle: a host that has joined, or else a spare."""
+    on = _by_node(job)
+    old = job.nodes[bundle[0].node]
+    failing = {n for actor in bundle for n in job.roles[actor.role].failing_nodes}
+    idle = [
+        n
+        for n, node in enumerate(job.nodes)
+        if (node.spare or node.joined) and not on[n] and n not in failing
+    ]
+    for n in sorted(idle, key=lambda n: job.nodes[n].spare):
+        if not _has_other_rank(job.nodes[n], old) and _fit(job, bundle, n, []) is not None:
+            return n
+    return None
+
+
+def move_to_stand_in(job: Roster, bundle: list[Actor], n: int) -> None:
+    """Move a bundle that has no processes to the node that `find_stand_in` has given."""
+    devices = _fit(job, bundle, n, [])
+    assert devices is not None
+    for name in dict.fromkeys(actor.role for actor in bundle):
+        job.roles[name].failing_nodes.append(bundle[0].node)
+    job.nodes[n].replaces = bundle[0].node
+    _move(job, bundle, n, devices, [])
 
 
 def resized(job: Roster, role: Role) -> Places | None:
@@ -106,6 +139,7 @@ def resized(job: Roster, role: Role) -> Places | None:
         return kept if len(kept) == len(role.actors) else None
     (fewest, most), nodes = role.nnodes, {node for node, _ in kept}
     others = [n for n, node in enumerate(job.nodes) if not node.spare and n not in nodes]
+    others = [n for n in others if n not in role.failing_nodes]
     on = _by_node(job) if others else {}
     pattern = [actor for actor in role.actors if actor.node == role.actors[0].node]
     for n in others:
@@ -122,6 +156,11 @@ def resized(job: Roster, role: Role) -> Places | None:
 
 def _order(node: Node) -> float:
     return inf if node.order is None else node.order
+
+
+def _has_other_rank(new: Node, old: Node) -> bool:
+    """Tell whether a node has come for the workers of its own --node-rank, and not for those of `old`."""
+    return new.order is not None and old.order is not None and new.order != old.order
 
 
 def _may_shrink(job: Roster, role: Role) -> bool:

@@ -5,7 +5,8 @@
     never   a failure is the end of the job
 
 Each role (gang) or actor (one) may be restarted `max` times; a lost host uses up none of these. An event only marks actors
-as due. `advance` then does whatever has become possible.
+as due. `advance` then does whatever has become possible. Where a failure is its host's (`bad_hosts.py`), the
+restart takes place on another one.
 
 What a worker does after it was asked to stop is no failure, unless it loses a save in a job that would count as finished.
 Which failure was the first is decided when all are known (`failures.py`).
@@ -15,8 +16,8 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 
-from runtime.control import last_saves, placing, stop_order
-from runtime.control.failures import HOST_LOST, Death, first_of
+from runtime.control import bad_hosts, last_saves, placing, stop_order
+from runtime.control.failures import HOST_LOST, Death, first_of, in_order
 from runtime.control.roster import Actor, Role, Roster
 from runtime.errors import listed
 from runtime.job import WITNESS
@@ -56,7 +57,8 @@ def ended(job: Roster, actor: Actor, report: Message) -> None:
     job.failures.append(death)
     if want != "run" or job.stage != "running":
         return
-    if role.policy == "never" or death.error.get("final"):
+    is_final = death.error.get("final") and not bad_hosts.shows_unfit_host(job, actor, death)
+    if role.policy == "never" or is_final:
         _give_up(job, role, role.actors, "")
     else:
         role.restarting |= role.policy == "gang"
@@ -71,15 +73,15 @@ def _read_death(job: Roster, actor: Actor, report: Message) -> Death:
     return Death.of({**report, **who, "attempt": actor.incarnation, "job_time": job.now - age_s})
 
 
-def lose(job: Roster, number: int, cause: str) -> None:
-    """A host is lost, and its processes with it."""
+def lose(job: Roster, number: int, cause: str, fate: str = "lost") -> None:
+    """Take a host out of the job, and its processes with it. `fate` is the word for the user."""
     node = job.nodes[number]
     if node.state == "lost":
         return
     node.state, node.cause = "lost", cause
     job.out.append(Changed("stage"))
     if job.stage in ("new", "running"):
-        job.say(f"host {node.name} is lost: {cause}")
+        job.say(f"host {node.name} is {fate}: {cause}")
         job.hosts_changed()
     for actor in job.actors():
         if actor.node == number:
@@ -96,7 +98,8 @@ def lose(job: Roster, number: int, cause: str) -> None:
         for n, other in enumerate(job.nodes)
         if other.spare and other.role != WITNESS and other.state != "lost"
     ]
-    if spares and not node.spare and job.stage in ("new", "running"):
+    is_replaced = any(other.replaces == number for other in job.nodes)
+    if spares and not (node.spare or is_replaced) and job.stage in ("new", "running"):
         placing.promote(job, spares[0], number)
     if node.has_launcher:
         stop_job(
@@ -197,38 +200,121 @@ def _advance_roles(job: Roster) -> None:
         del job.roles[role.name]
         if not any(other.added == role.added for other in job.roles.values()):
             job.programs.pop(role.added, None)
+    _drop_unfit_hosts(job)
+    waiting = _leave_failing_hosts(job)
     # Elastic roles first: one that shrinks frees the roles that are collocated with it.
     for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
         due = [actor for actor in role.actors if actor.due]
         if any(map(job.homeless, due)):
             placing.move_homeless(job)
-        if due and role.restarting:
-            _advance_together(job, role)
-        elif due:
-            _advance_each(job, role, due)
+        ready = [actor for actor in due if actor.name not in waiting]
+        if ready and role.restarting:
+            _advance_together(job, role, may_start=len(ready) == len(due))
+        elif ready:
+            _advance_each(job, role, ready)
+
+
+def _find_restarts(job: Roster) -> list[tuple[Role, list[Actor], list[Death]]]:
+    """Return each gang, or single actor, that has failed and has ended, with its role and its failures."""
+    units: dict[str, tuple[Role, list[Actor]]] = {}
+    for death in job.failures:
+        actor = None if death.recovered else job.find(death.name)
+        if actor is None or not actor.due:
+            continue
+        role = job.roles[actor.role]
+        if role.restarting:
+            units[role.name] = role, role.actors
+        else:
+            units[actor.name] = role, [actor]
+    return [
+        (role, actors, _failures_of(job, actors))
+        for role, actors in units.values()
+        if not any(actor.want for actor in actors)
+    ]
+
+
+def _drop_unfit_hosts(job: Roster) -> None:
+    """Drop the hosts that have come late and cannot run their workers. That uses up no restart."""
+    for role, _, failures in _find_restarts(job):
+        for death in failures:
+            actor = role.actors[death.rank]
+            if not actor.displaced and bad_hosts.shows_unfit_host(job, actor, death):
+                lose(job, actor.node, f"unfit for {role.name}: {death.summary}", "dropped")
+
+
+def _leave_failing_hosts(job: Roster) -> set[str]:
+    """Move ranks that keep failing on their host to an idle one, with what is collocated with them.
+
+    Return the names of the actors that must not start yet, since their partners still have to end.
+    """
+    waiting: set[str] = set()
+    for role, actors, failures in _find_restarts(job):
+        if any(actor.displaced for actor in actors) or not _may_restart(role, actors, failures):
+            continue
+        first = in_order(failures)[0]
+        culprit = role.actors[first.rank]
+        count = bad_hosts.count_failures_on_failing_host(job, culprit, first)
+        bundle = placing.find_bundle(job, culprit) if count and culprit.host == first.host else []
+        running = [actor for actor in bundle if actor.want]
+        if not bundle or any(a.returned or job.roles[a.role].policy == "never" for a in running):
+            continue
+        stand_in = placing.find_stand_in(job, bundle)
+        if stand_in is None:
+            continue
+        why = f"{culprit.name} has failed {count} times on {culprit.host}"
+        if running:
+            _stop_partners(job, running, why)
+            waiting |= {actor.name for actor in bundle}
+        else:
+            names = listed([actor.name for actor in bundle], 4)
+            job.say(f"{why}: moving {names} to {job.nodes[stand_in].name}")
+            placing.move_to_stand_in(job, bundle, stand_in)
+    return waiting
+
+
+def _may_restart(role: Role, actors: list[Actor], failures: list[Death]) -> bool:
+    """Tell whether the role's policy allows a restart after these failures."""
+    if actors[0].restarts >= role.max or any(death.error.get("final") for death in failures):
+        return False
+    return not role.only_killed or any(death.killed for death in failures)
+
+
+def _stop_partners(job: Roster, partners: list[Actor], why: str) -> None:
+    """Stop actors that are to move with one that has failed. That uses up none of their restarts."""
+    for actor in partners:
+        role = job.roles[actor.role]
+        if role.policy == "gang":
+            renew(job, role, why)
+        elif actor.want == "run":
+            job.set_due([actor], True)
+            actor.displaced = True
+            job.stop(role, why, actors=[actor])
 
 
 def _advance_each(job: Roster, role: Role, due: list[Actor]) -> None:
     _wait_for_host(job, role, [actor for actor in due if job.homeless(actor)])
     for actor in due:
-        if actor.due and not job.homeless(actor):
+        if actor.due and not actor.want and not job.homeless(actor):
             _restart(job, role, [actor])
 
 
-def _advance_together(job: Roster, role: Role) -> None:
+def _advance_together(job: Roster, role: Role, *, may_start: bool) -> None:
     places = placing.resized(job, role)
     _wait_for_host(job, role, [] if places else role.actors)
     if not role.actors[0].due:
         return
     if any(actor.want == "run" for actor in role.actors):
         _stop_gang(job, role)
-    if places and not role.busy:
+    if places and may_start and not role.busy:
         _restart(job, role, role.actors, places)
 
 
 def _stop_gang(job: Roster, role: Role) -> None:
     why = f"{_failures_of(job, role.actors)[0].name} failed"
-    if role.actors[0].restarts < role.max or any(actor.displaced for actor in role.actors):
+    may_be_free = any(
+        actor.displaced or bad_hosts.is_on_trial(job, role, actor.node) for actor in role.actors
+    )
+    if role.actors[0].restarts < role.max or may_be_free:
         job.stop(role, why, min(_RESTART_GRACE_S, job.settings.stop_timeout_s))
     elif len({actor.node for actor in role.actors}) > 1:
         job.stop(role, why)  # it may have failed of a host whose loss is not known yet
@@ -270,6 +356,8 @@ def _restart(
     failures, counter = _failures_of(job, actors), actors[0]
     first = None if any(actor.displaced for actor in actors) else first_of(failures)
     if first is not None:
+        if any(death.error.get("final") for death in failures):
+            return _give_up(job, role, actors, "")
         if counter.restarts >= role.max:
             # The job's count includes other roles' restarts, and those that use up none.
             spent = f"{first.name} has used up its restarts (max = {role.max})"
@@ -277,6 +365,8 @@ def _restart(
         if reason := _hopeless(role, counter, first, failures):
             return _give_up(job, role, actors, reason)
         counter.restarts += 1
+        role.first_failures.append([first.name, first.host, first.way])
+        del role.first_failures[:-_FAILURES_KEPT]
     _forgive(job, failures)
     if places and places != [(actor.node, actor.devices) for actor in actors]:
         job.lay_out(role, places, "its role has fewer hosts now")

@@ -136,6 +136,12 @@ class Role:
     """It waits for a host until then."""
     renewing: bool = False
     """It is restarted though none has failed. How its actors end from now on is no failure."""
+    moved_in: dict[int, float | None] = field(default_factory=dict)
+    """By node, when it first got actors of this role; None if it has had some from the start."""
+    first_failures: list[list[str]] = field(default_factory=list)
+    """Name, host and `Death.way` of the failures that have used up its restarts."""
+    failing_nodes: list[int] = field(default_factory=list)
+    """The nodes that it has left because it kept failing there. It returns only for want of others."""
     stop: dict[str, Any] = field(default_factory=dict)
     """How they were asked: why, grace_s, and limit_s, the time that the whole stop has."""
 
@@ -367,6 +373,7 @@ class Roster:
         """A new incarnation, which its agent is to start."""
         self.incarnate(actor, incarnation)
         actor.want = "run"
+        self.roles[actor.role].moved_in.setdefault(actor.node, self.now if incarnation else None)
         self.wake(actor.node)
         if actor.name not in (started := self.nodes[actor.node].started):
             started[actor.name] = incarnation

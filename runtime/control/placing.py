@@ -101,9 +101,19 @@ def move_homeless(job: Roster) -> None:
 
 
 def find_bundle(job: Roster, actor: Actor) -> list[Actor]:
-    """Return the actors that must move with one that is due, itself included; none if it cannot move."""
-    bundles = _bundles(job, _by_node(job)[actor.node])
-    return next((bundle for bundle in bundles if actor in bundle), [])
+    """Return the actors that leave a failing host with this one, itself included; none if it cannot move.
+
+    Those are all of its role there, so that local ranks get no gaps, and what is collocated with them.
+    """
+    role = job.roles[actor.role]
+    if role.reservation:
+        return []
+    together = [
+        other
+        for other in job.roles.values()
+        if other is role or (role.collocation and other.collocation == role.collocation)
+    ]
+    return [one for other in together for one in other.actors if one.node == actor.node]
 
 
 def find_stand_in(job: Roster, bundle: list[Actor]) -> int | None:

@@ -4,6 +4,7 @@ plane, add and remove roles, and end in all sorts of ways. `verdicts.Umpire` com
 
 from __future__ import annotations
 
+from random import Random
 from typing import Any
 
 from runtime.control.reservations import Assign, Release, Reserve
@@ -13,6 +14,7 @@ from tests.sim.world import Client, World
 
 _EPOCH = 1000.0
 """Wall clock at the start; another clock than the log's."""
+_NO_ENTRY = {"code": 2, "error": {"type": "MisuseError", "message": "no module", "final": True}}
 _FAULTS_S = 5.0
 
 
@@ -21,7 +23,10 @@ def _node(name: str, **more: Any) -> dict[str, Any]:
 
 
 class Job:
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, skew_s: float = 0.0) -> None:
+        """`skew_s` is how far the clocks of the hosts are off. It changes no other draw."""
+        self.skew_s = skew_s
+        self.clocks = Random(seed)
         self.world = world = World(seed)
         self.random = random = world.random
         self.processes: dict[str, Process] = {}
@@ -57,6 +62,7 @@ class Job:
             "driver": True,
             "accelerator": 0.5,
             "policy": random.choice(["gang"] * 9 + ["never"]),
+            "only_killed": random.random() < 0.3,
         }
         roles = [
             self.role("t") | elastic,
@@ -152,6 +158,20 @@ class Agent:
         self.client = Client(job.world, f"agent-{number}")
         self.done: dict[str, str] = {}
         self.answered = 0.0
+        self.is_unfit = job.random.random() < 0.3
+        """It cannot import the role "t". That shows only if it did not have the role at the start."""
+        self.is_failing = job.random.random() < 0.15
+        """It kills the ranks of "t" soon after their start."""
+        self._monotonic_ahead_s = job.clocks.uniform(-1, 1) * job.skew_s
+
+    def report(self, peer: str, how: dict[str, Any], failed_at: float) -> None:
+        """Tell the end of a process by this host's clocks, of which the wall clock keeps jumping."""
+        times = {
+            "at": _EPOCH + failed_at + self.job.clocks.uniform(-1, 1) * self.job.skew_s,
+            "host_time": failed_at + self._monotonic_ahead_s,
+            "sent": self.world.now + self._monotonic_ahead_s,
+        }
+        self.ask({"op": "exited", "peer": peer, "pid": 7, "cause": str(how), **how, **times})
 
     def ask(self, message: dict[str, Any], done: Any = lambda _: None) -> None:
         self.client.ask("actors", message, done)
@@ -202,8 +222,14 @@ class Agent:
                 self._obey(worker, role)
         self.ask({"op": "wanted", "node": self.node, "since": wanted["version"]}, self._want)
 
+    def _had_first_attempt(self) -> bool:
+        started = self.world.roster.nodes[self.node].started
+        return any(name.startswith("t-") and attempt == 0 for name, attempt in started.items())
+
     def _obey(self, worker: dict[str, Any], role: dict[str, Any]) -> None:
         peer, want = worker["peer"], worker["want"]
+        if worker["name"].startswith("t-") and self._had_first_attempt():
+            self.is_unfit = False
         if want == "run" and role["master"] and not role["master"][1]:
             want = "port"
         if self.done.get(peer) == want:
@@ -230,9 +256,20 @@ class Process:
         self.client = Client(self.world, peer)
         self.asked = self.failed = False
         """The stop has reached it; it has failed before that."""
+        self._failed_at: float | None = None
+        if name.startswith("t-") and agent.is_unfit:
+            self.world.later(self.world.random.random() * 0.2, self._dies, _NO_ENTRY)
+            return
+        if name.startswith("t-") and agent.is_failing:
+            self.world.later(self.world.random.random() * 0.5, self._dies, {"signal": 9})
         self.client.ask("actors", {"op": "join", "address": "mem://x"}, self._act)
         if self.world.chance(agent.job.fragile):
             self.world.later(self.world.random.expovariate(0.8), self._lives)
+
+    def _dies(self, how: dict[str, Any]) -> None:
+        if not (self.asked or self.failed or self.world.quiet):
+            self.failed = True
+            self.ends(how)
 
     def _lives(self) -> None:
         if self.asked or self.failed or self.world.quiet:
@@ -250,11 +287,8 @@ class Process:
         """It writes its error down now, and exits a little later."""
         if self.client.alive and not (self.asked or self.failed):
             self.failed = True
-            how = {
-                "code": 1,
-                "at": _EPOCH + self.world.now,
-                "error": {"type": kind, "message": text},
-            }
+            self._failed_at = self.world.now
+            how = {"code": 1, "error": {"type": kind, "message": text}}
             self.world.later(self.world.random.random() * 0.2, self.ends, how)
 
     def stop(self, grace_s: float) -> None:
@@ -269,8 +303,9 @@ class Process:
         if not self.client.alive:
             return
         self.client.alive = False
-        seen = {"seen": _EPOCH + self.world.now, "stopped": self.asked, "pid": 7, "cause": str(how)}
-        self.agent.ask({"op": "exited", "peer": self.client.peer, **how, **seen})
+        stopped = self.asked and not self.failed
+        failed_at = self._failed_at or self.world.now
+        self.agent.report(self.client.peer, how | {"stopped": stopped}, failed_at)
         for other in self.agent.job.processes.values() if self.failed else ():
             if self.world.chance(0.05):
                 other.raises("PeerLostError", f"{self.name} is gone")
@@ -352,9 +387,9 @@ class Process:
         }
 
 
-def play(seed: int) -> Job:
+def play(seed: int, skew_s: float = 60.0) -> Job:
     """One whole schedule; whatever it raises names its seed."""
-    job = Job(seed)
+    job = Job(seed, skew_s)
     try:
         job.run()
     except (Violation, Exception) as error:

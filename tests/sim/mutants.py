@@ -9,7 +9,7 @@ import inspect
 import textwrap
 from typing import Any
 
-from runtime.control import admission, placing, restart
+from runtime.control import admission, bad_hosts, placing, restart, stop_order
 from runtime.control.actors import Actors
 from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
@@ -74,5 +74,11 @@ MUTANTS = {
     "a role shrinks below its minimum": (placing.resized, ">= fewest", ">= 1"),
     "a role does not shrink": (placing.resized, ">= fewest", ">= 99"),
     "a role grows past its maximum": (placing.resized, "< most", "< 99"),
+    "only the first failure counts as a kill": (restart._hopeless, "in failures)", "in failures[:1])"),
+    "an unfit host ends the job": (bad_hosts.is_on_trial, "since is not None", "False"),
+    "a rank stays on a failing host": (bad_hosts.count_failures_on_failing_host, "+ _LEAD", "+ 99"),
+    "a partner moves while it runs": (restart._leave_failing_hosts, "if running:", "if False:"),
+    "all are stopped at once": (stop_order.stop_drivers, "role.drives", "True"),
+    "who serves waits out the time": (stop_order.advance, "not _has_working_driver(job)", "False"),
     "requests are not tried again": (admission.retry_requests, "= job.requests, []", "= [], job.requests"),
 }  # fmt: skip

@@ -10,9 +10,11 @@ from collections import Counter
 
 import pytest
 
+from runtime.control import answers, failures
+from runtime.status.outcome import failures_of
 from tests.sim.job import play
 from tests.sim.mutants import MUTANTS, mutated
-from tests.sim.referee import Violation
+from tests.sim.referee import Violation, demand
 
 
 @pytest.mark.timeout(0)
@@ -35,6 +37,9 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
         "removed",
         "on bundles",
         "went on",
+        "dropped",
+        "stayed",
+        "left a failing host",
         0,
         1,
         69,
@@ -46,6 +51,28 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
 def test_a_seed_decides_everything() -> None:
     first, again, other = (play(seed).world.master.plane.dump() for seed in (7, 7, 8))
     assert first == again != other
+
+
+def _compare_with_true_clocks(seed: int) -> None:
+    def decide(skew_s: float) -> object:
+        roster = play(seed, skew_s).world.roster
+        end = answers.end(roster, {})
+        order = [failure["name"] for failure in failures_of(end)]
+        return end["code"], end["restarts"], order, roster.roles
+
+    demand(decide(0.0) == decide(3600.0), "the clocks decide in seed", seed)
+
+
+def test_the_clocks_of_the_hosts_decide_nothing() -> None:
+    for seed in range(40):
+        _compare_with_true_clocks(seed)
+
+
+def test_a_machine_that_compares_wall_clocks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    wrong = mutated(failures.in_order, "death.host_time + offsets[death.host]", "death.at")
+    monkeypatch.setattr(failures.in_order, "__code__", wrong)
+    with pytest.raises(Violation, match="the clocks decide"):
+        list(map(_compare_with_true_clocks, range(1000)))
 
 
 @pytest.mark.timeout(0)

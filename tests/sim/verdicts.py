@@ -29,8 +29,16 @@ class Umpire:
         """What has happened at all."""
         self._seats: dict[str, Seat] = {}
         self._causes: dict[Any, set[str]] = defaultdict(set)
-        """By unit, since its last start: "failed", "lost", "asked", "joined"."""
+        """By unit, since its last start: "failed", "lost", "asked", "joined", "unfit", "partner".
+
+        "killed" says that one of the failures was a kill."""
+        self._failed_places: set[tuple[str, int]] = set()
+        """Name and node of all ranks of "t" that have ever failed."""
+        self._plain_restarts = 0
+        """How often "t" has started again for no other cause than a failure."""
         self._used: Counter[Any] = Counter()
+        self._serving: set[str] = set()
+        """The processes that were to run when the job was stopped from outside."""
         self._masters: dict[str, Any] = {}
         self._stage, self._outside, self._news = "new", False, None
         self._fresh = False
@@ -39,16 +47,26 @@ class Umpire:
         self._fresh = True
         self._outside |= message["op"] in ("stop", "kill")
         for seat in self._seats.values():
-            if (
-                message.get("peer") == seat.peer
-                and seat.want == "run"
-                and (message.get("code") or message.get("signal"))
-            ):
-                self._causes[seat.unit].add("failed")
+            if message.get("peer") == seat.peer and (message.get("code") or message.get("signal")):
+                self._heard_end(seat, message)
             elif message["op"] in ("restart", "remove") and message["role"] == seat.unit[0]:
                 self._causes[seat.unit].add("asked")
             elif "joins" in message and seat.unit[0] == "t":
                 self._causes[seat.unit].add("joined")
+
+    def _heard_end(self, seat: Seat, report: Any) -> None:
+        causes = self._causes[seat.unit]
+        if not seat.want or (seat.want != "run" and report.get("stopped")):
+            return
+        if report.get("error", {}).get("final"):
+            causes.add("unfit")
+            return
+        if seat.want == "run" or "unfit" in causes or "partner" in causes:
+            causes.add("failed")
+        if report.get("signal") and "failed" in causes:
+            causes.add("killed")
+        if seat.unit[0] == "t":
+            self._failed_places.add((seat.peer.partition(".")[0], seat.node))
 
     def _check(self) -> None:
         job = self._world.roster
@@ -71,6 +89,7 @@ class Umpire:
             self.seen["shrunk" if name[0] == "t" else "removed"] += 1
         self._seats = seats
         _check_devices(job)
+        self._check_order_of_stop(job)
         self.seen["on bundles"] |= any(role.reservation for role in job.roles.values())
         if job.stage != self._stage:
             self._check_stage(job)
@@ -105,13 +124,46 @@ class Umpire:
             elif old.want:
                 demand(seat.node == old.node or not seat.want, seat, "moves while it runs")
                 stopped = old.want == "run" and seat.want in ("stop", "kill")
+                if stopped and _is_leaving_with_a_partner(job, role, seat):
+                    self._causes[seat.unit].add("partner")
                 demand(
                     not stopped or job.stage != "running" or self._causes[seat.unit],
                     seat,
                     "is stopped for nothing",
                 )
         for unit in started:
+            self._check_failing_host(job, role, seats, self._causes[unit])
             self._check_start(role, unit, seats)
+
+    def _check_failing_host(
+        self, job: Any, role: Any, seats: dict[str, Seat], causes: set[str]
+    ) -> None:
+        """Demand that the only rank that ever fails leaves its host at the second time, if it can."""
+        self.seen["left a failing host"] |= bool(role.failing_nodes)
+        self.seen["dropped"] |= "unfit" in causes
+        if role.name != "t" or role.collocation or causes - {"killed"} != {"failed"}:
+            return
+        self._plain_restarts += 1
+        has_spare = any(node.spare and node.state == "up" for node in job.nodes)
+        if self._plain_restarts >= 2 and len(self._failed_places) == 1 and has_spare:
+            ((name, node),) = self._failed_places
+            demand(name not in seats or seats[name].node != node, name, "stays on a failing host")
+
+    def _check_order_of_stop(self, job: Any) -> None:
+        if job.stage != "stopping" or job.code in (None, 69):
+            self._serving = {a.peer for a in job.actors() if a.want == "run"}
+            return
+        drivers = [a for role in job.roles.values() if role.driver for a in role.actors]
+        demand(all(a.want != "run" for a in drivers), drivers, "are not asked to stop")
+        has_time = job.now < job.since + job.settings.stop_timeout_s
+        are_needed = has_time and any(a.want == "stop" for a in drivers)
+        for role in job.roles.values():
+            for actor in () if role.driver or role.removing else role.actors:
+                if are_needed and actor.peer in self._serving:
+                    demand(actor.want != "stop", actor, "is stopped before the drivers")
+                    self.seen["stayed"] = 1
+                elif not any(a.want for a in drivers):
+                    demand(actor.want != "run", actor, "stays for nobody")
 
     def _check_start(self, role: Any, unit: Any, seats: dict[str, Seat]) -> None:
         before = [seat for seat in self._seats.values() if seat.unit == unit]
@@ -130,7 +182,7 @@ class Umpire:
             )
         if "failed" in causes and "lost" not in causes:
             self._used[unit, "at most"] += 1
-            self._used[unit] += not causes & {"was lost", "asked"}
+            self._used[unit] += not causes & {"was lost", "asked", "unfit", "partner"}
             demand(self._used[unit] <= role.max, unit, "is restarted too often")
             self.seen["restarted"] += 1
 
@@ -157,6 +209,8 @@ class Umpire:
         for unit in {_unit(role, actor) for actor in role.actors}:
             causes = self._causes[unit]
             if role.policy == "never" and causes & {"failed", "lost"}:
+                return True
+            if role.only_killed and "failed" in causes and "killed" not in causes:
                 return True
             if (
                 "failed" in causes
@@ -198,6 +252,22 @@ class Umpire:
 
 def _unit(role: Any, actor: Any) -> tuple[Any, ...]:
     return role.name, role.added, actor.rank if role.policy == "one" else None
+
+
+def _is_leaving_with_a_partner(job: Any, role: Any, seat: Seat) -> bool:
+    """Tell whether an actor may be stopped because one that it must stay with has failed."""
+    nodes = {a.node for a in role.actors} if role.policy == "gang" else {seat.node}
+    for death in job.failures:
+        other = None if death.recovered else job.find(death.name)
+        if (
+            other is None
+            or other.node not in nodes
+            or _unit(job.roles[other.role], other) == seat.unit
+        ):
+            continue
+        if other.role == role.name or (role.collocation and job.roles[other.role].collocation):
+            return True
+    return False
 
 
 def _check_shape(job: Any, role: Any) -> None:

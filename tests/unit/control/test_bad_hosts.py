@@ -169,3 +169,11 @@ def test_other_roles_stay_on_the_host_that_a_rank_leaves():
         changes = fail(rig, "t-1", KILLED)
     assert {change["role"] for change in changes} == {"t"}
     assert rig.where() == "t-0@h0 t-1@h2 queue-0@h0 queue-1@h1"
+
+
+def test_the_other_actors_of_its_role_leave_the_host_with_it():
+    rig = Rig(role("w", 2, "one", most=2), nodes=[{}, SPARE])
+    for _ in range(2):
+        fail(rig, "w-0", KILLED)
+    assert rig.where() == "w-0@h1 w-1@h1"
+    assert [event["attempt"] for event in rig.emitted] == [1, 2, 0]

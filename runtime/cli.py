@@ -302,6 +302,9 @@ async def _stop(arguments: argparse.Namespace) -> int:
         _tell(f"job {job.job_id} may still run on hosts that have joined it")
         return 1
     if not arguments.json and not any(left.values()):
+        if not force and isinstance(seen := await queries.look(job), Ended):
+            for line in report.checkpoint_lines(seen.outcome):
+                _print(line)
         _print(f"job {job.job_id} has ended: nothing of it is left on {', '.join(left)}")
     return int(any(left.values()))
 

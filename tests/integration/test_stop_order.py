@@ -2,6 +2,8 @@
 
 import os
 import signal
+import subprocess
+import sys
 
 import pytest
 
@@ -57,6 +59,7 @@ def train():
     pathlib.Path("saved").touch()
 """
 JOB = """
+name = "rl"
 [roles.trainer]
 entry = "rl:train"
 [roles.producer]
@@ -69,14 +72,18 @@ driver = false
 """
 
 
-@pytest.mark.parametrize("signalled", ["launcher", "all, by Slurm"])
+@pytest.mark.parametrize("signalled", ["launcher", "all, by Slurm", "by the command"])
 def test_a_trainer_finishes_its_step_with_all_that_serve_it(write, launch, signalled):
     write("rl.py", PROGRAM)
-    env = {} if signalled == "launcher" else {"SLURM_JOB_ID": "7"}
-    job = launch("--job", write("job.toml", JOB), env=env)
+    env = {"SLURM_JOB_ID": "7"} if signalled == "all, by Slurm" else {}
+    job = launch("--job", write("job.toml", JOB), "--shutdown-timeout", "60", env=env)
     job.wait_for_files("training", "producing", timeout=90)
     if signalled == "launcher":
         job.signal(signal.SIGTERM)
+    elif signalled == "by the command":
+        stop = [sys.executable, "-m", "runtime", "stop", "rl"]
+        told = subprocess.check_output(stop, env=os.environ | {"HOME": str(job.home)}, text=True)
+        assert "checkpoint trainer committed step 7 in" in told
     else:
         for process in job.processes():
             os.kill(process.pid, signal.SIGTERM)

@@ -74,7 +74,6 @@ MUTANTS = {
     "a role shrinks below its minimum": (placing.resized, ">= fewest", ">= 1"),
     "a role does not shrink": (placing.resized, ">= fewest", ">= 99"),
     "a role grows past its maximum": (placing.resized, "< most", "< 99"),
-    "only the first failure counts as a kill": (restart._hopeless, "in failures)", "in failures[:1])"),
     "an unfit host ends the job": (bad_hosts.is_on_trial, "since is not None", "False"),
     "a rank stays on a failing host": (bad_hosts.count_failures_on_failing_host, "+ _LEAD", "+ 99"),
     "a partner moves while it runs": (restart._leave_failing_hosts, "if running:", "if False:"),

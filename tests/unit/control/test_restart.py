@@ -180,12 +180,14 @@ def test_only_errors_of_one_and_the_same_are_the_same() -> None:
         assert ops(rig.exits("w-0", step=8, **KILLED)) == ["start"]
 
 
-def test_of_very_many_failures_the_latest_are_kept() -> None:
+def test_of_very_many_failures_the_latest_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runtime.control.restart._FAILURES_KEPT", 8)
     rig = Rig(role("w", 1, policy="one", most=999))
-    for _ in range(260):
+    for _ in range(12):
         rig.exits("w-0", **KILLED)
-    kept = rig.machine.dump()["failures"]
-    assert [failure["incarnation"] for failure in kept] == list(range(4, 260))
+    state = rig.machine.dump()
+    assert [failure["incarnation"] for failure in state["failures"]] == list(range(4, 12))
+    assert len(state["roles"]["w"]["first_failures"]) == 8
 
 
 def test_a_stop_from_outside_gives_its_own_code() -> None:

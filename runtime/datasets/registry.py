@@ -8,12 +8,15 @@ import logging
 import os
 import sys
 import zlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from runtime import config
 from runtime.coordinator.links import JobLink, Link, link_to
+from runtime.datasets import sources
+from runtime.datasets.cache.parts import read_ends
 from runtime.datasets.finding import Found, find_files
 from runtime.datasets.formats import check_options
 from runtime.datasets.index import Index, content_of, refuse_many
@@ -25,6 +28,8 @@ from runtime.given import as_json, whole
 
 log = logging.getLogger(__name__)
 
+_MOST_COMPARED = 32
+"""Every rank reads the ends of so many files of equal size. More would slow each start from S3."""
 _urls: dict[str, str | None] = {}
 """By dataset, where this process has last registered it."""
 _said: dict[str, tuple[str, int]] = {}
@@ -139,7 +144,7 @@ class DatasetRegistry:
 
     def _enter(self, name: str, index: Index, found: Found) -> None:
         """Enter a dataset in the ledger, unless another rank does, and report what was found."""
-        facts = hashlib.sha256(_json(index)).hexdigest()
+        facts = _digest_facts(index)
         is_our_turn = self._await_turn(name, facts)
         # A job has one ledger, and so one rank whose turn it is. Other ledgers outlive a job, or
         # belong to a single rank.
@@ -256,6 +261,21 @@ def announce(line: str) -> None:
     if log.isEnabledFor(logging.WARNING) and sys.stderr is not None:
         sys.stderr.write(f"runtime: {line}\n")
         sys.stderr.flush()
+
+
+def _digest_facts(index: Index) -> str:
+    """Make the digest by which the ledger knows a dataset that has not been scanned yet."""
+    digest = hashlib.sha256(_json(index))
+    if index.total:
+        return digest.hexdigest()  # With `total_samples`, the files need not even exist.
+    # A ledger may outlive a change of the files, and sizes do not show a swap of equal ones.
+    files_of_size = Counter(index.sizes)
+    files = zip(index.files, index.sizes, strict=True)
+    alike = [(path, size) for path, size in files if files_of_size[size] > 1]
+    for path, size in alike[:_MOST_COMPARED]:
+        with sources.opened(path, size) as file:
+            digest.update(read_ends(file, size))
+    return digest.hexdigest()
 
 
 def _json(index: Index) -> bytes:

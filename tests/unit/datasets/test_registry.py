@@ -1,8 +1,8 @@
-"""What `register` says, and which rank says it."""
+"""What `register` says, which rank says it, and when it looks at the files again."""
 
 import pytest
 
-from runtime import DatasetRegistry
+from runtime import DatasetRegistry, MisuseError, ShardedDataset
 from runtime.coordinator import links
 
 
@@ -33,3 +33,16 @@ def test_of_ranks_that_share_no_ledger_only_the_first_reports(rows, capsys, capl
     monkeypatch.setattr(links, "_own", lambda: link)
     DatasetRegistry().register("told", rows, "jsonl", seed=3)
     assert not capsys.readouterr().err + caplog.text
+
+
+def test_a_ledger_that_knows_the_dataset_notices_swapped_files(tmp_path):
+    def open_files(contents):
+        for name, content in zip("abcd", contents, strict=True):
+            (tmp_path / f"{name}.jsonl").write_text(content)
+        DatasetRegistry().register("swapped", tmp_path, "jsonl")
+        return ShardedDataset("swapped")
+
+    state = open_files("1234").state_dict()
+    open_files("1234").load_state_dict(state)
+    with pytest.raises(MisuseError, match="in another order"):
+        open_files("1324").load_state_dict(state)

@@ -27,7 +27,7 @@ from runtime.checkpoint.memory import Memory
 from runtime.control.commits import EVERY_RANK
 from runtime.errors import CheckpointError, MisuseError, Timeout
 from runtime.peer import context
-from runtime.processes import descriptors
+from runtime.processes import descriptors, limits
 from runtime.processes.jobdir import saves_socket
 from runtime.processes.writers import has_orphan, start_writer
 from runtime.waiting import SafeFuture, wait_for_any
@@ -42,6 +42,7 @@ _SLACK = 1 << 20
 _SAY_EVERY_S = 30.0
 _SETTLE_S = 1800.0
 _SEND_PATIENCE_S = 60.0
+_NOT_ACCEPTED = "its agent has died, or has too many open files: raise `ulimit -n`"
 
 
 class Stage:
@@ -114,16 +115,30 @@ def _count_local_ranks() -> int:
 def wait_for_earlier_saves(path: str) -> None:
     """Wait for saves that trainers began before they died: else ranks could go on from different steps."""
     me = own_place()
-    if me.agent:
-        # The agent answers by closing the link. One that has ended has no saves.
-        with socket.socket(socket.AF_UNIX) as link, suppress(ConnectionError, FileNotFoundError):
+    # An agent that has ended meanwhile refuses the second connection, which is an answer.
+    if me.agent and not _ask_agent_to_settle(me, path) and not _ask_agent_to_settle(me, path):
+        raise CheckpointError(f"{path}: cannot wait for earlier saves: {_NOT_ACCEPTED}")
+    _wait_while(lambda: has_orphan(path), path)  # of no job, or of torchrun's attempt before
+
+
+def _ask_agent_to_settle(me: Place, path: str) -> bool:
+    """Wait for the saves that the agent knows of. Return False if it has not read the question."""
+    with socket.socket(socket.AF_UNIX) as link:
+        try:
             link.connect(me.agent)
-            question = json.dumps({"settled": {"path": path, "role": me.role}})
+        except (ConnectionError, FileNotFoundError):  # An agent that has ended has no saves.
+            return True
+        question = json.dumps({"settled": {"path": path, "role": me.role}})
+        try:
             link.sendall(descriptors.NO_DESCRIPTOR + question.encode() + b"\n")
+            # The agent answers by closing the link.
             closed = select.poll()
             closed.register(link, select.POLLIN)
             _wait_while(lambda: not closed.poll(1000), path)
-    _wait_while(lambda: has_orphan(path), path)  # of no job, or of torchrun's attempt before
+            link.recv(1)
+        except ConnectionError:
+            return False
+    return True
 
 
 def _wait_while(busy: Callable[[], bool], path: str) -> None:
@@ -204,7 +219,7 @@ class Handing:
                 memory.fill(snapshot)
                 heard = self._hand_over(request, me, memory, held)
             except OSError as error:
-                raise self._failure(step, str(error)) from error
+                raise self._failure(step, limits.explain(error)) from error
             link = held.pop_all()
             save = in_background(lambda: self._follow(step, heard, link, memory, durable))
             assert isinstance(save, SafeFuture)  # as all futures of a `Lane`
@@ -257,8 +272,13 @@ class Handing:
         lines = held.enter_context(link.makefile("rb"))
 
         def heard() -> dict[str, Any]:
-            with suppress(OSError, ValueError):
+            try:
                 return dict(json.loads(lines.readline()))
+            except ConnectionResetError:
+                if me.agent:
+                    return {"error": _NOT_ACCEPTED}
+            except (OSError, ValueError):
+                pass
             return {"error": f"its {'agent' if me.agent else 'writer'} has died"}
 
         if me.agent and (refusal := heard()):

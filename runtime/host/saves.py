@@ -7,6 +7,7 @@ A worker connects once for each save, and sends the descriptor of its memory and
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import socket
@@ -18,7 +19,7 @@ from runtime import aio
 from runtime.errors import RuntimeFault
 from runtime.host.idle_writers import IdleWriters, Writer
 from runtime.host.starting import Ask
-from runtime.processes import descriptors
+from runtime.processes import descriptors, limits
 from runtime.processes.jobdir import saves_socket
 from runtime.processes.writers import start_writer
 from runtime.transport.listener import Listener, wait_until_readable
@@ -80,7 +81,9 @@ class Saves(aio.Service):
             connection.close()
             return
         task = self.spawn(self._serve(connection), "save")
-        task.add_done_callback(lambda _: connection.close())
+        # Later, so that a stream that has taken the connection over has let go of it.
+        loop = asyncio.get_running_loop()
+        task.add_done_callback(lambda _: loop.call_soon(connection.close))
 
     async def _serve(self, connection: socket.socket) -> None:
         # An error of the connection means that the worker has died before its save began.
@@ -91,12 +94,14 @@ class Saves(aio.Service):
             if memory is not None:
                 held.callback(os.close, memory)
             reader, worker = await asyncio.open_unix_connection(
-                sock=connection.dup(), limit=_LONGEST_LINE
+                sock=connection, limit=_LONGEST_LINE
             )
             held.callback(worker.close)
             try:
                 await self._answer(reader, worker, memory)
-            except (OSError, ValueError, RuntimeFault) as error:
+            except OSError as error:
+                _say(worker, {"error": f"in its agent: {limits.explain(error)}"})
+            except (ValueError, RuntimeFault) as error:
                 _say(worker, {"error": str(error)})
 
     async def _answer(
@@ -116,7 +121,7 @@ class Saves(aio.Service):
     def _get_writer(self, request: Mapping[str, Any], memory: int | None) -> Writer:
         """Hand the memory to the writer of the trainer's last save, or to a new one."""
         if memory is None:
-            raise OSError("its agent has too many open files: raise `ulimit -n`")
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         path = request["begin"]["path"]
         trainer = request["pid"]
         writer = self._idle_writers.take(memory, path, trainer)
@@ -136,13 +141,17 @@ class Saves(aio.Service):
             asyncio.get_running_loop().call_soon(_say, worker, {})
             begin["token"] = await self._commits({"op": "begin", **begin})
             who = {"token": begin["token"], "rank": begin["rank"]}
-            outcome = await self._relay(request, who, writer.link, worker)
+            error = f"the writer of {request['name']} (process {writer.pid}) has died"
+            try:
+                outcome = await self._relay(request, who, writer.link, worker)
+            except OSError as cause:  # The other ranks would wait for this one.
+                outcome = None
+                error = f"in the agent of {request['name']}: {limits.explain(cause)}"
             if outcome is not None and outcome.pop("stays") and self._idle_writers.running:
                 held.pop_all()
                 self._idle_writers.keep(writer)
                 return dict(outcome)
         if outcome is None:
-            error = f"the writer of {request['name']} (process {writer.pid}) has died"
             await self._commits({"op": "failed", **who, "error": error})
             outcome = await self._commits({"op": "outcome", **who})
         await writer.wait()

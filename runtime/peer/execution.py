@@ -30,6 +30,7 @@ from runtime.peer.method import Exported, misfit
 from runtime.peer.running import current_handler
 from runtime.peer.streams import END
 from runtime.peer.threads import PlainRunner, ThreadRunner
+from runtime.processes import limits
 from runtime.wire import codec
 
 logger = logging.getLogger(__name__)
@@ -230,6 +231,19 @@ class Execution:
         if not self._is_for_user_loop(call.exported):
             self._start(call, self._loop, self._tasks)
             return
+        try:
+            self._hand_over(call)
+        except (OSError, RuntimeError) as error:  # The first call makes the loop and its thread.
+            self._handed_over.pop(call, None)
+            if call.lane is not None:
+                call.lane.finish(call)
+            self._fail_to_start(call, error)
+
+    def _fail_to_start(self, call: Incoming, error: Exception) -> None:
+        fault = RuntimeFault(f"{self.label(call)}() cannot begin: {limits.explain(error)}")
+        self._callers.ended(call, None, Refused(fault))
+
+    def _hand_over(self, call: Incoming) -> None:
         if self._user_loop is None:
             self._user_loop = user_loop.get()
         if self._watch is None:
@@ -363,10 +377,15 @@ class Execution:
 
     def _queue_plain(self, call: Incoming) -> None:
         lane, runner = self._plain_lane(call.exported)
-        if call.state != OVER:
-            call.state = QUEUED
-            lane.queue(call)
+        if call.state == OVER:
+            return
+        call.state = QUEUED
+        lane.queue(call)
+        try:
             runner.submit(partial(self._run_plain, lane, call))
+        except limits.ThreadLimitError as error:
+            lane.claim(call)
+            self._fail_to_start(call, error)
 
     def _plain_lane(self, exported: Exported) -> tuple[Lane, PlainRunner]:
         name, count = exported.name, exported.concurrency

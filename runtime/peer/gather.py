@@ -20,6 +20,7 @@ from runtime.peer.method import Named, rpc_name
 from runtime.peer.outgoing import CallOptions, Outgoing, Waiter, size_of
 from runtime.peer.pending import is_on_loop
 from runtime.peer.running import current_handler
+from runtime.processes import limits
 from runtime.wire.codec import Encoded, encode_arguments
 
 
@@ -95,6 +96,10 @@ def start(
         calls.append(endpoint.caller.call(target, method, parcel, waiter, options))
     except RuntimeFault as error:
         waiter(Outgoing(0, target, method, parcel, options), None, error)
+    except Exception as error:  # noqa: BLE001 - the caller waits on another thread, and has to hear of it
+        fault = RuntimeFault(f"{target}.{method}() cannot be sent: {limits.explain(error)}")
+        fault.__cause__ = error
+        waiter(Outgoing(0, target, method, parcel, options), None, fault)
 
 
 # who waits for the answers, on the loop

@@ -12,6 +12,8 @@ import threading
 from collections.abc import Callable
 from typing import Protocol
 
+from runtime.processes import limits
+
 logger = logging.getLogger(__name__)
 
 _IDLE_S = 10.0
@@ -21,7 +23,10 @@ class PlainRunner(Protocol):
     """Runs what is submitted one at a time, in order, on a thread that is not the loop's."""
 
     def submit(self, work: Callable[[], None]) -> None:
-        """Run `work` soon. Called on the loop's thread; must not block."""
+        """Run `work` soon. Called on the loop's thread; must not block.
+
+        Raises `RuntimeError`, and drops `work`, if no thread can be started for it.
+        """
         ...
 
 
@@ -42,12 +47,20 @@ class ThreadRunner:
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
     def submit(self, work: Callable[[], None]) -> None:
-        self._work.put(work)
         if len(self._threads) < self._wanted:
-            number = len(self._threads)
-            thread = threading.Thread(target=self._run, name=f"{self._name}-{number}", daemon=True)
+            self._add_thread()
+        self._work.put(work)
+
+    def _add_thread(self) -> None:
+        name = f"{self._name}-{len(self._threads)}"
+        thread = threading.Thread(target=self._run, name=name, daemon=True)
+        try:
+            limits.start_thread(thread)
+        except limits.ThreadLimitError:
+            if not self._threads:  # or else those will do the work
+                raise
+        else:
             self._threads.append(thread)
-            thread.start()
 
     def stop(self) -> None:
         """End the threads after what they do now; what is still queued is not run."""
@@ -104,7 +117,7 @@ class ElasticThreads:
 
     def _start_thread(self) -> None:
         try:
-            threading.Thread(target=self._run, name=self._name, daemon=True).start()
+            limits.start_thread(threading.Thread(target=self._run, name=self._name, daemon=True))
         except RuntimeError:
             with self._lock:
                 self._threads -= 1

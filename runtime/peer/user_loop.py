@@ -33,6 +33,7 @@ from runtime.peer.executors import DaemonExecutor
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.running import current_handler
 from runtime.peer.threads import ElasticThreads
+from runtime.processes import limits
 
 logger = logging.getLogger(__name__)
 
@@ -86,9 +87,9 @@ class UserLoop(_Base):
 
     def post(self, work: Callable[..., None], *args: Any) -> None:
         """Run `work(*args)` on the loop, after all that was posted before. Any thread may post."""
-        self._mailbox.post(work, *args)
         if self._own_thread is None:
             self._start_thread()
+        self._mailbox.post(work, *args)
 
     def is_current(self) -> bool:
         """Tell whether the calling thread is the one that runs the loop."""
@@ -240,11 +241,16 @@ class UserLoop(_Base):
             self.stop()
 
     def _start_thread(self) -> None:
-        # The lock is never released: only the first thread that comes here gets it.
+        # The lock is kept once the thread runs: only the first thread that comes here gets it.
         if self.is_inherited or not self._start_once.acquire(blocking=False):
             return
         self._own_thread = threading.Thread(target=self._serve, name=THREAD_NAME, daemon=True)
-        self._own_thread.start()
+        try:
+            limits.start_thread(self._own_thread)
+        except limits.ThreadLimitError:
+            self._own_thread = None
+            self._start_once.release()
+            raise
 
     def _serve(self) -> None:
         asyncio.set_event_loop(self)

@@ -17,7 +17,9 @@ from abc import ABC, abstractmethod
 from collections import Counter
 
 from runtime.errors import WireError
+from runtime.processes import limits
 from runtime.transport.base import Receiver, Record
+from runtime.transport.failures import report_failure
 from runtime.transport.link import SocketLink
 from runtime.transport.pieces import Arrivals
 from runtime.transport.router_socket import RouterSocket
@@ -163,6 +165,11 @@ class Engine(ABC):
                 self.handshake(link, route, batch)
         except WireError as error:
             self.reject(link, route, error)
+        except Exception as error:  # noqa: BLE001 - it ends this connection, and no other
+            if link is None:
+                self.reject(link, route, WireError("failed handshake", limits.explain(error)))
+            else:
+                self.fail(link, error)
         return True
 
     def deliver(self, link: SocketLink, records: list[Record]) -> None:
@@ -173,8 +180,19 @@ class Engine(ABC):
                 return
             try:
                 received(link, record)
-            except Exception:  # noqa: BLE001 - a bug of the receiver must not stop the socket for all
-                _log.exception("the receiver of records from %s raised", link.peer)
+            except Exception as error:  # noqa: BLE001 - it ends this link, and no other
+                self.fail(link, error)
+
+    def fail(self, link: SocketLink, error: Exception) -> None:
+        """End a link for a fault of this process, and tell the other end why."""
+        reason = report_failure(self.hub.peer, link, error)
+        self.say(link.route, frames.BYE, reason)
+        link.flushed = True
+        self.end(link, reason)
+
+    @abstractmethod
+    def end(self, link: SocketLink, reason: str) -> None:
+        """Tell the receiver that the link is lost."""
 
     @abstractmethod
     def handshake(self, link: SocketLink | None, route: bytes, batch: frames.Batch) -> None:
@@ -234,8 +252,13 @@ class Engine(ABC):
             if link.unsent > self.settings.high_water or not self._open(link):
                 self.block(link)
                 return
-            message = departures.message()
-            for tracker, length in self.socket.finish(message.parts):
+            try:
+                message = departures.message()
+                trackers = self.socket.finish(message.parts)
+            except Exception as error:  # noqa: BLE001 - it ends this link, and no other
+                self._stop_sending(link, error)
+                return
+            for tracker, length in trackers:
                 link.trackers.append((tracker, length))
                 link.unsent += length
                 self._nudge()
@@ -247,6 +270,15 @@ class Engine(ABC):
             link.blocked = False
             self.blocked.discard(link)
         self.flushed(link)
+
+    def _stop_sending(self, link: SocketLink, error: Exception) -> None:
+        """Give up the message that was begun, and with it the link."""
+        self.socket.abort()
+        link.up = False
+        link.departures.clear()
+        self.blocked.discard(link)
+        # Not at once: whoever is sending a call now has yet to note that it went by this link.
+        self.loop.call_soon(self.fail, link, error)
 
     def _open(self, link: SocketLink) -> bool:
         """Begin a message to the link's peer; False when its pipe is full, or the link is gone."""

@@ -1,58 +1,130 @@
-"""A unix socket that hands out its connections as plain sockets, which can carry descriptors."""
+"""Unix sockets that hand out their connections as plain sockets, which can carry descriptors."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
+import select
 import socket
 from collections.abc import Callable
 from contextlib import suppress
 
-_RETRY_S = 0.5
+from runtime.errors import ConfigError
+from runtime.processes import limits
+
+logger = logging.getLogger(__name__)
+
+_TURN_ACCEPTS = 64
+_RETRIES = 10
+_RETRY_S = 0.2
 
 
-class Listener:
-    """`on_connection` gets each connection, non-blocking, on the loop, and must close it."""
+class Acceptor:
+    """Accepts the connections of a listening socket, which it owns, and leaves none waiting.
 
-    def __init__(self, path: str, on_connection: Callable[[socket.socket], None]) -> None:
-        self._path = path
+    `on_connection` gets each connection, non-blocking, on the loop, and must close it.
+
+    A process without a free descriptor cannot accept, and the kernel keeps the connection queued.
+    If that lasts, the socket is closed, which resets all that are queued, and `listen` makes a new one.
+    """
+
+    def __init__(
+        self,
+        listening: socket.socket,
+        listen: Callable[[], socket.socket],
+        on_connection: Callable[[socket.socket], None],
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._socket = listening
+        self._path = listening.getsockname()
+        self._listen = listen
         self._on_connection = on_connection
-        self._socket: socket.socket | None = None
-
-    def open(self) -> None:
-        """Begin to listen, in place of an earlier socket at that path. Raises `OSError`."""
-        with suppress(FileNotFoundError):
-            os.unlink(self._path)
-        self._socket = socket.socket(socket.AF_UNIX)
-        self._socket.setblocking(False)
-        self._socket.bind(self._path)
-        self._socket.listen(socket.SOMAXCONN)
+        self._failures = 0
+        self._timer: asyncio.TimerHandle | None = None
         self._watch()
 
     def close(self) -> None:
         """Stop listening. Connections that were handed out stay open."""
-        if self._socket is not None:
-            asyncio.get_running_loop().remove_reader(self._socket)
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._socket.fileno() >= 0:
+            self._loop.remove_reader(self._socket)
             self._socket.close()
-            self._socket = None
 
     def _watch(self) -> None:
-        if self._socket is not None:
-            asyncio.get_running_loop().add_reader(self._socket, self._accept, self._socket)
+        self._loop.add_reader(self._socket, self._accept)
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self) -> None:
+        for _ in range(_TURN_ACCEPTS):
+            try:
+                connection, _ = self._socket.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                # Linux looks for a free descriptor first, and only then for a connection.
+                if _is_readable(self._socket):
+                    self._pause(error)
+                return
+            self._failures = 0
+            connection.setblocking(False)
+            self._on_connection(connection)
+
+    def _pause(self, error: OSError) -> None:
+        self._loop.remove_reader(self._socket)  # or the loop would spin
+        self._failures += 1
+        if self._failures <= _RETRIES:
+            self._timer = self._loop.call_later(_RETRY_S, self._watch)
+            return
+        logger.error("cannot accept connections at %s: %s", self._path, limits.explain(error))
+        self._failures = 0
+        self._socket.close()
+        self._listen_again()
+
+    def _listen_again(self) -> None:
         try:
-            connection, _ = listening.accept()
-        except (BlockingIOError, ConnectionAbortedError):
-            return
+            self._socket = self._listen()
+        except (OSError, ConfigError):  # Connections are refused meanwhile.
+            self._timer = self._loop.call_later(_RETRY_S, self._listen_again)
+        else:
+            self._watch()
+
+
+def _is_readable(listening: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(listening, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+class Listener:
+    """Listens at `path`. See `Acceptor` for `on_connection`."""
+
+    def __init__(self, path: str, on_connection: Callable[[socket.socket], None]) -> None:
+        self._path = path
+        self._on_connection = on_connection
+        self._acceptor: Acceptor | None = None
+
+    def open(self) -> None:
+        """Begin to listen, in place of an earlier socket at that path. Raises `OSError`."""
+        self._acceptor = Acceptor(self._listen(), self._listen, self._on_connection)
+
+    def close(self) -> None:
+        """Stop listening. Connections that were handed out stay open."""
+        if self._acceptor is not None:
+            self._acceptor.close()
+
+    def _listen(self) -> socket.socket:
+        with suppress(FileNotFoundError):
+            os.unlink(self._path)
+        listening = socket.socket(socket.AF_UNIX)
+        try:
+            listening.setblocking(False)
+            listening.bind(self._path)
+            listening.listen(socket.SOMAXCONN)
         except OSError:
-            # With too many open files the connection stays queued, and the loop would spin.
-            loop = asyncio.get_running_loop()
-            loop.remove_reader(listening)
-            loop.call_later(_RETRY_S, self._watch)
-            return
-        connection.setblocking(False)
-        self._on_connection(connection)
+            listening.close()
+            raise
+        return listening
 
 
 async def wait_until_readable(connection: socket.socket) -> None:

@@ -12,25 +12,23 @@ import asyncio
 import contextlib
 import errno
 import functools
-import logging
 import os
 import socket
 from collections.abc import Sequence
 
 from runtime.errors import Closed, ConfigError, MisuseError, WireError
+from runtime.processes import limits
 from runtime.transport.address import Address, local_path
-from runtime.transport.base import Buffer, Lane, Receiver, TransportStatistics, own_copies
+from runtime.transport.base import Buffer, Lane, Link, Receiver, TransportStatistics, own_copies
+from runtime.transport.failures import FailedLink, report_failure
+from runtime.transport.listener import Acceptor
 from runtime.transport.local_link import LocalHub, LocalLink
 from runtime.transport.pipe import Pipe
 from runtime.transport.settings import SocketSettings
 from runtime.transport.shared import Pool
 from runtime.wire import frames
 
-_log = logging.getLogger(__name__)
-
 _BACKLOG = 1024
-_TURN_ACCEPTS = 64
-_PAUSE_S = 0.2
 _LANES = {str(int(lane)): lane for lane in Lane}
 
 
@@ -50,7 +48,7 @@ class LocalTransport:
         self._pool = pool
         self._settings = settings or SocketSettings()
         self._hub: LocalHub | None = None
-        self._listening: socket.socket | None = None
+        self._acceptor: Acceptor | None = None
         self._links: set[LocalLink] = set()
         self._by_peer: dict[tuple[str, Lane], LocalLink] = {}
         self._gone = asyncio.Event()
@@ -63,25 +61,30 @@ class LocalTransport:
         hub = self._hub = LocalHub(self.peer, settings, receiver, self._handshake, self._forget)
         if self._pool is not None:
             self._pool.watch(hub.loop)
-        self._listening = await asyncio.to_thread(_listen, self._address)
-        self._watch(hub, self._listening)
+        listen = functools.partial(_listen, self._address)
+        listening = await asyncio.to_thread(listen)
+        self._acceptor = Acceptor(listening, listen, functools.partial(self._meet, hub))
 
-    def connect(self, peer: str, address: Address, lane: Lane = Lane.RPC) -> LocalLink | None:
+    def connect(self, peer: str, address: Address, lane: Lane = Lane.RPC) -> Link | None:
         """A new outbound link, or the living one to that peer on that lane. None when nobody is there now."""
         if self._closed:
             raise Closed(f"the transport of {self.peer} is closed")
         if self._hub is None:
             raise MisuseError(f"the transport of {self.peer} is not started")
-        link, path = self._by_peer.get((peer, lane)), local_path(address)
-        if (link is None or link.closing) and path is not None:
-            try:
-                made = _connected(path)
-            except OSError:
+        link = self._by_peer.get((peer, lane))
+        path = local_path(address)
+        if path is None or (link is not None and not link.closing):
+            return link
+        link = LocalLink(self._hub, peer, lane, outbound=True)
+        try:
+            pipe = self._attach(link, _connected(path))
+        except OSError as error:
+            if not limits.is_reached(error):
                 return None
-            link = LocalLink(self._hub, peer, lane, outbound=True)
-            self._links.add(link)
-            self._by_peer[peer, lane] = link
-            self._greet(link, made)
+            # ZeroMQ would meet the same limit, and could not name it.
+            return FailedLink(self.peer, peer, lane, error, self._hub.lost)
+        self._by_peer[peer, lane] = link
+        self._greet(link, pipe)
         return link
 
     def stage(self, buffers: Sequence[Buffer]) -> Sequence[Buffer]:
@@ -90,9 +93,8 @@ class LocalTransport:
 
     # making links
 
-    def _greet(self, link: LocalLink, made: socket.socket) -> None:
+    def _greet(self, link: LocalLink, pipe: Pipe) -> None:
         """Connected: say who we are. Records may follow at once: the path is that of one start of one process."""
-        pipe = self._attach(link, made)
         if pipe.user() != os.geteuid():
             reason = f"the socket of {link.peer} belongs to another user ({pipe.user()})"
             link.expect(0, lambda: link.end(reason))
@@ -101,32 +103,29 @@ class LocalTransport:
         link.set_up()
 
     def _attach(self, link: LocalLink, made: socket.socket) -> Pipe:
-        link.pipe = Pipe(made, readable=link.readable, room=link.flush, broken=link.mute)
-        return link.pipe
+        """Give `link` its socket. Raises `OSError`, and closes the socket then."""
+        try:
+            pipe = Pipe(made, readable=link.readable, room=link.flush, broken=link.stop_sending)
+        except OSError:
+            made.close()
+            raise
+        link.pipe = pipe
+        self._links.add(link)
+        return pipe
 
-    def _accept(self, hub: LocalHub, listening: socket.socket) -> None:
-        for _ in range(_TURN_ACCEPTS):
-            try:
-                made, _ = listening.accept()
-            except BlockingIOError:
-                return
-            except OSError as error:
-                _log.error("%s cannot accept links: %s", self.peer, error)
-                hub.loop.remove_reader(listening.fileno())
-                hub.loop.call_later(_PAUSE_S, self._watch, hub, listening)
-                return
-            link = LocalLink(hub, "", Lane.RPC, outbound=False)
-            self._links.add(link)
+    def _meet(self, hub: LocalHub, made: socket.socket) -> None:
+        """Make a link of a connection that was accepted."""
+        link = LocalLink(hub, "", Lane.RPC, outbound=False)
+        try:
             pipe = self._attach(link, made)
-            if pipe.user() != os.geteuid():
-                hub.reject(link, WireError("other user", f"uid {pipe.user()}"))
-                continue
-            late = WireError("no hello", f"within {self._settings.connect_s:g} s")
-            link.expect(self._settings.connect_s, functools.partial(hub.reject, link, late))
-
-    def _watch(self, hub: LocalHub, listening: socket.socket) -> None:
-        if listening is self._listening:
-            hub.loop.add_reader(listening.fileno(), self._accept, hub, listening)
+        except OSError as error:
+            report_failure(self.peer, link, error)
+            return
+        if pipe.user() != os.geteuid():
+            hub.reject(link, WireError("other user", f"uid {pipe.user()}"))
+            return
+        late = WireError("no hello", f"within {self._settings.connect_s:g} s")
+        link.expect(self._settings.connect_s, functools.partial(hub.reject, link, late))
 
     def _handshake(self, link: LocalLink, batch: frames.Batch) -> None:
         """A message about the link itself."""
@@ -161,10 +160,8 @@ class LocalTransport:
         hub, closed, self._closed = self._hub, self._closed, True
         if closed or hub is None:
             return
-        listening, self._listening = self._listening, None
-        if listening is not None:
-            hub.loop.remove_reader(listening.fileno())
-            listening.close()
+        if self._acceptor is not None:
+            self._acceptor.close()
             await asyncio.to_thread(_unlink, str(local_path(self._address)))
         hub.linger_s = linger
         for link in list(self._links):

@@ -16,12 +16,13 @@ import contextlib
 import logging
 import struct
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from runtime.errors import MisuseError, WireError
 from runtime.transport import shared
 from runtime.transport.base import Buffer, Lane, Receiver, Record
+from runtime.transport.failures import describe_rejection, report_failure
 from runtime.transport.outbox import Outbox
 from runtime.transport.pipe import MAX_DESCRIPTORS, Pipe
 from runtime.transport.settings import SocketSettings
@@ -93,7 +94,7 @@ class LocalHub:
             text = "%s: dropped the connection of %s: %s (others like it are only counted)"
             _log.warning(text, self.peer, link.peer or "a stranger", error)
         link.say(frames.BYE, str(error))
-        link.end(f"broke the protocol: {error}")
+        link.end(describe_rejection(error))
 
 
 class LocalLink(Timed):
@@ -121,6 +122,7 @@ class LocalLink(Timed):
         self._released: deque[bytes] = deque()
         """Memory of the other end's that we need no longer; below 0: it may not be used again."""
         self._tells = False
+        self._has_received = False
         self._rider = b""
         """The newest of them, as a message. Threads may lose or repeat it: all are told in their time."""
 
@@ -139,8 +141,7 @@ class LocalLink(Timed):
         outbox, hub, pipe = self._outbox, self._hub, self.pipe
         free = self.up and pipe is not None and not (hub.corked or outbox.queued or pipe.unsent)
         if free and (size >= self._early or hub.is_lone()):
-            self._write(pipe, frames.encode_batch((record,)))  # type: ignore[arg-type]
-            self._count(1, size)
+            self._write_records(pipe, (record,), size)  # type: ignore[arg-type]
             return
         outbox.put(record, size)
         if outbox.queued >= self._early or (not hub.corked and hub.is_lone()):
@@ -164,16 +165,21 @@ class LocalLink(Timed):
             return
         while outbox.queued and not pipe.unsent:
             records, size = outbox.take()
-            self._write(pipe, frames.encode_batch(records))
-            self._count(len(records), size)
+            self._write_records(pipe, records, size)
         if self.closing and not self.queued_bytes():
             self.say(frames.BYE, "closed by the peer")
             self.drop()
 
-    def _count(self, records: int, size: int) -> None:
+    def _write_records(self, pipe: Pipe, records: Sequence[Record], size: int) -> None:
+        try:
+            self._write(pipe, frames.encode_batch(records))
+        except Exception as error:  # noqa: BLE001 - the link ends
+            pipe.mute()
+            self.stop_sending(error)
+            return
         counts = self._hub.counts
         counts["messages_out"] += 1
-        counts["records_out"] += records
+        counts["records_out"] += len(records)
         counts["bytes_out"] += size
 
     def _write(self, pipe: Pipe, parts: list[Buffer]) -> None:
@@ -182,7 +188,7 @@ class LocalLink(Timed):
             pipe.write(rider + _framed(parts[0]))
             return
         lent: dict[shared.Memory, shared.Shown] = {}
-        handles = set()
+        handles: dict[int, bytes] = {}
         for index, part in enumerate(parts):
             shown = shared.shown_by(part)
             if shown is None or shown.memory.fd < 0:
@@ -190,16 +196,25 @@ class LocalLink(Timed):
             if shown.memory in lent or len(lent) < MAX_DESCRIPTORS:
                 lent[shown.memory] = shown
                 place = list(lent).index(shown.memory)
-                parts[index] = HANDLE.pack(place, shared.offset_of(part, shown), len(part))
-                handles.add(index)
+                handles[index] = HANDLE.pack(place, shared.offset_of(part, shown), len(part))
+        chunks = _encode(rider, parts, handles, len(lent))
+        if not lent:
+            pipe.put(chunks)
+            return
         for shown in lent.values():
             self._lent[self._sent_descriptors] = shown
             self._sent_descriptors += 1
-        first, *others = encode(parts, frozenset(handles), len(lent))
-        if others:
-            pipe.put([rider + first, *others], [memory.fd for memory in lent])
-        else:
-            pipe.write(rider + first, [memory.fd for memory in lent])
+        encode_without = partial(self._encode_without_descriptors, rider, parts, len(lent))
+        pipe.lend(chunks, [memory.fd for memory in lent], encode_without)
+
+    def _encode_without_descriptors(
+        self, rider: bytes, parts: list[Buffer], count: int
+    ) -> list[Buffer]:
+        """Encode the last message with its bytes, since its `count` descriptors have not passed."""
+        for _ in range(count):
+            self._sent_descriptors -= 1
+            del self._lent[self._sent_descriptors]
+        return _encode(rider, parts, {}, 0)
 
     def say(self, kind: int, *texts: str) -> None:
         """Write a message about the link itself, unless another one is being written."""
@@ -220,6 +235,7 @@ class LocalLink(Timed):
         try:
             count = pipe.receive(decoder.room())
             if count:
+                self._has_received = True
                 parts = decoder.next(count)
                 while parts is not None:
                     self._take(pipe, parts)
@@ -228,13 +244,31 @@ class LocalLink(Timed):
                 self.end("connection lost")
         except (BlockingIOError, InterruptedError):
             return False
-        except OSError as error:
-            self.end(f"connection lost: {error}")
+        except ConnectionError as error:
+            self.end(self._describe_reset(error))
         except WireError as error:
             hub.reject(self, error)
+        except Exception as error:  # noqa: BLE001 - the link ends
+            self._fail(error)
         finally:
             hub.flush_dirty()
         return True
+
+    def _describe_reset(self, error: ConnectionError) -> str:
+        if self.outbound and not self._has_received:  # see `listener.Acceptor`
+            return (
+                f"{self.peer} has not accepted the connection. If it has too many open files, "
+                "raise `ulimit -n`"
+            )
+        return f"connection lost: {error}"
+
+    def _fail(self, error: Exception) -> None:
+        """End the link for a fault of this process, and tell the other end why."""
+        reason = report_failure(self._hub.peer, self, error)
+        try:
+            self.say(frames.BYE, reason)
+        finally:
+            self.end(reason)
 
     def _take(self, pipe: Pipe, parts: list[Buffer]) -> None:
         if self._decoder.shared:
@@ -255,8 +289,8 @@ class LocalLink(Timed):
                 break
             try:
                 received(self, record)
-            except Exception:  # noqa: BLE001 - a bug of the receiver must not end the link for all
-                _log.exception("the receiver of records from %s raised", self.peer)
+            except Exception as error:  # noqa: BLE001 - the link ends
+                self._fail(error)
 
     # shared memory
 
@@ -309,9 +343,14 @@ class LocalLink(Timed):
             self.stop_timer()
         self.flush()
 
-    def mute(self) -> None:
-        """The other end takes nothing any more. What it has sent is still to be read."""
+    def stop_sending(self, error: Exception) -> None:
+        """Give up what waits to leave, since a write has failed with `error`."""
         self._outbox.clear()
+        if isinstance(error, ConnectionError):
+            return  # The other end has closed. What it has sent is still to be read.
+        reason = report_failure(self._hub.peer, self, error)
+        # Not at once: whoever is sending a call now has yet to note that it went by this link.
+        self._hub.loop.call_soon(self.end, reason)
 
     def close(self) -> None:
         if self.closing or self.ended:
@@ -346,6 +385,15 @@ class LocalLink(Timed):
         self._lent.clear()
         self._outbox.clear()
         self._hub.forget(self)
+
+
+def _encode(
+    rider: bytes, parts: list[Buffer], handles: dict[int, bytes], descriptors: int
+) -> list[Buffer]:
+    """Return the chunks of a message, in which `handles` take the place of some parts."""
+    written = [handles.get(index, part) for index, part in enumerate(parts)]
+    first, *others = encode(written, frozenset(handles), descriptors)
+    return [rider + first, *others]
 
 
 def _framed(part: Buffer) -> bytes:

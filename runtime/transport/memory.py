@@ -7,7 +7,19 @@ from contextlib import suppress
 
 from runtime.errors import WireError
 
+NO_MEMORY = "no memory"
+"""The reason of a `WireError` for a message that this process has no room for."""
+
 _HUGE_BYTES = 2 * 1024 * 1024
+
+
+def lack_of_memory(size: int, error: Exception) -> WireError:
+    """Make the error for `size` bytes that cannot be received."""
+    return WireError(
+        NO_MEMORY,
+        f"to receive {size} bytes ({error}): free some memory, or raise the container's limit, "
+        "`ulimit -v` or vm.max_map_count",
+    )
 
 
 def allocate(size: int) -> memoryview:
@@ -18,7 +30,7 @@ def allocate(size: int) -> memoryview:
     try:
         made = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     except (OSError, OverflowError) as error:
-        raise WireError("no memory", f"for a buffer of {size} bytes: {error}") from None
+        raise lack_of_memory(size, error) from None
     with suppress(OSError):  # only advice, which a kernel without huge pages refuses
         made.madvise(mmap.MADV_HUGEPAGE)
     return memoryview(made)

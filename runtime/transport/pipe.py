@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import array
 import asyncio
+import errno
 import os
 import socket
 import struct
@@ -15,6 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 from runtime.errors import WireError
 from runtime.transport.base import Buffer
@@ -24,10 +26,21 @@ MAX_DESCRIPTORS = 64
 
 _TURN_WRITES = 64
 _PIECES = 64
+_RETRIES = 20
+_RETRY_S = 0.05
+"""A kernel that has no memory for a write is asked again so often, after such a pause."""
 _ANCILLARY = socket.CMSG_SPACE(4 * MAX_DESCRIPTORS)
 # Plain ints: the operators of flag enums cost more than the call.
 _CLOEXEC, _TRUNCATED = int(socket.MSG_CMSG_CLOEXEC), int(socket.MSG_CTRUNC)
 _CREDENTIALS = struct.Struct("3i")
+
+
+class _Loan(NamedTuple):
+    """The descriptors of the first message in the backlog, until its first byte has left."""
+
+    descriptors: Sequence[int]
+    chunk_count: int
+    encode_without: Callable[[], Sequence[Buffer]]
 
 
 class Pipe:
@@ -39,17 +52,26 @@ class Pipe:
         *,
         readable: Callable[[], object],
         room: Callable[[], None],
-        broken: Callable[[], None],
+        broken: Callable[[Exception], None],
     ) -> None:
-        """`room`: everything has left; `broken`: nothing leaves any more, though something may still come in."""
+        """Call `room` when everything has left, and `broken` when nothing can leave any more.
+
+        Something may still come in after that. Raises `OSError`.
+        """
         made.setblocking(False)
         self._loop = asyncio.get_running_loop()
         self._socket = made
-        self._send, self._receive = made.send, made.recvmsg_into
-        self._room, self._broken = room, broken
-        self._backlog: deque[tuple[memoryview, Sequence[int]]] = deque()
+        self._send = made.send
+        self._receive = made.recvmsg_into
+        self._room = room
+        self._broken = broken
+        self._backlog: deque[memoryview] = deque()
+        self._loan: _Loan | None = None
         self._arrived: deque[int] = deque()
-        self._writes = self._closed = False
+        self._writes = False
+        self._is_mute = False
+        self._retries = 0
+        self._retry: asyncio.TimerHandle | None = None
         self._lock = threading.Lock()
         """Held from a write until `unsent` says what is left of it."""
         self.unsent = 0
@@ -64,27 +86,26 @@ class Pipe:
 
     # writing
 
-    def write(self, data: bytes, descriptors: Sequence[int] = ()) -> None:
-        """One small message; see `put`."""
-        if self.unsent or not self._lock.acquire(False):  # or a thread writes now
-            self.put([data], descriptors)
+    def write(self, data: bytes) -> None:
+        """Write one small message."""
+        if self.unsent or self._is_mute or not self._lock.acquire(False):  # or a thread writes now
+            self.put([data])
             return
         try:
-            sent = self._send_with([data], descriptors) if descriptors else self._send(data)
-        except (BlockingIOError, InterruptedError):
-            sent = 0
-        except OSError:
-            sent = len(data)
-            self._break()
-        if sent < len(data):  # seen by `write_now` before it may write
-            self._keep(memoryview(data)[sent:], () if sent else descriptors)
-            self._await_room()
-        self._lock.release()
+            try:
+                sent = self._send(data)
+            except OSError:  # `_drain` tries again, and deals with the error if it stays
+                sent = 0
+            if sent < len(data):  # seen by `write_now` before it may write
+                self._keep(memoryview(data)[sent:])
+                self._await_room()
+        finally:
+            self._lock.release()
 
     def write_now(self, data: bytes) -> bool:
         """From any thread: write one small message if it can leave at once. Unix sockets take such whole or not at all."""
         with self._lock:
-            if self.unsent or self._closed:
+            if self.unsent or self._is_mute:
                 return False
             try:
                 self._send(data)
@@ -92,57 +113,97 @@ class Pipe:
                 return False
             return True
 
-    def put(self, chunks: Iterable[Buffer], descriptors: Sequence[int] = ()) -> None:
-        """One message; `descriptors` stay open until it has left."""
+    def put(self, chunks: Iterable[Buffer]) -> None:
+        """Write one message."""
+        if self._is_mute:
+            return
         idle = not self.unsent
         for chunk in chunks:
-            self._keep(memoryview(chunk).cast("B"), descriptors)
-            descriptors = ()
+            self._keep(memoryview(chunk).cast("B"))
         if idle and self._drain():
             self._await_room()
+
+    def lend(
+        self,
+        chunks: Sequence[Buffer],
+        descriptors: Sequence[int],
+        encode_without: Callable[[], Sequence[Buffer]],
+    ) -> None:
+        """Write one message with `descriptors`, which must stay open until it has left.
+
+        Nothing may be `unsent`. If the kernel refuses the descriptors, the message that
+        `encode_without` returns is written instead.
+        """
+        assert not self.unsent
+        self._loan = _Loan(descriptors, len(chunks), encode_without)
+        self.put(chunks)
 
     def _send_with(self, chunks: Sequence[Buffer], descriptors: Sequence[int]) -> int:
         passed = socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors)
         return self._socket.sendmsg(chunks, [passed] if descriptors else [])
 
-    def _keep(self, view: memoryview, descriptors: Sequence[int]) -> None:
-        self._backlog.append((view, descriptors))
+    def _keep(self, view: memoryview) -> None:
+        self._backlog.append(view)
         self.unsent += len(view)
 
     def _drain(self) -> bool:
-        """Write as much as the kernel takes, within bounds. True when something is left."""
+        """Write as much as the kernel takes, within bounds. Return whether something is left."""
         backlog = self._backlog
         for _ in range(_TURN_WRITES):
             if not backlog:
                 return False
-            descriptors = backlog[0][1]
-            views = [backlog[0][0]]
-            for view, others in islice(backlog, 1, _PIECES):
-                if others:
-                    break
-                views.append(view)
+            views = list(islice(backlog, _PIECES))
+            descriptors = self._loan.descriptors if self._loan else ()
             if not self._lock.acquire(False):  # a thread writes now
                 return True
             try:
-                sent = self._send_with(views, descriptors)
+                try:
+                    sent = self._send_with(views, descriptors)
+                finally:
+                    self._lock.release()
             except (BlockingIOError, InterruptedError):
                 return True
-            except OSError:
-                self._break()
-                return False
-            finally:
-                self._lock.release()
+            except OSError as error:
+                self._recover(error)
+                return bool(backlog)
+            self._loan = None
+            self._retries = 0
             self.unsent -= sent
-            while backlog and sent >= len(backlog[0][0]):
-                sent -= len(backlog.popleft()[0])
-            if backlog:
-                backlog[0] = (backlog[0][0][sent:], backlog[0][1] if not sent else ())
+            while backlog and sent >= len(backlog[0]):
+                sent -= len(backlog.popleft())
+            if sent:
+                backlog[0] = backlog[0][sent:]
         return bool(backlog)
 
+    def _recover(self, error: OSError) -> None:
+        """Find another way after a write has failed, or give up."""
+        if self._loan is not None and not isinstance(error, ConnectionError):
+            # A user who is not root may have only `ulimit -n` descriptors on their way, over all
+            # processes (ETOOMANYREFS). To wait would tie this link to whoever does not read them.
+            self._replace_loan(self._loan)
+        elif error.errno in (errno.ENOBUFS, errno.ENOMEM) and self._retries < _RETRIES:
+            self._retries += 1
+            self._stop_writing()
+            self._retry = self._loop.call_later(_RETRY_S, self._end_pause)
+        else:
+            self.mute()
+            self._broken(error)
+
+    def _replace_loan(self, loan: _Loan) -> None:
+        views = [memoryview(chunk).cast("B") for chunk in loan.encode_without()]
+        replaced = [self._backlog.popleft() for _ in range(loan.chunk_count)]
+        self._backlog.extendleft(reversed(views))
+        self.unsent += sum(map(len, views)) - sum(map(len, replaced))
+        self._loan = None
+
+    def _end_pause(self) -> None:
+        self._retry = None
+        self._writable()
+
     def _await_room(self) -> None:
-        if not self._writes:
-            self._writes = True
+        if not self._writes and self._retry is None:
             self._loop.add_writer(self._socket.fileno(), self._writable)
+            self._writes = True
 
     def _stop_writing(self) -> None:
         if self._writes:
@@ -150,14 +211,25 @@ class Pipe:
             self._loop.remove_writer(self._socket.fileno())
 
     def _writable(self) -> None:
-        if not self._drain():
-            self._stop_writing()
-            self._room()
-
-    def _break(self) -> None:
-        self._drop_backlog()
+        try:
+            if self._drain():
+                self._await_room()
+                return
+        except Exception as error:  # noqa: BLE001 - the link ends
+            self.mute()
+            self._broken(error)
         self._stop_writing()
-        self._broken()
+        self._room()
+
+    def mute(self) -> None:
+        """Drop what has not left, and all that is written from now on."""
+        self._is_mute = True
+        self._backlog.clear()
+        self._loan = None
+        self.unsent = 0
+        self._stop_writing()
+        if self._retry is not None:
+            self._retry.cancel()
 
     # receiving
 
@@ -168,7 +240,8 @@ class Pipe:
             for _, _, data in ancillary:
                 self._arrived.extend(array.array("i", data[: len(data) - len(data) % 4]))
             if flags & _TRUNCATED:
-                raise WireError("descriptors", "this process has none left (see `ulimit -n`)")
+                # The kernel drops the descriptors for which this process has no room.
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             if len(self._arrived) > 2 * MAX_DESCRIPTORS:
                 raise WireError("descriptors", f"more than {MAX_DESCRIPTORS} at once")
         return int(count)
@@ -184,11 +257,9 @@ class Pipe:
 
     def close(self) -> None:
         self._loop.remove_reader(self._socket.fileno())
-        self._stop_writing()
-        self._drop_backlog()
+        self.mute()
         while self._arrived:
             os.close(self._arrived.pop())
-        self._closed = True
         self._close_socket()
 
     def _close_socket(self) -> None:
@@ -197,7 +268,3 @@ class Pipe:
             self._lock.release()
         else:  # a thread writes now
             self._loop.call_soon(self._close_socket)
-
-    def _drop_backlog(self) -> None:
-        self._backlog.clear()
-        self.unsent = 0

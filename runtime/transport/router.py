@@ -19,9 +19,11 @@ import functools
 from abc import abstractmethod
 
 from runtime.errors import WireError
+from runtime.processes import limits
 from runtime.transport.address import Address
 from runtime.transport.base import Lane
 from runtime.transport.engine import Engine, Hub
+from runtime.transport.failures import describe_rejection
 from runtime.transport.link import SocketLink
 from runtime.transport.router_socket import ACCEPTED, CONNECTED, DISCONNECTED, RouterSocket
 from runtime.wire import frames
@@ -54,7 +56,7 @@ class Router(Engine):
         self.hub.count_rejected(link.peer, error)
         self.say(route, frames.BYE, str(error))
         link.flushed = True
-        self.end(link, f"broke the protocol: {error}")
+        self.end(link, describe_rejection(error))
 
     def _said_bye(self, link: SocketLink, batch: frames.Batch) -> None:
         if batch.kind != frames.BYE:
@@ -272,12 +274,20 @@ class Dialler(Router):
         return None
 
     def _give_up(self, link: SocketLink) -> None:
+        self.end(link, self._explain_silence(link))
+
+    def _explain_silence(self, link: SocketLink) -> str:
+        """Say why a link has not come up. libzmq tells nothing of the errors that it meets."""
         seconds = f"{self.settings.connect_s:g} s"
         if link.connected:
-            keys = " (it may have other keys)" if link.encrypted else ""
-            self.end(link, f"no answer from {link.where} within {seconds}{keys}")
-        else:
-            self.end(link, f"connection refused: nobody listens at {link.where} ({seconds})")
+            keys = "other keys, or " if link.encrypted else ""
+            causes = f"it may have {keys}too many open files: `ulimit -n`"
+            return f"no answer from {link.where} within {seconds} ({causes})"
+        try:
+            limits.check_descriptors(1)
+        except OSError as error:
+            return f"{self.hub.peer} cannot connect: {limits.explain(error)}"
+        return f"connection refused: nobody listens at {link.where} ({seconds})"
 
     def handshake(self, link: SocketLink | None, route: bytes, batch: frames.Batch) -> None:
         assert link is not None, "messages of strangers are not looked at"

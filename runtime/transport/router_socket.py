@@ -12,8 +12,10 @@ import struct
 from typing import Any, Protocol
 
 import zmq
+from zmq.utils.garbage import gc as zmq_collector
 
 from runtime.errors import ConfigError
+from runtime.processes import limits
 from runtime.transport.address import Address, parse
 from runtime.transport.base import Buffer
 from runtime.transport.settings import SocketSettings
@@ -30,6 +32,10 @@ _EVENT_KINDS = {
 }
 # Not ACCEPT_FAILED: without free descriptors there are 100,000 a second.
 _EVENT_MASK = sum(_EVENT_KINDS)
+_SOCKET_DESCRIPTORS = 3
+"""Those of a socket, and of the two ends of its monitor."""
+_COLLECTOR_DESCRIPTORS = 16
+"""More than pyzmq's collector opens, with the context that it has to itself."""
 
 
 class Tracker(Protocol):
@@ -45,6 +51,9 @@ class RouterSocket:
     """One ROUTER socket and its monitor. No call blocks."""
 
     def __init__(self, context: zmq.Context[Any], settings: SocketSettings) -> None:
+        """Raises `OSError` or `zmq.ZMQError` if the process has too many open files."""
+        # First, or a socket that is half made would keep the context from ending.
+        limits.check_descriptors(_SOCKET_DESCRIPTORS)
         made = self._socket = context.socket(zmq.ROUTER)
         self._settings = settings
         made.setsockopt(zmq.ROUTER_MANDATORY, 1)
@@ -119,16 +128,17 @@ class RouterSocket:
         if len(parts) == 1 and len(parts[0]) < self._apart:
             self._send(parts[0], _NOBLOCK)
             return []
-        large: list[tuple[Tracker, int]] = []
-        last = len(parts) - 1
-        for index, part in enumerate(parts):
-            flags = _NOBLOCK if index == last else _MORE
-            if len(part) < self._apart:
-                self._send(part, flags)
-            else:
-                tracker: Any = self._send(part, flags, copy=False, track=True)
-                large.append((tracker, len(part)))
-        return large
+        # What may fail comes before the first part is sent: see `abort`.
+        prepared = [part if len(part) < self._apart else _make_frame(part) for part in parts]
+        for part in prepared[:-1]:
+            self._send(part, _MORE)
+        self._send(prepared[-1], _NOBLOCK)
+        frames = [part for part in prepared if isinstance(part, zmq.Frame)]
+        return [(frame.tracker, len(frame)) for frame in frames if frame.tracker is not None]
+
+    def abort(self) -> None:
+        """End the message that was begun with an empty part, for which its receiver ends the link."""
+        self._send(b"", _NOBLOCK)
 
     def event(self) -> tuple[int, int, str] | None:
         """The next event of the monitor: (kind, file descriptor, endpoint)."""
@@ -228,6 +238,20 @@ class RouterSocket:
         self._socket.disable_monitor()
         self._monitor.close(linger=0)
         self._socket.close(linger=int(linger_s * 1000))
+
+
+def _make_frame(part: Buffer) -> zmq.Frame:
+    """Return a frame that shows `part` and has a tracker, or else one with a copy.
+
+    pyzmq starts a thread and a context for the first frame that is not copied, and libzmq aborts
+    the process if it gets no descriptors for those.
+    """
+    try:
+        if not zmq_collector.is_alive():
+            limits.check_descriptors(_COLLECTOR_DESCRIPTORS)
+        return zmq.Frame(part, track=True, copy=False)
+    except (OSError, RuntimeError, zmq.ZMQError):
+        return zmq.Frame(part, copy=True)
 
 
 def _refuse_if_in_use(address: Address) -> None:

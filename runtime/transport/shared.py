@@ -26,9 +26,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from runtime import syscalls
-from runtime.errors import WireError
 from runtime.transport.allowance import Allowance, AllowanceSpec
-from runtime.transport.memory import allocate
+from runtime.transport.memory import allocate, lack_of_memory
 from runtime.wire.frames import Buffer
 
 logger = logging.getLogger(__name__)
@@ -323,7 +322,7 @@ def receive(fd: int, released: Callable[[bool], object]) -> memoryview:
     try:
         memory = Memory(fd, size, mmap.MAP_PRIVATE, partial(_release, os.getpid(), released))
     except OSError as error:
-        raise WireError("no memory", f"to map {size} bytes: {error}") from None
+        raise lack_of_memory(size, error) from None
     if fd >= _most_descriptors():
         os.close(fd)  # mapped is enough to read it; it is copied if it is sent on
         memory.fd = -1

@@ -23,9 +23,9 @@ from zmq.utils import z85
 
 from runtime.errors import Closed, ConfigError, MisuseError
 from runtime.transport.address import Address, nearest, parse_all, write_all
-from runtime.transport.base import Buffer, Lane, Receiver, TransportStatistics, own_copies
+from runtime.transport.base import Buffer, Lane, Link, Receiver, TransportStatistics, own_copies
 from runtime.transport.engine import Hub
-from runtime.transport.link import SocketLink
+from runtime.transport.failures import FailedLink
 from runtime.transport.router import Dialler, Listener
 from runtime.transport.router_socket import RouterSocket
 from runtime.transport.security import Security
@@ -139,7 +139,7 @@ class SocketTransport:
         self.address = write_all(self._bound)
         self._listener.start()
 
-    def connect(self, peer: str, address: str, lane: Lane = Lane.RPC) -> SocketLink:
+    def connect(self, peer: str, address: str, lane: Lane = Lane.RPC) -> Link:
         if self._closed:
             raise Closed(f"the transport of {self.peer} is closed")
         if self._listener is None:
@@ -161,12 +161,15 @@ class SocketTransport:
             who = "this address has no key" if keys else "this process has no keys"
             raise ConfigError(f"{address.endpoint} is not encrypted: {who}")
 
-    def _dial(self, peer: str, endpoint: Address, lane: Lane) -> SocketLink:
+    def _dial(self, peer: str, endpoint: Address, lane: Lane) -> Link:
         dialler = self._diallers.get(lane)
         if dialler is None:
             assert self._context is not None
             assert self._hub is not None
-            socket = RouterSocket(self._context, self._settings)
+            try:
+                socket = RouterSocket(self._context, self._settings)
+            except (OSError, zmq.ZMQError) as error:
+                return FailedLink(self.peer, peer, lane, error, self._hub.lost)
             dialler = self._diallers[lane] = Dialler(self._hub, socket, lane)
             dialler.start()
         return dialler.link_to(peer) or dialler.dial(peer, endpoint)

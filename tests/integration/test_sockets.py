@@ -423,7 +423,7 @@ async def test_a_listener_that_never_answers_is_a_lost_link(directory: Path) -> 
     context.term()
 
 
-async def test_a_receiver_that_raises_does_not_stop_the_socket(
+async def test_a_receiver_that_raises_ends_that_link_only(
     directory: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail_once(link: object, record: Record) -> None:
@@ -435,11 +435,16 @@ async def test_a_receiver_that_raises_does_not_stop_the_socket(
         SocketTransport("b.1", f"ipc://{directory}/b"),
     )
     inbox = Inbox(fail_once)
-    await a.start(Inbox())
+    sender = Inbox()
+    await a.start(sender)
     await b.start(inbox)
-    for header in (b"good", b"bad", b"better"):
+    for header in (b"good", b"bad", b"dropped"):
         a.connect("b.1", b.address).send(Record(header))
+    await sender.until(lambda: sender.lost)
+    assert "ValueError: a bug" in sender.lost[0][1]
+    assert "a bug" in caplog.text
+    a.connect("b.1", b.address).send(Record(b"better"))
     await inbox.until_count(3)
-    assert "raised" in caplog.text
+    assert [record.header for _, record in inbox.records] == [b"good", b"bad", b"better"]
     await a.close()
     await b.close()

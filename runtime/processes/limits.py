@@ -1,0 +1,59 @@
+"""Say which limit of Linux lies behind an error, so that a user knows what to raise."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from contextlib import ExitStack
+
+_MEMORY = "free some memory, or raise the container's limit, `ulimit -v` or vm.max_map_count"
+_TASKS = "raise `ulimit -u`, `ulimit -v` or the container's limit of pids"
+_ADVICE = {
+    errno.EMFILE: "raise `ulimit -n`",
+    errno.ETOOMANYREFS: "raise `ulimit -n`",
+    errno.ENFILE: "raise the host's fs.file-max",
+    errno.ENOMEM: _MEMORY,
+    errno.ENOBUFS: _MEMORY,
+    errno.ENOSPC: "free some memory or disk space, or raise the container's limit",
+    errno.EFBIG: "raise `ulimit -f`",
+    errno.EAGAIN: _TASKS,
+    errno.ENOSYS: "the kernel lacks a system call, or the container's seccomp profile forbids it",
+}
+
+
+def explain(error: BaseException) -> str:
+    """Return the text of `error`, with the limit to raise if one was reached."""
+    if isinstance(error, MemoryError):
+        return f"out of memory: {_MEMORY}"
+    # ZeroMQ's errors have a number too, but are no `OSError`s.
+    number = getattr(error, "errno", None)
+    if number in _ADVICE:
+        return f"{error}: {_ADVICE[number]}"
+    if isinstance(error, OSError | ThreadLimitError):
+        return str(error)
+    return f"{type(error).__name__}: {error}"
+
+
+def is_reached(error: OSError) -> bool:
+    """Tell whether `error` says that this process lacks descriptors or memory."""
+    return error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
+
+
+def check_descriptors(count: int) -> None:
+    """Raise `OSError` unless this process could open `count` more descriptors now."""
+    with ExitStack() as opened:
+        for _ in range(count):
+            opened.callback(os.close, os.eventfd(0))
+
+
+class ThreadLimitError(RuntimeError):
+    """A thread could not be started."""
+
+
+def start_thread(thread: threading.Thread) -> None:
+    """Start `thread`, or raise `ThreadLimitError`."""
+    try:
+        thread.start()
+    except RuntimeError as error:
+        raise ThreadLimitError(f"cannot start the thread {thread.name}: {_TASKS}") from error

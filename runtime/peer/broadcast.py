@@ -14,15 +14,17 @@ from typing import Any
 from runtime.errors import Closed, PeerLostError, RemoteError, RuntimeFault
 from runtime.job import ActorInfo
 from runtime.peer import gather
-from runtime.peer.endpoint import Endpoint
+from runtime.peer.endpoint import PING, Endpoint
 from runtime.peer.future import Future
-from runtime.peer.outgoing import CallOptions, Outgoing, size_of
+from runtime.peer.outgoing import RECORD_BYTES, CallOptions, Outgoing, size_of
 from runtime.peer.relay import RELAY
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
 LEAST_BYTES = 1024**2
 """Smaller payloads go to each member directly."""
+
+_NO_ARGUMENTS = codec.encode_arguments(())
 
 
 class Broadcast:
@@ -47,7 +49,7 @@ class Broadcast:
             hosts[info.host][place] = info
         for host, members in hosts.items():
             if self._worth_it(host, members):
-                self._relayed(members)
+                self._relay_in_order(members)
             else:
                 for place, info in members.items():
                     self._call(place, info)
@@ -58,8 +60,12 @@ class Broadcast:
             return False
         ours = endpoint.directory.roles().get(endpoint.role, [])
         here = next((info.host for info in ours if info.rank == endpoint.rank), host)
-        # What we have called before comes by another way, and must not be overtaken.
-        return here != host and not any(endpoint.caller.load(m.name) for m in members.values())
+        return here != host and all(map(self._can_keep_order, members.values()))
+
+    def _can_keep_order(self, info: ActorInfo) -> bool:
+        """Tell whether all earlier calls of a member have left, so that a ping can follow them."""
+        route = self._endpoint.caller.routes.to(info.name)
+        return route.is_clear(RECORD_BYTES + len(_NO_ARGUMENTS.body))
 
     def _call(self, place: int, info: ActorInfo) -> None:
         """Call one member directly."""
@@ -85,12 +91,41 @@ class Broadcast:
         for one in held:
             one.route.over(one, again.get(one.route.name))
 
-    def _relayed(self, members: dict[int, ActorInfo]) -> None:
-        """Have the first member of a host call all of them."""
-        caller, (method, parcel, _), options = self._endpoint.caller, self._request, self.options
-        names = [info.name for info in members.values()]
-        held = [caller.hold(name, options.within) for name in names[1:]]
+    def _relay_in_order(self, members: dict[int, ActorInfo]) -> None:
+        """Start the relay of a host once the earlier calls of its members have arrived.
+
+        Those go by another way, and must not be overtaken. The answer to a ping that follows them
+        says that they are there, while their handlers may go on for long.
+        """
+        caller = self._endpoint.caller
+        within = self.options.within
+        first, *others = [info.name for info in members.values()]
+        behind = {name for name in others if caller.load(name)}
+        held = [caller.hold(name, within) for name in others]
         self._held += held
+        if not behind:
+            self._relay(members, held)
+            return
+        # Until the relay's call is made, later calls must not reach the first member either.
+        held.append(caller.hold(first, within))
+        self._held.append(held[-1])
+
+        def arrived(ping: Outgoing, value: Any, error: Exception | None) -> None:
+            # What a ping has failed with, the broadcast will meet too.
+            behind.remove(ping.target)
+            if not behind:
+                self._relay(members, held)
+
+        options = CallOptions(self.options.timeout, within=within)
+        ping = gather.Request(PING, _NO_ARGUMENTS, options)
+        for name in list(behind):
+            gather.start(self._endpoint, name, ping, arrived, self._calls)
+
+    def _relay(self, members: dict[int, ActorInfo], held: list[Outgoing]) -> None:
+        """Have the first member of a host call all of them. Then let go of `held`."""
+        method, parcel, _ = self._request
+        options = self.options
+        names = [info.name for info in members.values()]
 
         def told(call: Outgoing, value: Any, error: Exception | None) -> None:
             again = {}

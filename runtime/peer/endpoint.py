@@ -149,7 +149,7 @@ class Endpoint(Service):
             self._exports, self._mailbox, self._caller, venues, self.stage, self._fence
         )
         self._exports.add(RELAY, Relay(self._caller, self.stage).relay, raw=True)
-        self._to_self = Loopback(self.peer, loop, self.received)
+        self._to_self = Loopback(self.peer, loop, self.received, self.link_lost)
         await self._transport.start(self)
 
     async def _on_close(self) -> None:
@@ -203,14 +203,14 @@ class Endpoint(Service):
             raise MisuseError(f"{self._name} has not been started")
         return self._caller
 
-    def stage(self, encoded: codec.Encoded) -> codec.Encoded:
+    def stage(self, encoded: codec.Encoded, broadcast: bool = False) -> codec.Encoded:
         """From any thread: a copy of `encoded`, whose originals may change afterwards. Raises `MisuseError` for more than any
-        peer would accept."""
+        peer would accept. For `broadcast`, see `Transport.stage`."""
         body, buffers = encoded
         if len(buffers) > (most := LIMITS.record_buffers):
             what = f"{len(buffers)} tensors, arrays and other large parts, at most {most}"
             raise MisuseError(f"too large to be sent: {what}")
-        return codec.Encoded(body, self._stager.stage(buffers)) if buffers else encoded
+        return codec.Encoded(body, self._stager.stage(buffers, broadcast)) if buffers else encoded
 
     def admit(self, names: Sequence[str], size: int, timeout: float | None = None) -> None:
         """From any thread, before `size` bytes are sent to each of `names`: wait while one of them is
@@ -285,6 +285,10 @@ class Endpoint(Service):
             self.fence(message.peer)
         else:
             self._caller.received(link, message)
+
+    def passes_on(self, header: bytes) -> bool:
+        """See `transport.base.Receiver`."""
+        return messages.is_call_of(header, RELAY)
 
     def link_lost(self, link: Link, reason: str) -> None:
         """See `transport.base.Receiver`."""

@@ -145,7 +145,11 @@ class Execution:
             return value
         try:
             encoded = codec.encode(
-                value, pickle=call.exported.pickle, what="its result", wait_for_gpu=wait_for_gpu
+                value,
+                pickle=call.exported.pickle,
+                what="its result",
+                wait_for_gpu=wait_for_gpu,
+                for_staging=True,
             )
             return self._stage(encoded)
         except MisuseError as error:

@@ -52,15 +52,17 @@ def request(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: CallOptions,
+    *,
+    broadcast: bool = False,
 ) -> Request:
     """On the caller's thread: a call to be sent to each of `targets`. What is changed after this does not travel. Waits
     while a target is behind with what it was sent. Raises `MisuseError`."""
     name = rpc_name(method)
-    parcel = encode_arguments(args, kwargs, wait_for_gpu=not is_on_loop())
+    parcel = encode_arguments(args, kwargs, wait_for_gpu=not is_on_loop(), for_staging=True)
     endpoint.admit(targets, size_of(*parcel), options.timeout)
     within = current_handler.get()  # the handler that this code runs in
     options = options if within is None else options._replace(within=within)
-    return Request(name, endpoint.stage(parcel), options)
+    return Request(name, endpoint.stage(parcel, broadcast), options)
 
 
 def future_of(

@@ -166,8 +166,11 @@ class RoleGroup(Sequence[RoleActor]):
             )
         # A plain dict: an `OrderedDict` as modules make it would travel as one pickle.
         named = {} if version is None else {"version": version}
-        request = self._request(self._actors, method, [dict(state_dict)], named)
-        request = request._replace(options=request.options._replace(first=True))
+        names = [actor.name for actor in self._actors]
+        options = self._options._replace(first=True)
+        request = gather.request(
+            self._endpoint, names, method, [dict(state_dict)], named, options, broadcast=True
+        )
         future, together, calls = self._gathering(request.method)
         relays = broadcast.Broadcast(self._endpoint, together, request, calls)
         self._endpoint.mailbox.run(relays.start, [actor.info for actor in self._actors])

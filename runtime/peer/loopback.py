@@ -1,7 +1,7 @@
 """The link from a process to itself: a group's call reaches the caller's own handlers, too.
 
 Records go round by way of the loop, so that a handler never starts inside the call that asks for it,
-and buffers are copied, so that caller and handler do not share memory.
+and the handler gets buffers of its own: a private mapping of those in shared memory, a copy of others.
 """
 
 from __future__ import annotations
@@ -11,7 +11,10 @@ from collections import deque
 from collections.abc import Callable
 
 from runtime.errors import MisuseError, WireError
+from runtime.processes import limits
+from runtime.transport import shared
 from runtime.transport.base import Lane, Link, Record
+from runtime.transport.failures import report_failure
 from runtime.wire.frames import check_record
 
 
@@ -25,23 +28,30 @@ class Loopback:
         peer: str,
         loop: asyncio.AbstractEventLoop,
         received: Callable[[Link, Record], None],
+        lost: Callable[[Link, str], None],
         other: Loopback | None = None,
     ) -> None:
         """The outbound end; the receiver is given the inbound one, made here."""
         self.peer, self.lane, self.outbound = peer, Lane.RPC, other is None
-        self._loop, self._received = loop, received
+        self._loop = loop
+        self._received = received
+        self._lost = lost
         self._queue: deque[Record] = deque()
-        self._other = other or Loopback(peer, loop, received, self)
+        self._other = other or Loopback(peer, loop, received, lost, self)
 
     def send(self, record: Record, ordered: bool = True) -> None:
         try:
             check_record(record)
         except WireError as error:
             raise MisuseError(f"too large to be sent: {error}") from None
+        header, buffers = record
+        try:
+            own = shared.copy_privately(buffers) if buffers else []
+        except MemoryError as error:
+            raise MisuseError(f"too large to be sent: {limits.explain(error)}") from None
         if not self._queue:
             self._loop.call_soon(self._deliver)
-        header, buffers = record
-        self._queue.append(Record(header, [bytearray(buffer) for buffer in buffers]))
+        self._queue.append(Record(header, own))
 
     def send_now(self, record: Record) -> bool:
         return False
@@ -54,5 +64,11 @@ class Loopback:
 
     def _deliver(self) -> None:
         queue, self._queue = self._queue, deque()
-        for record in queue:
-            self._received(self._other, record)
+        try:
+            for record in queue:
+                self._received(self._other, record)
+        except Exception as error:  # noqa: BLE001 - the calls on the link fail; later ones may use it again
+            reason = report_failure(self.peer, self, error)
+            for end in (self, self._other):
+                end.close()
+                self._lost(end, reason)

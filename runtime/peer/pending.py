@@ -19,7 +19,7 @@ from runtime.wire.codec import Encoded
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuCopy
 
-Stage = Callable[[Sequence[Buffer]], Sequence[Buffer]]
+Stage = Callable[[Sequence[Buffer], bool], Sequence[Buffer]]
 Staging = Future[Sequence[Buffer]]
 
 _THREADS = 8
@@ -50,26 +50,27 @@ class Stager:
         self._stage = stage
         self._runner = ThreadRunner("gpu-copies", threads=_THREADS)
 
-    def stage(self, buffers: Sequence[Any]) -> list[Buffer]:
+    def stage(self, buffers: Sequence[Any], broadcast: bool) -> list[Buffer]:
         """Return copies of `buffers`, with a `PendingBuffer` in place of each `GpuCopy`."""
         if GpuCopy not in map(type, buffers):
-            return list(self._stage(buffers))
+            return list(self._stage(buffers, broadcast))
 
         copies = [buffer for buffer in buffers if type(buffer) is GpuCopy]
         staging = Staging()
         staging.set_running_or_notify_cancel()  # one waiter that gives up must not cancel it
-        self._runner.submit(partial(self._finish, copies, staging))
+        self._runner.submit(partial(self._finish, copies, staging, broadcast))
 
         pending = (PendingBuffer(staging, index, len(copy)) for index, copy in enumerate(copies))
-        staged = iter(self._stage([buffer for buffer in buffers if type(buffer) is not GpuCopy]))
+        others = [buffer for buffer in buffers if type(buffer) is not GpuCopy]
+        staged = iter(self._stage(others, broadcast))
         merged = [next(pending if type(buffer) is GpuCopy else staged) for buffer in buffers]
         return cast("list[Buffer]", merged)
 
-    def _finish(self, copies: Sequence[GpuCopy], staging: Staging) -> None:
+    def _finish(self, copies: Sequence[GpuCopy], staging: Staging, broadcast: bool) -> None:
         try:
             for copy in copies:
                 copy.wait()
-            staged = self._stage([copy.view for copy in copies])
+            staged = self._stage([copy.view for copy in copies], broadcast)
         except Exception as error:  # noqa: BLE001 - the error of any earlier kernel shows here
             staging.set_exception(MisuseError(f"its tensors cannot be read from the GPU: {error}"))
         else:

@@ -120,6 +120,10 @@ class Route:
         """`broadcast` goes another way; what comes after it waits here until it is over."""
         self._broadcasts[broadcast] = None
 
+    def is_clear(self, size: int) -> bool:
+        """Tell whether no call waits here, and one of `size` bytes would not wait for others."""
+        return not (self.waiting or self._broadcasts or self.full(size))
+
     def _is_behind(self, call: Outgoing) -> bool:
         """Does it come after a broadcast? Not what queues and the like ask: a handler may wait for it."""
         if not self._broadcasts or call.method.startswith(RESERVED):

@@ -95,9 +95,13 @@ class Allowance:
         self._place, self._bytes = spec.place, spec.bytes
         self._cells[spec.place] = 0
 
+    def has_room(self, size: int) -> bool:
+        """Tell whether the host's processes may have `size` bytes more."""
+        return sum(self._cells) + size <= self._bytes
+
     def take(self, size: int) -> bool:
         """May this process have `size` bytes more? Two that ask at the same moment may get a little more than there is."""
-        if sum(self._cells) + size > self._bytes:
+        if not self.has_room(size):
             return False
         self._cells[self._place] += size
         return True

@@ -75,6 +75,12 @@ class Receiver(Protocol):
         """One record came in. Inbound links are first seen here. Buffers belong to the receiver."""
         ...
 
+    def passes_on(self, header: bytes) -> bool:
+        """Tell whether the record with that header is only handed on to processes of this host.
+
+        Its large buffers are then received into shared memory."""
+        ...
+
     def link_lost(self, link: Link, reason: str) -> None:
         """The link has ended: the other side is gone, refused us, or broke the protocol.
         Called once for a link; not called for those that `close` ended."""
@@ -121,9 +127,12 @@ class Transport(Protocol):
         that are sent before it is up wait. A peer that cannot be reached is a `link_lost`."""
         ...
 
-    def stage(self, buffers: Sequence[Buffer]) -> Sequence[Buffer]:
+    def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
         """From any thread: copies of the buffers of one record, which may change afterwards. Large ones lie in memory
-        that peers of this host can open without another copy, if there is any; else in this process's own."""
+        that peers of this host can open without another copy, if there is any; else in this process's own.
+
+        The buffers of a `broadcast` are shared even above the host's bound, and the small ones too,
+        since each receiver would otherwise get a copy."""
         ...
 
     async def close(self, linger: float = 1.0) -> None:

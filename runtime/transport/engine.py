@@ -24,6 +24,7 @@ from runtime.transport.link import SocketLink
 from runtime.transport.pieces import Arrivals
 from runtime.transport.router_socket import RouterSocket
 from runtime.transport.settings import SocketSettings
+from runtime.transport.shared import Block, Pool
 from runtime.wire import frames
 
 _log = logging.getLogger(__name__)
@@ -41,9 +42,12 @@ class Hub:
         peer: str,
         settings: SocketSettings,
         receiver: Receiver,
+        pool: Pool | None = None,
     ) -> None:
         self.peer = peer
         self.settings = settings
+        self._receiver = receiver
+        self._pool = pool
         self.received = receiver.received
         self.lost = receiver.link_lost
         self.counts: Counter[str] = Counter()
@@ -53,6 +57,12 @@ class Hub:
         """Connections that are about to end for their key, and are counted."""
         self.gone = asyncio.Event()
         """Set whenever a link has ended."""
+
+    def reserve(self, header: bytes, sizes: list[int]) -> Block | None:
+        """Return shared memory for the large buffers of a record, if the receiver passes it on."""
+        if self._pool is None or not self._receiver.passes_on(header):
+            return None
+        return self._pool.reserve(sizes, broadcast=True)
 
     def count_rejected(self, who: str, error: WireError) -> None:
         """Logged once a minute for each reason."""
@@ -158,7 +168,7 @@ class Engine(ABC):
                 counts["messages_in"] += 1
                 counts["bytes_in"] += sum(map(len, parts))
                 if link.arrivals is None and batch.kind in (frames.SPLIT, frames.PIECE):
-                    link.arrivals = Arrivals(self.settings.limits)
+                    link.arrivals = Arrivals(self.settings.limits, self.hub.reserve)
                 records = link.arrivals.take(batch) if link.arrivals else batch.records
                 self.deliver(link, records)
             else:

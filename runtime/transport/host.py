@@ -31,8 +31,8 @@ class HostTransport:
     ) -> None:
         """`address`: as `SocketTransport`'s. `local`: use unix sockets where there are some. `pool`: shared memory for large
         buffers; it is closed with the transport."""
-        self._sockets = SocketTransport(peer, address, settings)
         lanes = [own for own in parse_all(address) if local and local_path(own) is not None]
+        self._sockets = SocketTransport(peer, address, settings, pool if lanes else None)
         self._local = LocalTransport(peer, lanes[0], pool, settings) if lanes else None
 
     @property
@@ -58,8 +58,8 @@ class HostTransport:
             link = self._local.connect(peer, self._sockets.way_to(address), lane)
         return link or self._sockets.connect(peer, address, lane)
 
-    def stage(self, buffers: Sequence[Buffer]) -> Sequence[Buffer]:
-        return own_copies(buffers) if self._local is None else self._local.stage(buffers)
+    def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
+        return own_copies(buffers) if self._local is None else self._local.stage(buffers, broadcast)
 
     async def close(self, linger: float = 1.0) -> None:
         async with asyncio.TaskGroup() as group:

@@ -87,9 +87,9 @@ class LocalTransport:
         self._greet(link, pipe)
         return link
 
-    def stage(self, buffers: Sequence[Buffer]) -> Sequence[Buffer]:
+    def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
         """See `base.Transport`."""
-        return own_copies(buffers) if self._pool is None else self._pool.stage(buffers)
+        return own_copies(buffers) if self._pool is None else self._pool.stage(buffers, broadcast)
 
     # making links
 

@@ -9,16 +9,21 @@ from __future__ import annotations
 
 import struct
 from collections import deque
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from runtime.errors import WireError
 from runtime.transport.memory import allocate
 from runtime.transport.outbox import Outbox
 from runtime.transport.settings import SocketSettings
+from runtime.transport.shared import Block
 from runtime.wire import frames
 from runtime.wire.frames import Batch, Buffer, Limits, Record
 
 _CUT = struct.Struct("<IQ")  # which buffer of the record, its size
+
+Reserve = Callable[[bytes, list[int]], Block | None]
+"""Given a record's header and the sizes of its large buffers, returns shared memory for them."""
 
 
 class Message(NamedTuple):
@@ -92,7 +97,10 @@ class Departures:
         text = bytes([ordered]) + b"".join(_CUT.pack(at, len(view)) for at, view in item.large)
         size = len(item.rest.header) + sum(map(len, item.rest.buffers))
         self.queued -= size
-        return Message(frames.encode_batch([Record(text), item.rest], frames.SPLIT), 1, size)
+        # The list of a mixture of experts can be too long for a header.
+        fits = len(text) <= self._settings.limits.header_bytes
+        cuts = Record(text) if fits else Record(b"", [text])
+        return Message(frames.encode_batch([cuts, item.rest], frames.SPLIT), 1, size)
 
     def _piece(self) -> Message:
         view = self._views[0]
@@ -114,15 +122,22 @@ class Departures:
 class _Incomplete:
     """A record that waits for its large buffers. `cuts`: their places and sizes."""
 
-    def __init__(self, rest: Record, cuts: list[tuple[int, int]], ordered: bool) -> None:
-        self.record, self.cuts, self.ordered = rest, deque(cuts), ordered
+    def __init__(
+        self, rest: Record, cuts: list[tuple[int, int]], ordered: bool, block: Block | None
+    ) -> None:
+        self.record = rest
+        self.cuts = deque(cuts)
+        self.ordered = ordered
+        self.block = block
+        """The shared memory that takes the buffers, if there is any."""
 
 
 class Arrivals:
     """What comes in by a link whose records have come in parts."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: Limits, reserve: Reserve | None = None) -> None:
         self._limits = limits
+        self._reserve = reserve
         self._incomplete: deque[_Incomplete] = deque()
         self._held: deque[Record | _Incomplete] = deque()
         """Ordered records, from the first that is not whole."""
@@ -143,9 +158,10 @@ class Arrivals:
         return []
 
     def _split(self, records: list[Record]) -> None:
-        if len(records) != 2 or records[0].buffers:
+        if len(records) != 2 or len(records[0].buffers) != (0 if records[0].header else 1):
             raise WireError("malformed split", f"{len(records)} records")
-        text, rest = records[0].header, records[1]
+        listed, rest = records
+        text = listed.header or bytes(listed.buffers[0])
         size, odd = divmod(len(text) - 1, _CUT.size)
         if odd or not 0 < size <= self._limits.record_buffers:
             raise WireError("malformed split", f"{len(text)} bytes")
@@ -156,7 +172,10 @@ class Arrivals:
         most = self._limits.buffer_bytes
         if wrong := [size for _, size in cuts if not 0 < size <= most]:
             raise WireError("oversized buffer", f"{wrong[0]} bytes, at most {most}")
-        item = _Incomplete(Record(rest.header, list(rest.buffers)), cuts, bool(text[0]))
+        block = None
+        if self._reserve is not None:
+            block = self._reserve(rest.header, [size for _, size in cuts])
+        item = _Incomplete(Record(rest.header, list(rest.buffers)), cuts, bool(text[0]), block)
         self._incomplete.append(item)
         if item.ordered:
             self._held.append(item)
@@ -169,9 +188,13 @@ class Arrivals:
         end = self._got + len(data)
         if not self._got < end <= size:
             raise WireError("malformed piece", f"{len(data)} bytes at {self._got} of {size}")
-        if not self._got:  # a buffer of one piece is where it should be
-            self._view = memoryview(data) if end == size else allocate(size)
-        if len(data) != size:
+        if item.block is not None:
+            self._write_shared(item, item.block, data, size)
+        elif len(data) == size:  # a buffer of one piece is where it should be
+            self._view = memoryview(data)
+        else:
+            if not self._got:
+                self._view = allocate(size)
             self._view[self._got : end] = data
         self._got = end
         if end < size:
@@ -180,6 +203,18 @@ class Arrivals:
         item.cuts.popleft()
         self._view, self._got = memoryview(b""), 0
         return [] if item.cuts else self._whole(self._incomplete.popleft())
+
+    def _write_shared(self, item: _Incomplete, block: Block, data: Buffer, size: int) -> None:
+        """Write a piece of a buffer of `size` bytes into `block`, or go on without shared memory."""
+        if not self._got:
+            self._view = block.begin_buffer(size)
+        if block.write(data):
+            return
+        item.block = None
+        private = allocate(size)
+        private[: self._got] = self._view[: self._got]
+        private[self._got : self._got + len(data)] = data
+        self._view = private
 
     def _whole(self, item: _Incomplete) -> list[Record]:
         if not item.ordered:

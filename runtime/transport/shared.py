@@ -11,7 +11,6 @@ that is forked meanwhile still reads the sender's pages. So the sender is told t
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ctypes
 import errno
 import logging
@@ -23,18 +22,24 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
+from contextlib import suppress
+from functools import cache, partial
 
 from runtime import syscalls
+from runtime.errors import WireError
+from runtime.processes import limits
 from runtime.transport.allowance import Allowance, AllowanceSpec
 from runtime.transport.memory import allocate, lack_of_memory
 from runtime.wire.frames import Buffer
+from runtime.wire.gpu_copies import GpuBytes
 
 logger = logging.getLogger(__name__)
 
 LEAST_BYTES = 128 * 1024
 """Smaller buffers are quicker through the socket."""
 
+_LEAST_BROADCAST_BYTES = 4096
+"""In a broadcast, buffers from that size on share the memory of the large ones."""
 _MOST_MAPPINGS = 16_384
 """Of received memory; what comes after that is copied. A process may have 65,530 (`vm.max_map_count`)."""
 _LOCK_PATIENCE_S = 0.05
@@ -62,7 +67,7 @@ class Memory:
     """A memfd that is mapped here. `unused(memory)` is called, on any thread, when nothing that was made of `show()` is
     left. `again`: it may be used for something else then."""
 
-    __slots__ = ("address", "again", "fd", "idle_since", "size", "unused", "uses")
+    __slots__ = ("address", "again", "counts", "fd", "idle_since", "size", "unused", "uses")
 
     def __init__(self, fd: int, size: int, how: int, unused: Callable[[Memory], None]) -> None:
         """`fd` is ours from here on. Raises `OSError`."""
@@ -71,15 +76,24 @@ class Memory:
         except OSError:
             os.close(fd)
             raise
-        self.fd, self.size, self.address = fd, size, address
-        self.unused, self.again, self.idle_since, self.uses = unused, True, 0.0, 0
+        self.fd = fd
+        self.size = size
+        self.address = address
+        self.unused = unused
+        self.again = True
+        self.counts = True
+        """Whether it is taken from the host's allowance."""
+        self.idle_since = 0.0
+        self.uses = 0
 
-    def make_huge(self) -> None:
-        """Have the kernel (6.1 or newer) put it into huge pages, as far as it has some. That takes about as long as the
-        first copy did; each receiver then maps and unmaps it in a ninth of the time."""
-        for at in range(self.address, self.address + self.size, _HUGE_BYTES):
-            if _madvise(at, _HUGE_BYTES, _COLLAPSE) and ctypes.get_errno() != errno.EAGAIN:
-                break  # EAGAIN is about this piece alone
+    def make_huge(self, offset: int) -> bool:
+        """Have the kernel (6.1 or newer) put the bytes at `offset` into a huge page.
+
+        Return whether it is worth asking for more. That takes about as long as the first copy did;
+        each receiver then maps and unmaps the page in a ninth of the time.
+        """
+        failed = _madvise(self.address + offset, _HUGE_BYTES, _COLLAPSE)
+        return not failed or ctypes.get_errno() == errno.EAGAIN  # which is about this page alone
 
     def show(self) -> memoryview:
         """Its bytes. What is made of them keeps it in use."""
@@ -143,6 +157,57 @@ def offset_of(buffer: Buffer, shown: Shown) -> int:
 # sending
 
 
+class Block:
+    """One use of a `Memory`, which is filled with buffers from front to back."""
+
+    def __init__(self, memory: Memory) -> None:
+        memory.uses += 1
+        self._memory = memory
+        self._shown = memory.show()
+        self._at = 0
+        self._is_new = memory.uses == 1
+        # Huge pages are not worth it for what is used once.
+        self._makes_huge = memory.uses == 2 and memory.size >= _HUGE_BYTES
+        self._huge_until = 0
+
+    def begin_buffer(self, size: int) -> memoryview:
+        """Return the place of the next buffer, which the following writes fill."""
+        self._at = _aligned(self._at)
+        return self._shown[self._at : self._at + size]
+
+    def write(self, data: Buffer | GpuBytes) -> bool:
+        """Append `data`. Return False if the system has no memory for it."""
+        end = self._at + len(data)
+        while self._makes_huge and self._huge_until < end:
+            self._makes_huge = self._memory.make_huge(self._huge_until)
+            self._huge_until += _HUGE_BYTES
+        if self._is_new:
+            return self._write_to_file(data)
+        target = self._shown[self._at : end]
+        if isinstance(data, GpuBytes):
+            data.copy_into(target)
+        else:
+            source = memoryview(data)
+            for start in range(0, len(source), _PIECE_BYTES):  # other threads run in between
+                target[start : start + _PIECE_BYTES] = source[start : start + _PIECE_BYTES]
+        self._at = end
+        return True
+
+    def _write_to_file(self, data: Buffer | GpuBytes) -> bool:
+        """Fill new pages. This way takes half of the time, and a lack of memory is no signal."""
+        pieces = data.read_pieces() if isinstance(data, GpuBytes) else [memoryview(data)]
+        try:
+            for piece in pieces:
+                end = self._at + len(piece)
+                while self._at < end:
+                    rest = piece[self._at - end :]
+                    self._at += os.pwrite(self._memory.fd, rest, self._at)
+        except OSError:
+            self._memory.again = False
+            return False
+        return True
+
+
 class Pool:
     """The memory that this process shares with others of its host. `stage` is for any thread."""
 
@@ -169,29 +234,31 @@ class Pool:
             logger.debug("no shared memory: %s", error)
             return None
 
-    def stage(self, buffers: Sequence[Buffer]) -> list[Buffer]:
-        """Copies of `buffers`: the large ones in shared memory if there is room, else in the process's own."""
-        views = [memoryview(buffer).cast("B") if len(buffer) else b"" for buffer in buffers]
-        sizes = [len(view) if len(view) >= LEAST_BYTES else 0 for view in views]
-        total = sum(map(_aligned, sizes))
-        memory = self._take(total) if total else None
-        if memory is None:
-            return [bytes(view) for view in views]
-        shown, at = memory.show(), 0
-        memory.uses += 1
-        if memory.uses == 2 and memory.size >= _HUGE_BYTES:  # what is used once is not worth it
-            memory.make_huge()
+    def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> list[Buffer]:
+        """Copy `buffers`: the large ones into shared memory if there is room. See `Transport.stage`."""
+        sources = [_as_bytes(buffer) for buffer in buffers]
+        least = _LEAST_BROADCAST_BYTES if broadcast else LEAST_BYTES
+        sizes = [len(source) for source in sources if len(source) >= least]
+        block = self.reserve(sizes, broadcast) if sum(sizes) >= LEAST_BYTES else None
+        if block is None:
+            return [bytes(source) for source in sources]
         staged: list[Buffer] = []
-        for view, size in zip(views, sizes, strict=True):
-            if not size:
-                staged.append(bytes(view))
-            elif _copy(memory, shown, view, at):
-                staged.append(shown[at : at + size])
-                at += _aligned(size)
-            else:  # the system has no memory for it
-                memory.again = False
-                return [bytes(view) for view in views]
+        for source in sources:
+            if len(source) < least:
+                staged.append(bytes(source))
+                continue
+            staged.append(block.begin_buffer(len(source)))
+            if not block.write(source):
+                return [bytes(source) for source in sources]
         return staged
+
+    def reserve(self, sizes: Sequence[int], broadcast: bool = False) -> Block | None:
+        """Return room for buffers of these sizes, or None. A `broadcast` may exceed the allowance."""
+        size = _round_up(sum(map(_aligned, sizes)))
+        memory = self._take(size)
+        if memory is None and broadcast and not self._closed:
+            memory = self._take_beyond_allowance(size)
+        return None if memory is None else Block(memory)
 
     def watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Give idle memory back to the system, from now on, by threads of `loop`."""
@@ -208,9 +275,6 @@ class Pool:
         self.tidy(0.0)
 
     def _take(self, size: int) -> Memory | None:
-        # In steps, so that somewhat different sizes can use the same memory: an eighth, or whole huge pages.
-        step = max(1 << size.bit_length() - 4, _HUGE_BYTES if 2 * size >= _HUGE_BYTES else 1 << 16)
-        size = -(-size // step) * step
         # A signal handler that sends may have interrupted the very thread that holds the lock.
         if not self._wait_until_unlocked():
             return None
@@ -228,15 +292,41 @@ class Pool:
                 if not self._allowance.take(size):
                     return None
         try:
-            fd = syscalls.memfd_create("runtime")
-            if fd >= _most_descriptors():
-                os.close(fd)
-                raise OSError(errno.EMFILE, "the rest is for others")
-            os.ftruncate(fd, size)
-            return Memory(fd, size, mmap.MAP_SHARED, self._unused)
+            return self._create(size, _most_descriptors())
         except OSError:  # no descriptor is left, or no memory
             self._allowance.give_back(size)
             return None
+
+    def _take_beyond_allowance(self, size: int) -> Memory | None:
+        """Make memory for one use. It is always less than a copy in each receiver would be."""
+        try:
+            memory = self._create(size, 2 * _most_descriptors())
+        except OSError as error:
+            _warn_once(
+                "a broadcast gets no shared memory, so each worker gets a copy of its own: "
+                + limits.explain(error)
+            )
+            return None
+        memory.counts = False
+        memory.again = False
+        if not self._allowance.has_room(size):
+            _warn_once(
+                "a broadcast takes shared memory beyond --arena, since each worker would otherwise "
+                "get a copy. Broadcasts are quicker if --arena has room for two versions of the weights"
+            )
+        return memory
+
+    def _create(self, size: int, descriptor_limit: int) -> Memory:
+        """Make new memory with a descriptor below `descriptor_limit`. Raises `OSError`."""
+        fd = syscalls.memfd_create("runtime")
+        try:
+            if fd >= descriptor_limit:
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            os.ftruncate(fd, size)
+        except OSError:
+            os.close(fd)
+            raise
+        return Memory(fd, size, mmap.MAP_SHARED, self._unused)
 
     def _wait_until_unlocked(self) -> bool:
         """Wait briefly for the lock to be free, and return whether it was."""
@@ -256,7 +346,7 @@ class Pool:
             self._look_later(self._loop)
 
     def _look_later(self, loop: asyncio.AbstractEventLoop) -> None:
-        with contextlib.suppress(RuntimeError):  # it is closed
+        with suppress(RuntimeError):  # it is closed
             loop.call_soon_threadsafe(loop.call_later, _IDLE_S, self._look, loop)
 
     def _look(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -275,7 +365,8 @@ class Pool:
         for memory in [m for m in self._free if not m.again or now - m.idle_since >= idle_s]:
             self._free.remove(memory)
             memory.close()
-            self._allowance.give_back(memory.size)
+            if memory.counts:
+                self._allowance.give_back(memory.size)
         return bool(self._free)
 
     def _forked(self) -> None:
@@ -284,20 +375,23 @@ class Pool:
         self._returned = deque(maxlen=0)
 
 
-def _copy(memory: Memory, shown: memoryview, view: Buffer, at: int) -> bool:
-    """False: there is no memory."""
-    if memory.idle_since:
-        for start in range(0, len(view), _PIECE_BYTES):  # other threads run in between
-            piece = view[start : start + _PIECE_BYTES]
-            shown[at + start : at + start + len(piece)] = piece
-        return True
-    try:  # new pages: to write to the file takes half of the time, and a lack of memory is no signal
-        while view:
-            written = os.pwrite(memory.fd, view, at)
-            view, at = view[written:], at + written
-    except OSError:
-        return False
-    return True
+@cache
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)
+
+
+def _as_bytes(buffer: Buffer | GpuBytes) -> Buffer | GpuBytes:
+    """Return `buffer` in a form whose length is its size in bytes."""
+    if isinstance(buffer, GpuBytes):
+        return buffer
+    return memoryview(buffer).cast("B") if len(buffer) else b""
+
+
+def _round_up(size: int) -> int:
+    """Round up to an eighth, or to huge pages, so that similar sizes can use the same memory."""
+    least_step = _HUGE_BYTES if 2 * size >= _HUGE_BYTES else 1 << 16
+    step = max((1 << size.bit_length()) >> 4, least_step)
+    return -(-size // step) * step
 
 
 def _aligned(size: int) -> int:
@@ -328,6 +422,31 @@ def receive(fd: int, released: Callable[[bool], object]) -> memoryview:
         memory.fd = -1
     _received[memory.address] = memory
     return memory.show()
+
+
+def copy_privately(buffers: Sequence[Buffer]) -> list[Buffer]:
+    """Return writable copies of `buffers`. Those in shared memory are mapped, as by a receiver."""
+    mappings: dict[Memory, memoryview] = {}
+    copies: list[Buffer] = []
+    for buffer in buffers:
+        shown = shown_by(buffer)
+        if shown is not None and shown.memory not in mappings:
+            with suppress(OSError, WireError):  # then it is copied
+                fd = os.dup(shown.memory.fd)
+                mappings[shown.memory] = receive(fd, partial(_give_back, [shown]))
+        if shown is None or shown.memory not in mappings:
+            copies.append(bytearray(buffer))
+            continue
+        offset = offset_of(buffer, shown)
+        copies.append(mappings[shown.memory][offset : offset + len(buffer)])
+    return copies
+
+
+def _give_back(held: list[Shown], again: bool) -> None:
+    """Let go of the memory that this process has lent to itself."""
+    shown = held.pop()
+    if not again:
+        shown.memory.again = False
 
 
 def _release(pid: int, released: Callable[[bool], object], memory: Memory) -> None:

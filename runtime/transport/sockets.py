@@ -30,6 +30,7 @@ from runtime.transport.router import Dialler, Listener
 from runtime.transport.router_socket import RouterSocket
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
+from runtime.transport.shared import Pool
 
 # Plain ints: the operators of zmq's flag enums cost more than the calls that they are for.
 _NOBLOCK, _MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -95,9 +96,15 @@ class Authenticator:
 class SocketTransport:
     """One process's access to the network by ZeroMQ. Implements `base.Transport`."""
 
-    def __init__(self, peer: str, address: str, settings: SocketSettings | None = None) -> None:
+    def __init__(
+        self,
+        peer: str,
+        address: str,
+        settings: SocketSettings | None = None,
+        pool: Pool | None = None,
+    ) -> None:
         """`address`: ipc:// (the file is made, mode 0600, and removed) or tcp:// (port 0: any), or several. Raises
-        `ConfigError` for tcp:// without keys."""
+        `ConfigError` for tcp:// without keys. `pool` takes the buffers that the receiver passes on."""
         size = len(peer.encode("utf-8", "replace"))
         if not 0 < size <= _PEER_ID_BYTES:
             raise MisuseError(f"a peer id has 1 to {_PEER_ID_BYTES} bytes, {peer!r} has {size}")
@@ -109,6 +116,7 @@ class SocketTransport:
             self._check_keys(one, one.scheme == "tcp" and self._settings.security is not None)
         first = self._bound[0]
         self._folder = os.path.dirname(first.target) if first.scheme == "ipc" else None
+        self._pool = pool
         self.peer = peer
         self.address = address
         self._context: zmq.Context[Any] | None = None
@@ -121,7 +129,7 @@ class SocketTransport:
     async def start(self, receiver: Receiver) -> None:
         if self._closed or self._hub is not None:
             raise MisuseError(f"the transport of {self.peer} was started before")
-        hub = self._hub = Hub(self.peer, self._settings, receiver)
+        hub = self._hub = Hub(self.peer, self._settings, receiver, self._pool)
         _keep_freed_memory()
         context = self._context = zmq.Context(io_threads=1)  # `Listener` relies on its order
         if self._settings.security is not None:
@@ -174,7 +182,7 @@ class SocketTransport:
             dialler.start()
         return dialler.link_to(peer) or dialler.dial(peer, endpoint)
 
-    def stage(self, buffers: Sequence[Buffer]) -> Sequence[Buffer]:
+    def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
         return own_copies(buffers)
 
     async def close(self, linger: float = 1.0) -> None:

@@ -36,6 +36,7 @@ def encode_arguments(
     *,
     pickle: bool = True,
     wait_for_gpu: bool = True,
+    for_staging: bool = False,
 ) -> Encoded:
     """The arguments of one call. Raises `MisuseError` that names the argument that cannot be sent."""
     quick = encode_leaves(args) if not kwargs else None
@@ -43,7 +44,9 @@ def encode_arguments(
         return quick
     arguments = [list(args), dict(kwargs) if kwargs else None]
     try:
-        return encode(arguments, pickle=pickle, what="", wait_for_gpu=wait_for_gpu)
+        return encode(
+            arguments, pickle=pickle, what="", wait_for_gpu=wait_for_gpu, for_staging=for_staging
+        )
     except MisuseError as error:
         raise MisuseError(_named(str(error))) from error.__cause__
 

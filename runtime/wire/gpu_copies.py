@@ -1,14 +1,57 @@
-"""Copy a GPU tensor to the host without waiting for the GPU.
+"""Two ways from a GPU to the host that are better than `tensor.cpu()`.
 
-`tensor.cpu()` waits for all work that is queued on the current stream, which an event loop must
-not do. A copy into pinned memory is only queued. It has its place in the stream, so it takes the
-tensor as it is now, whatever is queued on that stream afterwards.
+`GpuBytes` saves a copy: the bytes stay on the GPU until their place in host memory is known.
+
+`GpuCopy` saves the wait. `tensor.cpu()` waits for all work that is queued on the current stream,
+which an event loop must not do. A copy into pinned memory is only queued. It has its place in the
+stream, so it takes the tensor as it is now, whatever is queued on that stream afterwards.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from enum import Enum, auto
 from typing import Any
+
+_PIECE_BYTES = 8 * 1024 * 1024
+
+
+class GpuMode(Enum):
+    """What encoding does with a tensor on a GPU."""
+
+    COPY = auto()
+    """Copy it to the host at once."""
+    LEAVE = auto()
+    """Give `GpuBytes` in place of its buffer."""
+    QUEUE = auto()
+    """Give a `GpuCopy` in place of its buffer, or `GpuBytes` if no memory can be pinned."""
+
+
+class GpuBytes:
+    """Stands for `source`, a row of bytes on a GPU. Reading it waits for the current stream."""
+
+    def __init__(self, source: Any) -> None:
+        self._source = source
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def __bytes__(self) -> bytes:
+        return bytes(self._source.cpu().numpy().data)
+
+    def copy_into(self, target: memoryview) -> None:
+        """Copy the bytes into `target`, which is as long."""
+        torch = sys.modules["torch"]
+        torch.frombuffer(target, dtype=torch.uint8).copy_(self._source)
+
+    def read_pieces(self) -> Iterator[memoryview]:
+        """Yield the bytes in pieces, each of which is valid until the next is asked for."""
+        buffer = memoryview(bytearray(min(len(self), _PIECE_BYTES)))
+        for source in self._source.split(_PIECE_BYTES):
+            piece = buffer[: len(source)]
+            GpuBytes(source).copy_into(piece)
+            yield piece
 
 
 class GpuCopy:

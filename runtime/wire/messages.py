@@ -151,6 +151,15 @@ def decode(record: Record) -> Message:
     return message
 
 
+def is_call_of(header: bytes, method: str) -> bool:
+    """Tell from its header alone whether a record calls `method`."""
+    try:
+        number, _, called, *_ = _unpack(header, max_array_len=len(Call._fields), max_map_len=0)
+    except (ValueError, TypeError):
+        return False
+    return bool(number == _BY_TYPE[Call][0] and called == method)
+
+
 def check_name(method: str) -> None:
     """Raises `MisuseError` for a method name that no peer would accept."""
     if not 0 < len(method) <= MAX_NAME:

@@ -26,7 +26,7 @@ from typing import Any
 
 from runtime.errors import WireError
 from runtime.wire.frames import Buffer
-from runtime.wire.gpu_copies import GpuCopy
+from runtime.wire.gpu_copies import GpuBytes, GpuCopy, GpuMode
 
 _RAW_KINDS = frozenset("biufcSUmM")
 _SCALAR_KINDS = frozenset("biufcmM")
@@ -43,6 +43,8 @@ _MISFITS = (
 _BUFFERS = frozenset({bytes, bytearray, memoryview})
 PINNED_LIMIT = 1 << 30
 """The most that one value pins. Torch keeps pinned memory for good, and rounds its blocks up."""
+_LEAST_LEFT_BYTES = 64 * 1024
+"""Smaller tensors are not worth being left on their GPU."""
 _module = cache(importlib.import_module)
 
 Description = list[Any]
@@ -52,19 +54,16 @@ Described = tuple[int, Description, Any]
 
 
 class Reading:
-    """The state of reading the tensors of one value.
+    """The state of reading the tensors of one value."""
 
-    Without `wait_for_gpu`, a `GpuCopy` takes the place of the bytes of each CUDA tensor, up to
-    `PINNED_LIMIT` bytes in all.
-    """
-
-    def __init__(self, wait_for_gpu: bool) -> None:
-        self.pinned_room = 0 if wait_for_gpu else PINNED_LIMIT
+    def __init__(self, gpu_mode: GpuMode = GpuMode.COPY) -> None:
+        self.gpu_mode = gpu_mode
+        self.pinned_room = PINNED_LIMIT if gpu_mode is GpuMode.QUEUE else 0
         """How many more bytes may be copied without waiting."""
         self.known: dict[tuple[int, int], Any] = {}
         """The first tensor that shows a stretch of memory, by address and size."""
-        self.gpu_copies: dict[int, tuple[PickleBuffer, GpuCopy]] = {}
-        """The buffers that a pickler was given for copies, with those copies, by `id`."""
+        self.gpu_copies: dict[int, tuple[PickleBuffer, GpuCopy | GpuBytes]] = {}
+        """The buffers that a pickler was given in place of what is on a GPU, with that, by `id`."""
 
 
 def describer(kind: type) -> Callable[[Any, Reading], Described | None] | None:
@@ -141,7 +140,8 @@ def _take_apart(tensor: Any, reading: Reading) -> Described | None:
         description.append(True)
     address = flat.data_ptr()
     # Only the sender's own memory is known by its address: that of a copy could be used again.
-    if address and address == tensor.data_ptr():
+    is_own_memory = address and address == tensor.data_ptr()
+    if is_own_memory:
         first = reading.known.setdefault((address, flat.nbytes), tensor)
         if first is not tensor:
             return TENSOR, description, first
@@ -149,6 +149,10 @@ def _take_apart(tensor: Any, reading: Reading) -> Described | None:
         reading.pinned_room -= flat.nbytes
         with suppress(RuntimeError):  # without pinned memory, waiting is the only way
             return TENSOR, description, GpuCopy(flat.view(torch.uint8))
+    # A copy that was made here is not left on the GPU, which may have no room for many of them.
+    may_stay = flat.is_cuda and is_own_memory and reading.gpu_mode is not GpuMode.COPY
+    if may_stay and flat.nbytes >= _LEAST_LEFT_BYTES:
+        return TENSOR, description, GpuBytes(flat.view(torch.uint8))
     return TENSOR, description, _bytes_of(flat)
 
 
@@ -188,8 +192,8 @@ def reduce_tensor(tensor: Any, reading: Reading) -> tuple[Any, ...]:
     _, description, source = described
     if type(source) in _BUFFERS:
         source = PickleBuffer(source)
-    elif type(source) is GpuCopy:
-        buffer = PickleBuffer(source.view)
+    elif type(source) in (GpuCopy, GpuBytes):
+        buffer = PickleBuffer(bytearray(1))  # only a token, which the pickler hands back to us
         reading.gpu_copies[id(buffer)] = (buffer, source)
         source = buffer
     return rebuild_tensor, (description, source, vars(tensor) or None)

@@ -32,7 +32,7 @@ from runtime.errors import MisuseError, WireError
 from runtime.imports import get_imported
 from runtime.wire import reducers, tensors
 from runtime.wire.frames import Buffer
-from runtime.wire.gpu_copies import GpuCopy
+from runtime.wire.gpu_copies import GpuBytes, GpuCopy, GpuMode
 from runtime.wire.sharded import ShardError
 
 APART_BYTES = 64 * 1024
@@ -48,6 +48,11 @@ _MAX_NESTED = 16
 
 _FROZEN: dict[type, int] = {tuple: _TUPLE, frozenset: _FROZENSET}
 _LEAVES = frozenset({type(None), bool, int, float, str})
+_GPU_MODES = {
+    True: {False: GpuMode.COPY, True: GpuMode.LEAVE},
+    False: {False: GpuMode.QUEUE, True: GpuMode.QUEUE},
+}
+"""By `wait_for_gpu`, then by `for_staging`."""
 _INT_RANGE = range(-(2**63), 2**64)
 _pack = msgpack.Packer(strict_types=True).pack  # runs no code of ours or of users while it packs
 
@@ -72,26 +77,33 @@ class _Shared(Exception):
 
 
 def encode(
-    value: Any, *, pickle: bool = True, what: str = "the value", wait_for_gpu: bool = True
+    value: Any,
+    *,
+    pickle: bool = True,
+    what: str = "the value",
+    wait_for_gpu: bool = True,
+    for_staging: bool = False,
 ) -> Encoded:
     """Take `value` apart. What lies in the buffers must not change until it has left.
 
-    Without `wait_for_gpu`, some buffers may be `GpuCopy`s, which only `Endpoint.stage` can take.
+    With `for_staging`, or without `wait_for_gpu`, some buffers may still be on a GPU (`wire.gpu_copies`).
+    Only `Endpoint.stage` can take those.
 
     Raises `MisuseError`, naming the type and its place in `what`, for what cannot be pickled, or would have
     to be although `pickle` is off.
     """
+    gpu_mode = _GPU_MODES[wait_for_gpu][for_staging]
     try:
         try:
             if type(value) in _LEAVES or (type(value) is bytes and len(value) < APART_BYTES):
                 return tuple.__new__(Encoded, (_pack(value), []))
-            return _encode_plain(value, wait_for_gpu, share=not pickle)
+            return _encode_plain(value, gpu_mode, share=not pickle)
         except (OverflowError, UnicodeEncodeError):
             # An int or str, seen by msgpack only, that it cannot carry: look at each one.
-            return _encode_plain(value, wait_for_gpu, share=not pickle, careful=True)
+            return _encode_plain(value, gpu_mode, share=not pickle, careful=True)
     except (_NotPlain, _Shared, RecursionError, ValueError) as error:
         if pickle:
-            return _encode_pickle(value, what, wait_for_gpu)
+            return _encode_pickle(value, what, gpu_mode)
         if isinstance(error, _NotPlain):
             raise _refusal(value, error.args[0], what) from None
         raise MisuseError(f"{what} cannot be sent without pickle: nested too deeply") from error
@@ -109,9 +121,9 @@ def encode_leaves(values: Sequence[Any]) -> Encoded | None:
         return None
 
 
-def _encode_plain(value: Any, wait_for_gpu: bool, *, share: bool, careful: bool = False) -> Encoded:
+def _encode_plain(value: Any, gpu_mode: GpuMode, *, share: bool, careful: bool = False) -> Encoded:
     buffers: list[Buffer] = []
-    encoder = _Encoder(buffers, wait_for_gpu, share=share, careful=careful)
+    encoder = _Encoder(buffers, gpu_mode, share=share, careful=careful)
     return Encoded(_pack(encoder.plain(value)), buffers)
 
 
@@ -119,9 +131,9 @@ class _Encoder:
     """Turns one value into what msgpack packs as it is."""
 
     def __init__(
-        self, buffers: list[Any], wait_for_gpu: bool, *, share: bool, careful: bool
+        self, buffers: list[Any], gpu_mode: GpuMode, *, share: bool, careful: bool
     ) -> None:
-        self._wait_for_gpu = wait_for_gpu
+        self._gpu_mode = gpu_mode
         self._buffers = buffers
         self._share = share
         self._seen: set[int] = set()
@@ -181,13 +193,13 @@ class _Encoder:
         if describe is None:
             raise _NotPlain(value)
         if self._reading is None:
-            self._reading = tensors.Reading(self._wait_for_gpu)
+            self._reading = tensors.Reading(self._gpu_mode)
         described = describe(value, self._reading)
         if described is None:
             raise _NotPlain(value)
         which, description, source = described
         place: Any
-        if type(source) not in (memoryview, bytes, GpuCopy):
+        if type(source) not in (memoryview, bytes, GpuCopy, GpuBytes):
             place = [self._numbers[id(source)]]
         elif len(source) < INLINE_TENSOR_BYTES and type(source) is not GpuCopy:
             place = bytes(source)
@@ -243,18 +255,18 @@ _SPECIAL: dict[type, Callable[[_Encoder, Any], Any]] = {
 # pickle
 
 
-def _encode_pickle(value: Any, what: str, wait_for_gpu: bool) -> Encoded:
+def _encode_pickle(value: Any, what: str, gpu_mode: GpuMode) -> Encoded:
     try:
-        return dump(value, wait_for_gpu)
+        return dump(value, gpu_mode)
     except RAISED as error:
         raise _unpicklable(value, error, what) from error
 
 
-def dump(value: Any, wait_for_gpu: bool = True) -> Encoded:
+def dump(value: Any, gpu_mode: GpuMode = GpuMode.COPY) -> Encoded:
     """`value` as a pickle, whatever it is. Raises what pickling it raises."""
     buffers: list[Buffer] = []
     stream = io.BytesIO()
-    _pickler(stream, buffers, tensors.Reading(wait_for_gpu)).dump(value)
+    _pickler(stream, buffers, tensors.Reading(gpu_mode)).dump(value)
     data = stream.getbuffer()
     if len(data) < APART_BYTES:
         return Encoded(_pack(msgpack.ExtType(_PICKLE, bytes(data))), buffers)

@@ -137,7 +137,7 @@ class MemoryTransport:
         link.dial(address, self.loop.time() + self.network.settings.connect_s)
         return link
 
-    def stage(self, buffers: Sequence[Buffer]) -> Sequence[Buffer]:
+    def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
         return own_copies(buffers)
 
     async def close(self, linger: float = 1.0) -> None:

@@ -33,6 +33,9 @@ class Inbox:
         if self.answer is not None:
             self.answer(link, record)
 
+    def passes_on(self, header: bytes) -> bool:
+        return header == b"pass on"
+
     def link_lost(self, link: Link, reason: str) -> None:
         self.lost.append((link, reason))
         self._news.set()

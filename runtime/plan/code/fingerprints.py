@@ -171,7 +171,7 @@ class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
             protocol=5,
             buffer_callback=lambda buffer: digest.update(buffer.raw()),
         )
-        values.add_tensor_reducers(self, tensors.Reading(True))
+        values.add_tensor_reducers(self, tensors.Reading())
         self._digest = digest
         self.functions: list[tuple[str, Any]] = []
 

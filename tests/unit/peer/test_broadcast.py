@@ -40,7 +40,7 @@ class Hosts:
         self.room = 100 * SIZE
         self.staged: list[weakref.ref[Staged]] = []
 
-    def _stage(self, buffers: Sequence[Buffer]) -> Sequence[Buffer]:
+    def _stage(self, buffers: Sequence[Buffer], broadcast: bool) -> Sequence[Buffer]:
         return [self._stage_one(buffer) for buffer in buffers]
 
     def _stage_one(self, buffer: Buffer) -> Buffer:

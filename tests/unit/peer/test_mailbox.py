@@ -97,7 +97,7 @@ def test_a_mailbox_is_closed_too_where_its_loop_ended_before_it_looked() -> None
 async def test_records_to_oneself_go_round_by_the_loop_and_are_copied() -> None:
     seen: list[tuple[Link, Record]] = []
     loop = asyncio.get_running_loop()
-    out = Loopback("a-0.1", loop, lambda link, record: seen.append((link, record)))
+    out = Loopback("a-0.1", loop, lambda link, record: seen.append((link, record)), print)
     into = out._other
     mine = bytearray(b"mine")
     out.send(Record(b"1", [mine]))

@@ -42,3 +42,7 @@ def test_generators_callbacks_and_services_run_on_the_ranks_gpu(run):
 
 def test_batches_are_pinned_ahead_on_the_ranks_gpu(run):
     run("pinning.py", ranks=1)
+
+
+def test_a_broadcast_goes_from_the_gpu_straight_into_shared_memory(run):
+    run("straight.py", ranks=1)

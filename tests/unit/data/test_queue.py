@@ -120,7 +120,7 @@ async def test_what_a_consumer_does_to_a_leased_item_is_gone_when_it_comes_back(
     async with _pair() as (owner, _):
         owner._context.endpoint._transport.stage = (  # type: ignore[method-assign]
             # as shared memory, which can be written to
-            lambda buffers: [memoryview(bytearray(one)) for one in buffers]
+            lambda buffers, broadcast: [memoryview(bytearray(one)) for one in buffers]
         )
         await owner.put_async(bytearray(100_000))
         for _ in range(2):

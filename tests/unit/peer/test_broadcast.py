@@ -147,6 +147,24 @@ async def test_what_was_called_before_is_not_overtaken(hosts: Hosts) -> None:
         assert [one[1] for one in hosts.got[rank] if one != "who"] == [1, 2]
 
 
+async def test_calls_that_still_run_cost_no_copies_and_keep_their_place(hosts: Hosts) -> None:
+    group = RoleGroup("w")
+    hosts.got.clear()
+    hosts.hold.clear()
+    before = hosts.sent()
+    calls = [
+        group.call("load_weights", {}, version=1),
+        group.broadcast(weights(), version=2),
+        group.call("load_weights", {}, version=3),
+    ]
+    await until(lambda: hosts.loads() == [2] * 7)
+    hosts.hold.set()
+    await asyncio.gather(*calls)
+    assert 4 <= hosts.sent() - before < 4.1
+    for rank in range(7):
+        assert [version for _, version in hosts.got[rank]] == [1, 2, 3]
+
+
 async def test_if_the_first_member_of_a_host_dies_the_others_are_called_directly(
     hosts: Hosts,
 ) -> None:

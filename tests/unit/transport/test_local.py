@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import os
 import socket
@@ -244,6 +245,66 @@ async def test_a_descriptor_passes_once_however_little_the_socket_takes(
     await inbox.until_count(3)
     assert bytes(record.buffers[0][0] for _, record in inbox.records[1:]) == b"xy"
     await peers.close()
+
+
+def fail_writes(link: LocalLink, *outcomes: int) -> None:
+    """Make the next writes of a message with buffers fail with these error numbers."""
+    left = list(outcomes)
+
+    def fail(chunks: list[bytes], descriptors: list[int]) -> int:
+        number = left.pop(0)
+        if not left:
+            del link.pipe._send_with
+        raise OSError(number, os.strerror(number))
+
+    link.pipe._send_with = fail
+
+
+@pytest.mark.parametrize(
+    "outcomes",
+    [
+        [errno.ETOOMANYREFS],
+        [errno.EAGAIN, errno.ETOOMANYREFS],
+        [errno.ENOBUFS, errno.ENOMEM],
+    ],
+)
+async def test_refused_descriptors_give_way_to_the_bytes(
+    shared: LocalNetwork, outcomes: list[int]
+) -> None:
+    peers = Peers(shared)
+    link, _, inbox = await connected(peers)
+    fail_writes(link, *outcomes)
+    for byte in (b"x", b"y"):
+        link.send(Record(b"h", peers.made[0].stage([byte * MIB])))
+    await inbox.until_count(3)
+    first, second = [record.buffers[0] for _, record in inbox.records[1:]]
+    assert (first, second) == (b"x" * MIB, b"y" * MIB)
+    assert shown_by(first) is None
+    assert shown_by(second) is not None
+    assert list(link._lent) == [0], "both ends count the same descriptors"
+    await peers.close()
+
+
+async def test_a_write_that_fails_ends_the_link_at_both_ends(peers: Peers) -> None:
+    link, at_a, at_b = await connected(peers)
+    fail_writes(link, errno.ENOSYS)
+    link.send(Record(b"dropped", [bytes(MIB)]))
+    link.send(Record(b"after the gap"))
+    assert at_a.lost == [], "not while its owner sends"
+    await at_a.until(lambda: at_a.lost)
+    await at_b.until(lambda: at_b.lost)
+    assert "seccomp" in at_a.lost[0][1]
+    assert at_b.headers == [b"hello"]
+
+
+async def test_a_receiver_that_raises_ends_the_link_and_the_sender_hears_why(peers: Peers) -> None:
+    def fail(link: Link, record: Record) -> None:
+        raise MemoryError
+
+    _, at_a, at_b = await connected(peers, fail)
+    await at_a.until(lambda: at_a.lost)
+    assert "out of memory" in at_a.lost[0][1]
+    assert len(at_b.lost) == 1
 
 
 async def test_what_was_received_is_sent_on_without_a_copy(shared: LocalNetwork) -> None:

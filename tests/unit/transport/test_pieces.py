@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import itertools
+import os
 import random
 from collections.abc import Sequence
 
@@ -11,8 +14,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.errors import WireError
+from runtime.transport.allowance import Allowances
 from runtime.transport.pieces import Arrivals, Departures, split
 from runtime.transport.settings import SocketSettings
+from runtime.transport.shared import Pool, shown_by
 from runtime.wire import frames
 from runtime.wire.frames import Buffer, Limits, Record
 
@@ -53,6 +58,47 @@ def test_all_records_come_together_and_ordered_ones_in_order(plan: Plan, draw) -
     }
     in_order = [r.header for r in got if sent[r.header][0]]
     assert in_order == [header for header, (ordered, _) in sent.items() if ordered]
+
+
+def pass_through(record: Record, arrivals: Arrivals) -> Record:
+    departures = Departures(SETTINGS)
+    put(departures, record)
+    arrived: list[Record] = []
+    while departures.queued:
+        arrived += take(arrivals, departures.message().parts)
+    [whole] = arrived
+    return whole
+
+
+def test_a_record_may_have_more_large_buffers_than_a_header_can_list() -> None:
+    buffers = [bytes(SETTINGS.split_bytes)] * (LIMITS.header_bytes // 12 + 1)
+    assert pass_through(Record(b"experts", buffers), Arrivals(LIMITS)).buffers == buffers
+
+
+@pytest.mark.parametrize("writes", [0, 2, 1000], ids=["no memory", "some memory", "enough"])
+def test_pieces_go_into_shared_memory_as_long_as_there_is_some(
+    writes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real_write = os.pwrite
+    count = itertools.count()
+
+    def write(fd: int, data: bytes, offset: int) -> int:
+        if next(count) >= writes:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return real_write(fd, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", write)
+    allowances = Allowances(1 << 20, 1)
+    pool = Pool.of(allowances.spec(0))
+    data = random.Random(0)
+    buffers = [data.randbytes(size) for size in (81, 1, 70)]
+    arrivals = Arrivals(LIMITS, lambda header, sizes: pool.reserve(sizes))
+    arrived = pass_through(Record(b"weights", buffers), arrivals).buffers
+    assert arrived == buffers
+    assert (shown_by(arrived[0]) is not None) == (writes == 1000)
+    del arrived
+    pool.close()
+    os.close(allowances._fd)
 
 
 def test_a_small_record_waits_for_one_piece_at_most() -> None:

@@ -12,7 +12,7 @@ from runtime import syscalls
 from runtime.errors import WireError
 from runtime.transport import shared
 from runtime.transport.allowance import Allowances
-from runtime.transport.shared import LEAST_BYTES, Pool, receive, shown_by
+from runtime.transport.shared import LEAST_BYTES, Pool, copy_privately, receive, shown_by
 
 MIB = 1024 * 1024
 
@@ -94,6 +94,38 @@ def test_all_processes_have_one_bound_and_a_dead_one_counts_no_more() -> None:
     assert shown_by(other.stage([bytes(4 * MIB)])[0]) is not None
     del held
     os.close(allowances._fd)
+
+
+def test_a_broadcast_is_shared_beyond_the_bound_and_not_kept(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    shared._warn_once.cache_clear()
+    allowances = Allowances(MIB, 1)
+    pool = Pool.of(allowances.spec(0))
+    buffers = [b"l" * (2 * MIB), b"m" * 5000, b"s"]
+    staged = pool.stage(buffers, broadcast=True)
+    assert staged == buffers
+    assert [shown_by(one) is not None for one in staged] == [True, True, False]
+    assert "beyond --arena" in caplog.text
+    del staged
+    assert not pool.tidy(1000.0)
+    assert sum(pool._allowance._cells) == 0
+    os.close(allowances._fd)
+
+
+def test_a_private_copy_is_mapped_and_keeps_the_memory_in_use(pool: Pool) -> None:
+    staged = pool.stage([b"x" * MIB, b"small", b"y" * MIB])
+    where = address(staged[0])
+    copies = copy_privately(staged)
+    assert copies == staged
+    assert shown_by(copies[0]) is shown_by(copies[2]) is not None
+    copies[0][0] = copies[1][0] = 0
+    assert (staged[0][0], staged[1][0]) == (ord("x"), ord("s"))
+    del staged
+    other = pool.stage([bytes(2 * MIB)])
+    assert copies[2] == b"y" * MIB
+    del copies
+    assert address(pool.stage([bytes(2 * MIB)])[0]) == where != address(other[0])
 
 
 def test_receivers_may_write_and_say_once_that_they_are_done(pool: Pool) -> None:

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import cycle
 from typing import Any, ParamSpec, TypeVar
 
+from runtime.processes import limits
 from runtime.waiting import SafeFuture, wait_for_all
 
 P = ParamSpec("P")
@@ -44,11 +45,11 @@ class Lane:
             _settle(future, partial(function, *args, **kwargs))
             return future
         with self._lock:
-            self._waiting.append((future, partial(function, *args, **kwargs)))
             if self._thread is None or not self._thread.is_alive():
                 # No daemon: the interpreter's exit must not cut a write off.
                 self._thread = threading.Thread(target=self._run, name=self._name, daemon=False)
-                self._thread.start()
+                limits.start_thread(self._thread)
+            self._waiting.append((future, partial(function, *args, **kwargs)))
         return future
 
     def _run(self) -> None:

@@ -32,6 +32,7 @@ FIND_S = 2.0
 """How long a request that must not wait for anything else may take to find the owner."""
 _LOOK_AGAIN_S = 0.05
 _FLUSH_S = 0.001
+_MOST_BREAKS = 3
 _PUT = CallOptions(raw=True, awaits_verdict=True)
 _TOLD = CallOptions(raw=True, within="a queue")  # it is never held back
 
@@ -44,7 +45,7 @@ class Request:
     owner and its answer may take."""
 
     __slots__ = (
-        "__weakref__", "arguments", "call", "client", "deadline", "future", "id", "items", "timeout",
+        "__weakref__", "arguments", "breaks", "call", "client", "deadline", "future", "id", "items", "timeout",
     )  # fmt: skip
 
     def __init__(
@@ -53,6 +54,8 @@ class Request:
         self.client, self.arguments, self.items = client, arguments, items
         self.timeout, self.deadline = timeout, 0.0
         self.call: Outgoing | None = None
+        self.breaks = 0
+        """How often its connection has broken with no network in between."""
         self.id = 0
         """Of the call that was answered."""
         mailbox, what, me = client.endpoint.mailbox, arguments[0], weakref.ref(self)
@@ -243,4 +246,10 @@ class Client:
             return
         elif operation == "get":
             self.tell(owner, "back", call.id)
-        self._begin(request)
+        # A network may heal. A unix socket that breaks again and again has met a limit of Linux.
+        if call.link is not None and call.link.delivers and self._lost != owner.peer:
+            request.breaks += 1
+        if request.breaks == _MOST_BREAKS:
+            request.future.settle(error=error)
+        else:
+            self._begin(request)

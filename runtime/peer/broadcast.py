@@ -16,7 +16,7 @@ from runtime.job import ActorInfo
 from runtime.peer import gather
 from runtime.peer.endpoint import PING, Endpoint
 from runtime.peer.future import Future
-from runtime.peer.outgoing import RECORD_BYTES, CallOptions, Outgoing, size_of
+from runtime.peer.outgoing import CallOptions, Outgoing, size_of
 from runtime.peer.relay import RELAY
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
@@ -60,12 +60,9 @@ class Broadcast:
             return False
         ours = endpoint.directory.roles().get(endpoint.role, [])
         here = next((info.host for info in ours if info.rank == endpoint.rank), host)
-        return here != host and all(map(self._can_keep_order, members.values()))
-
-    def _can_keep_order(self, info: ActorInfo) -> bool:
-        """Tell whether all earlier calls of a member have left, so that a ping can follow them."""
-        route = self._endpoint.caller.routes.to(info.name)
-        return route.is_clear(RECORD_BYTES + len(_NO_ARGUMENTS.body))
+        routes = [endpoint.caller.routes.to(info.name) for info in members.values()]
+        # A ping can follow only calls that have left: see `_relay_in_order`.
+        return here != host and all(route.is_clear() for route in routes)
 
     def _call(self, place: int, info: ActorInfo) -> None:
         """Call one member directly."""
@@ -116,7 +113,9 @@ class Broadcast:
             if not behind:
                 self._relay(members, held)
 
-        options = CallOptions(self.options.timeout, within=within)
+        # A member that is behind with its calls holds the broadcast back, as if it got the bytes.
+        size = size_of(*self._request.parcel)
+        options = CallOptions(self.options.timeout, within=within, least_size=size)
         ping = gather.Request(PING, _NO_ARGUMENTS, options)
         for name in list(behind):
             gather.start(self._endpoint, name, ping, arrived, self._calls)

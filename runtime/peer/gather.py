@@ -163,11 +163,15 @@ def group_error(
 ) -> CallGroupError:
     """What a call of `members` failed with: `errors` and the results of the others, by place."""
     failures = []
+    texts = []
     for index, error in sorted(errors.items()):
         info = members[index]
         cause = error.cause if isinstance(error, PeerLostError) else _headline(error)
         failures.append(Failure(info.role, info.rank, info.host, cause, (), error))
-    told = "; ".join(f"{f.role}-{f.rank}: {f.cause}" for f in failures[:8])
+        # Why a connection has ended, a limit perhaps, stands only in the error's text.
+        text = _headline(error) if cause == "connection lost" else cause
+        texts.append(f"{info.role}-{info.rank}: {text}")
+    told = "; ".join(texts[:8])
     more = f"; and {len(failures) - 8} more" if len(failures) > 8 else ""
     return CallGroupError(
         f"{method}() failed in {len(failures)} of {len(members)} members: {told}{more}",

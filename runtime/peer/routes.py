@@ -120,9 +120,9 @@ class Route:
         """`broadcast` goes another way; what comes after it waits here until it is over."""
         self._broadcasts[broadcast] = None
 
-    def is_clear(self, size: int) -> bool:
-        """Tell whether no call waits here, and one of `size` bytes would not wait for others."""
-        return not (self.waiting or self._broadcasts or self.full(size))
+    def is_clear(self) -> bool:
+        """Tell whether all calls have left, and all broadcasts are answered."""
+        return not self.waiting and not self._broadcasts
 
     def _is_behind(self, call: Outgoing) -> bool:
         """Does it come after a broadcast? Not what queues and the like ask: a handler may wait for it."""

@@ -35,7 +35,7 @@ def describe_rejection(error: WireError) -> str:
 class FailedLink:
     """An outbound link that could not be made. It is lost in the next pass of the loop."""
 
-    delivers = False
+    delivers = True  # nothing leaves
     outbound = True
 
     def __init__(

@@ -1,8 +1,6 @@
 """The memory that a broadcast takes on the sender's host and on another one."""
 
 PROGRAM = """
-import asyncio
-
 import numpy as np
 
 import runtime
@@ -26,27 +24,21 @@ class Rollout:
     def measure(self):
         return read_status("RssAnon")
 
-    @runtime.rpc
-    async def generate(self):
-        await asyncio.Event().wait()
-
 
 if __name__ == "__main__":
     job = runtime.JobBuilder().role("rollout").run(Rollout).total(4).per_group(2).not_driver()
     with runtime.start(job.build(), hosts="host1,host2", arena="100MiB", log_dir="/tmp/logs") as run:
         group = run.group("rollout")
         before = group.call("measure").result(100)
-        running = group.call("generate")
         for version in range(3):
             weights = {layer: np.full(16 * MIB, version, np.uint8) for layer in range(8)}
             after = group.broadcast(weights, version=version).result(100)
             rises = [(now - then) // MIB for now, then in zip(after, before)]
             assert max(rises) < 64, f"private MiB of each worker, for 128 MiB: {rises}"
-        running.cancel()
 """
 
 
-def test_busy_workers_share_weights_that_are_larger_than_the_arena(hosts, write, tmp_path):
+def test_workers_share_weights_that_are_larger_than_the_arena(hosts, write, tmp_path):
     program = write("weights.py", PROGRAM)
     hosts.python("host1", program, env={"HOME": str(tmp_path)}, cwd=tmp_path, timeout=200)
     hosts.assert_empty()

@@ -69,6 +69,14 @@ def check_calls(group, pids):
         group[2].call("size", b"").result(60)
 
 
+def check_queue(queue):
+    queue.put(LARGE, timeout=60)
+    with without_descriptors(os.getpid()), pytest.raises(runtime.PeerLostError, match="ulimit -n"):
+        queue.get(1, timeout=60)
+    [item] = queue.get(1, timeout=60)
+    assert np.array_equal(item, LARGE)
+
+
 def check_threads(member):
     member.call("set_stack_size", 1 << 60).result(60)
     for method in ("size_async", "size_in_pool"):
@@ -100,11 +108,13 @@ def main():
     rank = runtime.current_worker().actor_info.rank
     # By files, since a call would make the links that are to fail.
     Path(f"pid{rank}").write_text(str(os.getpid()))
+    queue = runtime.DataQueue("items", is_master=rank == 1)
     runtime.barrier("ready")
     if rank == 0:
         group = runtime.RoleGroup("default")
         check_calls(group, [int(Path(f"pid{rank}").read_text()) for rank in range(3)])
         check_threads(group[1])
+        check_queue(queue)
         check_saves()
     runtime.barrier("done")
 

@@ -174,7 +174,6 @@ class LocalLink(Timed):
         try:
             self._write(pipe, frames.encode_batch(records))
         except Exception as error:  # noqa: BLE001 - the link ends
-            pipe.mute()
             self.stop_sending(error)
             return
         counts = self._hub.counts
@@ -218,7 +217,7 @@ class LocalLink(Timed):
 
     def say(self, kind: int, *texts: str) -> None:
         """Write a message about the link itself, unless another one is being written."""
-        records = [Record(text.encode("utf-8", "replace")[:4096]) for text in texts]
+        records = [_text_record(text) for text in texts]
         if self.pipe is not None and not self.pipe.unsent:
             self._write(self.pipe, frames.encode_batch(records, kind))
 
@@ -345,10 +344,14 @@ class LocalLink(Timed):
 
     def stop_sending(self, error: Exception) -> None:
         """Give up what waits to leave, since a write has failed with `error`."""
+        assert self.pipe is not None
+        self.pipe.mute()
         self._outbox.clear()
         if isinstance(error, ConnectionError):
             return  # The other end has closed. What it has sent is still to be read.
         reason = report_failure(self._hub.peer, self, error)
+        bye = frames.encode_batch([_text_record(reason)], frames.BYE)
+        self.pipe.write_last(_framed(*bye))
         # Not at once: whoever is sending a call now has yet to note that it went by this link.
         self._hub.loop.call_soon(self.end, reason)
 
@@ -394,6 +397,10 @@ def _encode(
     written = [handles.get(index, part) for index, part in enumerate(parts)]
     first, *others = encode(written, frozenset(handles), descriptors)
     return [rider + first, *others]
+
+
+def _text_record(text: str) -> Record:
+    return Record(text.encode("utf-8", "replace")[:4096])
 
 
 def _framed(part: Buffer) -> bytes:

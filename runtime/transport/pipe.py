@@ -15,6 +15,7 @@ import struct
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
@@ -70,6 +71,8 @@ class Pipe:
         self._arrived: deque[int] = deque()
         self._writes = False
         self._is_mute = False
+        self._is_mid_message = False
+        """Whether a message may have left in part."""
         self._retries = 0
         self._retry: asyncio.TimerHandle | None = None
         self._lock = threading.Lock()
@@ -97,6 +100,7 @@ class Pipe:
             except OSError:  # `_drain` tries again, and deals with the error if it stays
                 sent = 0
             if sent < len(data):  # seen by `write_now` before it may write
+                self._is_mid_message = sent > 0
                 self._keep(memoryview(data)[sent:])
                 self._await_room()
         finally:
@@ -173,6 +177,7 @@ class Pipe:
                 sent -= len(backlog.popleft())
             if sent:
                 backlog[0] = backlog[0][sent:]
+            self._is_mid_message = bool(backlog)
         return bool(backlog)
 
     def _recover(self, error: OSError) -> None:
@@ -220,6 +225,12 @@ class Pipe:
             self._broken(error)
         self._stop_writing()
         self._room()
+
+    def write_last(self, data: bytes) -> None:
+        """Try to write one small message after `mute`, unless that has cut another one off."""
+        if not self._is_mid_message:
+            with suppress(OSError):
+                self._send(data)
 
     def mute(self) -> None:
         """Drop what has not left, and all that is written from now on."""

@@ -294,6 +294,7 @@ async def test_a_write_that_fails_ends_the_link_at_both_ends(peers: Peers) -> No
     await at_a.until(lambda: at_a.lost)
     await at_b.until(lambda: at_b.lost)
     assert "seccomp" in at_a.lost[0][1]
+    assert "seccomp" in at_b.lost[0][1]
     assert at_b.headers == [b"hello"]
 
 

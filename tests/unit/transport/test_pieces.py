@@ -8,6 +8,7 @@ import itertools
 import os
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -60,19 +61,20 @@ def test_all_records_come_together_and_ordered_ones_in_order(plan: Plan, draw) -
     assert in_order == [header for header, (ordered, _) in sent.items() if ordered]
 
 
-def pass_through(record: Record, arrivals: Arrivals) -> Record:
-    departures = Departures(SETTINGS)
+def pass_through(record: Record, arrivals: Arrivals, limits: Limits = LIMITS) -> Record:
+    departures = Departures(replace(SETTINGS, limits=limits))
     put(departures, record)
     arrived: list[Record] = []
     while departures.queued:
-        arrived += take(arrivals, departures.message().parts)
+        arrived += arrivals.take(frames.decode_batch(departures.message().parts, limits))
     [whole] = arrived
     return whole
 
 
 def test_a_record_may_have_more_large_buffers_than_a_header_can_list() -> None:
-    buffers = [bytes(SETTINGS.split_bytes)] * (LIMITS.header_bytes // 12 + 1)
-    assert pass_through(Record(b"experts", buffers), Arrivals(LIMITS)).buffers == buffers
+    limits = Limits(header_bytes=100)
+    buffers = [bytes([number]) * SETTINGS.split_bytes for number in range(20)]
+    assert pass_through(Record(b"experts", buffers), Arrivals(limits), limits).buffers == buffers
 
 
 @pytest.mark.parametrize("writes", [0, 2, 1000], ids=["no memory", "some memory", "enough"])

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from runtime import syscalls
+from runtime.processes import limits
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 """The folder that the package lies in."""
@@ -334,7 +335,13 @@ def descendants(pid: int | None = None) -> list[ProcessInfo]:
 def reap_orphans(known: Iterable[int] = ()) -> None:
     """Collect ended children that nobody watches (orphans that became ours)."""
     watched = set(known)
-    for pid in children(os.getpid()):
+    try:
+        own_children = children(os.getpid())
+    except OSError as error:
+        if limits.is_reached(error):
+            return  # They can wait for the next time.
+        raise
+    for pid in own_children:
         if pid in watched:
             continue
         try:

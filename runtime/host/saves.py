@@ -81,9 +81,7 @@ class Saves(aio.Service):
             connection.close()
             return
         task = self.spawn(self._serve(connection), "save")
-        # Later, so that a stream that has taken the connection over has let go of it.
-        loop = asyncio.get_running_loop()
-        task.add_done_callback(lambda _: loop.call_soon(connection.close))
+        task.add_done_callback(lambda _: connection.close())
 
     async def _serve(self, connection: socket.socket) -> None:
         # An error of the connection means that the worker has died before its save began.
@@ -93,9 +91,9 @@ class Saves(aio.Service):
             memory = descriptors.receive(connection)
             if memory is not None:
                 held.callback(os.close, memory)
-            reader, worker = await asyncio.open_unix_connection(
-                sock=connection, limit=_LONGEST_LINE
-            )
+            # The stream takes the descriptor over: there may be no room for a duplicate.
+            own = socket.socket(fileno=connection.detach())
+            reader, worker = await asyncio.open_unix_connection(sock=own, limit=_LONGEST_LINE)
             held.callback(worker.close)
             try:
                 await self._answer(reader, worker, memory)

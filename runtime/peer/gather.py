@@ -52,8 +52,6 @@ def request(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: CallOptions,
-    *,
-    broadcast: bool = False,
 ) -> Request:
     """On the caller's thread: a call to be sent to each of `targets`. What is changed after this does not travel. Waits
     while a target is behind with what it was sent. Raises `MisuseError`."""
@@ -62,7 +60,8 @@ def request(
     endpoint.admit(targets, size_of(*parcel), options.timeout)
     within = current_handler.get()  # the handler that this code runs in
     options = options if within is None else options._replace(within=within)
-    return Request(name, endpoint.stage(parcel, broadcast), options)
+    # `first` is what makes a call a broadcast.
+    return Request(name, endpoint.stage(parcel, broadcast=options.first), options)
 
 
 def future_of(

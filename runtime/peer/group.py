@@ -168,9 +168,7 @@ class RoleGroup(Sequence[RoleActor]):
         named = {} if version is None else {"version": version}
         names = [actor.name for actor in self._actors]
         options = self._options._replace(first=True)
-        request = gather.request(
-            self._endpoint, names, method, [dict(state_dict)], named, options, broadcast=True
-        )
+        request = gather.request(self._endpoint, names, method, [dict(state_dict)], named, options)
         future, together, calls = self._gathering(request.method)
         relays = broadcast.Broadcast(self._endpoint, together, request, calls)
         self._endpoint.mailbox.run(relays.start, [actor.info for actor in self._actors])

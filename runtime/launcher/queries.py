@@ -148,6 +148,8 @@ async def look(
     except RuntimeFault as error:
         who = "its hosts" if job.can_move else job.names[0]
         reason = f"{who} cannot be asked ({error}); whether the job runs is not known"
+        if mismatch := job.describe_mismatch(job.names[0]):
+            reason += f"; {mismatch}"
         seen = Missing("unknown", reason)
     if seen.stage == "unknown" and job.is_open and job.version == VERSION:
         assert isinstance(seen, Missing)

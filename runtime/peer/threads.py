@@ -10,6 +10,7 @@ import math
 import queue
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 from runtime.processes import limits
@@ -47,9 +48,9 @@ class ThreadRunner:
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
     def submit(self, work: Callable[[], None]) -> None:
+        self._work.put(work)  # first, so that a new thread begins with it at once
         if len(self._threads) < self._wanted:
             self._add_thread()
-        self._work.put(work)
 
     def _add_thread(self) -> None:
         name = f"{self._name}-{len(self._threads)}"
@@ -58,6 +59,8 @@ class ThreadRunner:
             limits.start_thread(thread)
         except limits.ThreadLimitError:
             if not self._threads:  # or else those will do the work
+                with suppress(queue.Empty):
+                    self._work.get_nowait()
                 raise
         else:
             self._threads.append(thread)

@@ -296,18 +296,25 @@ class Series:
             for name in names:
                 checkpoint = name.removesuffix(DIGEST_SUFFIX)
                 if checkpoint not in names and parse(checkpoint):
-                    self._remove_lone_digest(checkpoint)
+                    self._remove_lone_digest(checkpoint, step)
             self._folder.sweep(self._is_own)
         return expired
 
     def _is_own(self, name: str) -> bool:
         return (piece := parse(name)) is not None and piece.rank == self._rank
 
-    def _remove_lone_digest(self, checkpoint: str) -> None:
-        """Another rank may be just about to publish its checkpoint."""
+    def _remove_lone_digest(self, checkpoint: str, committed_step: int) -> None:
+        """Remove a digest, unless another rank may be just about to publish its checkpoint."""
+        digest = checkpoint + DIGEST_SUFFIX
         with suppress(FileNotFoundError):
-            if self._is_own(checkpoint) or is_old(self._folder.stat(checkpoint + DIGEST_SUFFIX)):
-                self._folder.remove(checkpoint + DIGEST_SUFFIX)
+            if self._is_own(checkpoint):
+                self._folder.remove(digest)
+                return
+            # The step that was just committed tells the time by the store's own clock.
+            committed = [self._folder.stat(piece.name) for piece in self._pieces_of(committed_step)]
+            now_s = max((found.modified_s for found in committed), default=0.0)
+            if is_old(self._folder.stat(digest).modified_s, now_s):
+                self._folder.remove(digest)
 
     def _expire(self, step: int) -> list[int]:
         """Remove this rank's files of the steps that need not stay, and return those steps."""

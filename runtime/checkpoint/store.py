@@ -15,7 +15,6 @@ import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from datetime import UTC, datetime
 from stat import S_ISREG
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -135,8 +134,9 @@ def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]
     return side_by_side(read, items, _SMALL_READS_AT_ONCE)
 
 
-def is_old(found: Stat) -> bool:
-    return datetime.now(UTC).timestamp() - found.modified_s > ABANDONED_S
+def is_old(modified_s: float, now_s: float) -> bool:
+    """Tell whether a file is a leftover. Both times must be the store's, since clocks differ."""
+    return now_s - modified_s > ABANDONED_S
 
 
 class Folder:
@@ -257,10 +257,12 @@ class Folder:
 
     def sweep(self, is_own: object = None) -> list[str]:
         """Remove what dead writers left under temporary names; the names removed."""
+        # The folder's last change tells the time by the clock that has stamped its files.
+        now_s = os.stat(self.path).st_mtime
         return [
             name
             for name in os.listdir(self.path)
-            if TEMPORARY.fullmatch(name) and self._remove_if_abandoned(self._at(name))
+            if TEMPORARY.fullmatch(name) and self._remove_if_abandoned(self._at(name), now_s)
         ]
 
     def _at(self, name: str) -> str:
@@ -292,14 +294,19 @@ class Folder:
         self._files.fsync(fd)
         return offset
 
-    def _remove_if_abandoned(self, path: str) -> bool:
+    def _remove_if_abandoned(self, path: str, now_s: float) -> bool:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except OSError:
             return False  # finished in the meantime, or not ours to open
         try:
-            free, ours = try_lock(fd), path.split(".")[-2].startswith(host_mark())
-            if free is False or not ((free and ours) or is_old(Stat(0, os.fstat(fd).st_mtime))):
+            is_free = try_lock(fd)
+            if is_free is False:
+                return False
+            # Another host's lock may not be seen here, so only its age tells that it is left over.
+            is_of_this_host = path.split(".")[-2].startswith(host_mark())
+            has_dead_writer = is_free and is_of_this_host
+            if not has_dead_writer and not is_old(os.fstat(fd).st_mtime, now_s):
                 return False
             self._files.unlink(path)
             return True

@@ -58,6 +58,14 @@ def test_another_host_s_file_is_swept_away_only_when_it_is_old(tmp_path):
     assert Folder(tmp_path).sweep() == [theirs.name]
 
 
+def test_another_host_s_file_stays_when_the_file_server_s_clock_is_behind(tmp_path):
+    theirs = tmp_path / ".a.0123456789ab.tmp"
+    theirs.touch()
+    os.utime(theirs, (1000, 1000))
+    os.utime(tmp_path, (1001, 1001))
+    assert Folder(tmp_path).sweep() == []
+
+
 def test_the_file_of_a_living_writer_is_not_swept_away(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     with folder.staged("a", [b"x"]) as staged:

@@ -6,6 +6,7 @@ for on every host that has power: processes, anything in /tmp that was not there
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import signal
@@ -149,4 +150,6 @@ def _things(hosts: Hosts, host: str) -> set[str]:
     if not hosts.has_power(host):
         return set()
     tmp, memory = hosts.path(host, "/tmp"), hosts.path(host, "/dev/shm")
-    return {*os.listdir(memory), *os.listdir(tmp), *map(str, tmp.glob("runtime-*/*"))}
+    # Unlike that of pathlib, this glob passes over a folder that is being removed.
+    job_folders = glob.glob(f"{tmp}/runtime-*/*")
+    return {*os.listdir(memory), *os.listdir(tmp), *job_folders}

@@ -304,7 +304,7 @@ GROUPS: dict[str, tuple[Flag, ...]] = {
     "Between processes": (
         Flag("--transport", "calls within a host: by the quickest way (auto), or all by ZeroMQ",
              "auto|zmq", _one_of("auto", "zmq")),
-        Flag("--arena", "memory for large buffers between workers of a host, at most (a quarter); 0: none",
+        Flag("--arena", "memory for large arguments and results within a host (a quarter); 0: none",
              "8GiB|512MiB|…", _size),
     ),
     "Output": (

@@ -144,8 +144,8 @@ def test_weights_travel_once_to_a_host_and_are_each_member_s_own(
     told, sent, sums, own = json.loads((job.cwd / "found.json").read_text())
     assert [one[:3] for one in told] == [[3, 5, 4]] * 5
     assert 1 <= sent < 1.1
-    # The one that the bytes came to keeps them as they came; the others see the arena's.
-    assert [one[3] for one in told[2:]] == [False, arena != "0", arena != "0"]
+    # The member that relays the bytes shares them with the others of its host.
+    assert [one[3] for one in told[2:]] == [arena != "0"] * 3
     size = 4 << 20
     assert own == 5 * size
     assert sums == [5 * size, size, 2 * size, 3 * size, 5 * size], "nobody sees what others write"

@@ -93,7 +93,7 @@ class Cursor:
         self.go(0)
 
     def state(self) -> dict[str, Any]:
-        # torch's `dcp.load` refuses a checkpoint that lacks one of these keys, so none may be added.
+        # torch's `dcp.load` refuses a checkpoint that lacks one of these keys, so add none.
         return {"format": _FORMAT, "mode": self.mode, **self.source.describe(), "epoch": self.epoch}
 
     def load(self, state: Mapping[str, Any]) -> None:

@@ -1,5 +1,7 @@
-"""The helper processes of a `DataLoaderIter`. Unlike torch's workers each has a pipe of its own, so one that dies takes
-nothing with it but its own batches, which its successor makes again.
+"""The helper processes of a `DataLoaderIter`.
+
+Unlike torch's workers, each has a pipe of its own. So one that dies takes nothing with it but its
+own batches, which its successor makes again.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from runtime.waiting import SafeFuture, wait_for_all
 
 log = logging.getLogger(__name__)
 
-_DEATHS = 3
+_MOST_DEATHS = 3
 _SETTINGS = (
     "dataset",
     "collate_fn",
@@ -49,7 +51,7 @@ Answer = tuple[str, Any]
 
 
 class _Helper:
-    """One place in the round. `asked`: the requests that are not answered; `given`: the batches of this loop so far."""
+    """One place in the round: a process, or its successor."""
 
     def __init__(
         self, loader: Any, number: int, count: int, seed: int, pinner: ThreadRunner | None
@@ -58,19 +60,24 @@ class _Helper:
         self._settings = {name: getattr(loader, name) for name in _SETTINGS}
         self._context = loader.multiprocessing_context or torch.multiprocessing
         self._timeout = loader.timeout or None
-        self._number, self._count, self._seed = number, count, seed + number
-        self.asked, self.given = deque[Any](), 0
+        self._number = number
+        self._count = count
+        self._seed = seed + number
+        self.asked = deque[Any]()
+        """The requests that are not answered yet."""
+        self.given = 0
+        """How many batches it has given in this loop."""
         self._start()
 
     def _start(self) -> None:
-        self._pipe, its = self._context.Pipe()
+        self._pipe, far_end = self._context.Pipe()
         # A stream must come again as it was; random changes to single samples should not.
-        streams = isinstance(self._settings["dataset"], IterableDataset)
-        seed = self._seed if streams else self._seed + self.given * self._count
-        with its:
+        is_stream = isinstance(self._settings["dataset"], IterableDataset)
+        seed = self._seed if is_stream else self._seed + self.given * self._count
+        with far_end:
             self._process = self._context.Process(
                 target=_serve,
-                args=(its, self._settings, self._number, self._count, seed),
+                args=(far_end, self._settings, self._number, self._count, seed),
                 daemon=True,
             )
             self._process.start()
@@ -82,7 +89,7 @@ class _Helper:
 
     def ask(self, indices: Any) -> None:
         self.asked.append((self.given + len(self.asked), indices))
-        with suppress(OSError):  # `answer` finds that it has died
+        with suppress(OSError):  # `take_answer` finds that it has died
             self._pipe.send(self.asked[-1])
 
     def pin_ahead(self) -> None:
@@ -106,26 +113,31 @@ class _Helper:
             f"the DataLoader's timeout: no batch within {self._timeout} s", self._timeout or 0.0
         )
 
-    def answer(self) -> Answer:
-        for _ in range(_DEATHS):
+    def take_answer(self) -> Answer:
+        """Return the next answer. A process that has died is replaced, and asked again."""
+        for _ in range(_MOST_DEATHS):
             answer = self._wait_for_answer()
             if answer is not None:
                 self.asked.popleft()
                 self.given += 1
                 return answer
             self.stop()
-            code, again, self.asked = self._process.exitcode, self.asked, deque()
+            code = self._process.exitcode
+            unanswered = self.asked
+            self.asked = deque()
             log.warning(
                 "helper %d of a DataLoader has died (exit code %s) and is replaced",
                 self._number,
                 code,
             )
             self._start()
-            for _, indices in again:
+            for _, indices in unanswered:
                 self.ask(indices)
         self.stop()
+        batches = [indices for _, indices in self.asked]
         raise DatasetError(
-            f"{_DEATHS} helpers in a row have died (exit code {code}) at one of the batches {[one for _, one in self.asked]!s:.200}"
+            f"{_MOST_DEATHS} helpers in a row have died (exit code {code}) "
+            f"at one of the batches {batches!s:.200}"
         )
 
 
@@ -180,12 +192,16 @@ def _stop(
 
 
 class Helpers:
-    """Stands in for the iterator of a `DataLoader`, which calls `_reset` for each later loop if its workers are persistent."""
+    """Stands in for the iterator of a `DataLoader`.
+
+    If its workers are persistent, the loader calls `_reset` for each later loop.
+    """
 
     def __init__(self, loader: Any, count: int, prefetch: int) -> None:
-        self._streams = isinstance(loader.dataset, IterableDataset)
-        self._count = max(1, loader.num_workers) if self._streams else count
-        self._prefetch, self._persistent = prefetch, loader.persistent_workers
+        self._is_stream = isinstance(loader.dataset, IterableDataset)
+        self._count = max(1, loader.num_workers) if self._is_stream else count
+        self._prefetch = prefetch
+        self._persistent = loader.persistent_workers
         self._helpers: list[_Helper] = []
         self._pinner: ThreadRunner | None = None
         if loader.pin_memory and torch.cuda.is_available():
@@ -196,7 +212,7 @@ class Helpers:
 
     def _reset(self, loader: Any) -> None:
         self._sampler = loader._index_sampler
-        self._indices = repeat(None) if self._streams else iter(self._sampler)
+        self._indices = repeat(None) if self._is_stream else iter(self._sampler)
         if not self._helpers or any(helper.asked for helper in self._helpers):
             # Stopping them frees the pinning thread, which may wait for one of them.
             for helper in self._helpers:
@@ -226,7 +242,7 @@ class Helpers:
 
     def __next__(self) -> Any:
         while self._turns:
-            kind, value = self._turns[0].answer()
+            kind, value = self._turns[0].take_answer()
             helper = self._turns.popleft()
             if kind != "end":
                 self._ask(helper)
@@ -241,7 +257,7 @@ class Helpers:
 
 
 def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, seed: int) -> None:
-    """A thread sends, so that requests are taken while an answer waits for room in the pipe."""
+    """Answer requests, in a helper process, until it is told to end or its parent has gone."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     torch.set_num_threads(1)
@@ -251,8 +267,11 @@ def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, 
     worker._worker_info = worker.WorkerInfo(
         id=number, num_workers=count, seed=seed, dataset=settings["dataset"]
     )
-    parent, answers, maker = os.getppid(), SimpleQueue[Any](), _Maker(settings, number)
+    parent = os.getppid()
+    answers = SimpleQueue[Any]()
+    maker = _Maker(settings, number)
 
+    # A thread sends, so that requests are taken while an answer waits for room in the pipe.
     def send() -> None:
         with suppress(OSError):
             while True:
@@ -263,15 +282,16 @@ def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, 
         while os.getppid() == parent:
             if not pipe.poll(1.0):
                 continue
-            if (request := pipe.recv()) is None:
+            request = pipe.recv()
+            if request is None:
                 return
             try:
                 answers.put(ForkingPickler.dumps(maker.make(*request)))
             except Exception:  # noqa: BLE001 - it is raised in the training process
-                answers.put(_failure(number))
+                answers.put(_pack_failure(number))
 
 
-def _failure(number: int) -> bytes:
+def _pack_failure(number: int) -> bytes:
     error = ExceptionWrapper(where=f"in DataLoader helper {number}")  # type: ignore[no-untyped-call]
     if "<locals>" in error.exc_type.__qualname__:
         error.exc_type = RuntimeError
@@ -279,26 +299,42 @@ def _failure(number: int) -> bytes:
 
 
 class _Maker:
+    """Makes batches in a helper process, as torch's fetchers do."""
+
     def __init__(self, settings: dict[str, Any], number: int) -> None:
-        self._dataset, self._collate, self._init, self._size, self._drop_last, self._batches = map(
-            settings.__getitem__, _SETTINGS
-        )
+        self._dataset = settings["dataset"]
+        self._collate = settings["collate_fn"]
+        self._init = settings["worker_init_fn"]
+        self._size = settings["batch_size"] or 1
+        self._drop_last = settings["drop_last"]
+        self._is_batching = settings["_auto_collation"]
         self._number = number
         self._stream: Iterator[Any] | None = None
 
     def make(self, given: int, indices: Any) -> Answer:
-        """`given`: how many batches this helper and those before it in its place have made in this loop."""
+        """Make a batch. This helper and its predecessors have `given` so many in this loop."""
         if self._init is not None:
             self._init(self._number)
             self._init = None
-        dataset, size = self._dataset, self._size or 1
-        if not isinstance(dataset, IterableDataset):
-            fetch = getattr(dataset, "__getitems__", None) or (
-                lambda some: [dataset[index] for index in some]
-            )
-            return "batch", self._collate(fetch(indices) if self._batches else dataset[indices])
+        if isinstance(self._dataset, IterableDataset):
+            return self._make_of_stream(given)
+        return "batch", self._collate(self._fetch(indices))
+
+    def _fetch(self, indices: Any) -> Any:
+        if not self._is_batching:
+            return self._dataset[indices]
+        read_many = getattr(self._dataset, "__getitems__", None)
+        if read_many:
+            return read_many(indices)
+        return [self._dataset[index] for index in indices]
+
+    def _make_of_stream(self, given: int) -> Answer:
         if self._stream is None or not given:
-            self._stream = (item for item in islice(dataset, given * size, None))
-        if len(some := list(islice(self._stream, size))) < (size if self._drop_last else 1):
+            rest = islice(self._dataset, given * self._size, None)
+            # A generator has ended once it has raised, which `islice` does not promise.
+            self._stream = (item for item in rest)
+        items = list(islice(self._stream, self._size))
+        smallest = self._size if self._drop_last else 1
+        if len(items) < smallest:
             return "end", None
-        return "batch", self._collate(some if self._batches else some[0])
+        return "batch", self._collate(items if self._is_batching else items[0])

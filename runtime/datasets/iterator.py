@@ -1,4 +1,4 @@
-"""`ShardIterator`: a rank's ranges of samples, for programs that read or acknowledge by themselves."""
+"""`ShardIterator`: a rank's shards, for programs that read or acknowledge by themselves."""
 
 from __future__ import annotations
 
@@ -18,8 +18,11 @@ from runtime.given import whole
 
 
 class Shard(NamedTuple):
-    """A shard, or a slice of one, as in `ShardAssignment`. `position`: in ordered mode its step, counted from 0 in each epoch;
-    in dynamic mode its place among the epoch's shards."""
+    """A shard, or a slice of one, as in `ShardAssignment`.
+
+    In ordered mode, `position` is its step, counted from 0 in each epoch. In dynamic mode it is its
+    place among the epoch's shards.
+    """
 
     shard_id: int
     file_paths: list[str]
@@ -31,8 +34,10 @@ class Shard(NamedTuple):
 class ShardIterator:
     """Gives `Shard`s to `for` or `async for`: one epoch for each loop, from `epoch` on.
 
-    "ordered": this rank's slice of each global batch of `batch_size`, in two parts where a shard ends. "dynamic": whole
-    shards, each leased until `ack`; the loop ends when the others have acknowledged theirs. `options`: as in `ShardedDataset`."""
+    "ordered": this rank's slice of each global batch of `batch_size`, in two parts where a shard
+    ends. "dynamic": whole shards, each leased until `ack`; the loop ends when the others have
+    acknowledged theirs. `options` are those of `ShardedDataset`.
+    """
 
     def __init__(
         self,
@@ -45,12 +50,14 @@ class ShardIterator:
         **options: Any,
     ) -> None:
         self._dataset = look_up(dataset_id, registry)
+        # Only the cursor uses this source. `mix=0` in a saved position says that nothing is mixed.
         source = FileSource(dataset_id, self._dataset.index, mix=0)
         self._cursor = make_cursor(source, self._dataset, mode, epoch, options)
         self._index = self._dataset.index
         if (batch_size is None) == (mode == "ordered"):
             raise MisuseError(
-                "ordered mode needs batch_size=, that of all ranks together; dynamic mode gives whole shards, and takes none"
+                "ordered mode needs batch_size=, that of all ranks together; "
+                "dynamic mode gives whole shards, and takes none"
             )
         self._size = 1 if batch_size is None else whole("batch_size", batch_size, 1)
         self._slices: Iterator[Shard] | None = None
@@ -63,7 +70,7 @@ class ShardIterator:
 
     @property
     def epoch(self) -> int:
-        """That of the loop that is under way, or else of the next."""
+        """The epoch of the loop that is under way, or else of the next."""
         return self._cursor.epoch
 
     def __iter__(self) -> Self:
@@ -74,13 +81,13 @@ class ShardIterator:
 
     def __next__(self) -> Shard:
         if isinstance(self._cursor, Ordered):
-            self._slices = self._slices or self._ordered()
+            self._slices = self._slices or self._slice_steps()
             if shard := next(self._slices, None):
                 return shard
         else:
             while True:
-                if answer := self._dataset.link.ask("ledger", self._request()):
-                    return self._leased(answer)
+                if answer := self._dataset.link.ask("ledger", self._make_request()):
+                    return self._note_lease(answer)
                 if not self._dataset.ask("unleased", epoch=self.epoch):
                     break
         self._slices = None
@@ -94,18 +101,20 @@ class ShardIterator:
                 return shard
             raise StopAsyncIteration
         while True:
-            self._leasing = self._leasing or self._dataset.link.submit("ledger", self._request())
+            if self._leasing is None:
+                self._leasing = self._dataset.link.submit("ledger", self._make_request())
             await asyncio.wait({asyncio.wrap_future(self._leasing)})
-            asked, self._leasing = self._leasing, None
+            asked = self._leasing
+            self._leasing = None
             if answer := asked.result():
-                return self._leased(answer)
+                return self._note_lease(answer)
             unleased = self._dataset.message("unleased", epoch=self.epoch)
             if not await asyncio.wrap_future(self._dataset.link.submit("ledger", unleased)):
                 self._cursor.next_epoch()
                 raise StopAsyncIteration
 
     def read(self, shard: Shard | ShardAssignment) -> list[Any]:
-        """Return its samples, in the order of the files."""
+        """Return a shard's samples, in the order of the files."""
         if self._reader is None:
             self._index = self._index.scanned()
             self._reader = SampleReader(self._index)
@@ -118,13 +127,18 @@ class ShardIterator:
         return self._reader.read(samples[start:end])
 
     def ack(self, shard: Shard | None = None) -> None:
-        """That shard, or the last one given, is consumed. Raises `LeaseLost` if the dataset was set back meanwhile."""
-        if not isinstance(cursor := self._cursor, Dynamic):
+        """Acknowledge that a shard is consumed; by default the last one given.
+
+        Raises `LeaseLost` if the dataset was set back meanwhile.
+        """
+        cursor = self._cursor
+        if not isinstance(cursor, Dynamic):
             raise MisuseError(
-                "in ordered mode, whole steps are acknowledged: by step_committed(), or by a checkpoint"
+                "in ordered mode, whole steps are acknowledged: "
+                "by step_committed(), or by a checkpoint"
             )
         for task in list(cursor.leases):
-            if self._whole(task) == shard or (shard is None and task == self._last):
+            if self._make_leased_shard(task) == shard or (shard is None and task == self._last):
                 self._dataset.ask("ack", consumed=None, **cursor.leases.pop(task))
                 return
         raise LeaseLost(
@@ -132,21 +146,31 @@ class ShardIterator:
         )
 
     def step_committed(self, step: int) -> None:
-        """This rank has done the steps up to this `position`. New iterators begin after what all ranks have committed."""
-        if not isinstance(cursor := self._cursor, Ordered):
+        """Note that this rank has done the steps up to this `position`.
+
+        New iterators begin after what all ranks have committed.
+        """
+        cursor = self._cursor
+        if not isinstance(cursor, Ordered):
             raise MisuseError("dynamic mode has no steps: ack() each shard")
-        last, step = self._last, whole("step", step, 0)
-        if last is None or (ago := last.first // self._size - step) < 0:
+        step = whole("step", step, 0)
+        last = self._last
+        if last is None or step > last.first // self._size:
             raise MisuseError(
                 f"step {step} has not been given out: steps are the shards' .position"
             )
-        position = last.first - (ago - 1) * self._size if ago else last.last
+        steps_ago = last.first // self._size - step
+        # Only the latest step can be an epoch's last one, whose size may be another.
+        position = last.first - (steps_ago - 1) * self._size if steps_ago else last.last
         self._dataset.ask(
             "reach", epoch=last.epoch, rank=cursor.rank, world=cursor.world, position=position
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """What was given out (ordered) or acknowledged (dynamic). In dynamic mode all ranks call it, unless `alone=True`."""
+        """Return what was given out (ordered) or acknowledged (dynamic).
+
+        In dynamic mode all ranks call it, unless `alone=True`.
+        """
         return self._cursor.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -161,41 +185,44 @@ class ShardIterator:
 
     def close(self) -> None:
         """Give back the shards that are not acknowledged, as the end of the process does."""
-        asked, self._leasing = self._leasing, None
+        asked = self._leasing
+        self._leasing = None
         if asked and (answer := asked.result()):
-            self._leased(answer)
+            self._note_lease(answer)
         self._cursor.release()
 
     def _skip_committed(self) -> None:
         if isinstance(self._cursor, Ordered):
             self._cursor.begin = self._dataset.ask("reached", epoch=self.epoch), 0
 
-    def _request(self) -> dict[str, Any]:
+    def _make_request(self) -> dict[str, Any]:
         assert isinstance(self._cursor, Dynamic)
         return self._cursor.request()
 
     def _rewind(self) -> None:
-        self._slices = self._leasing = None
+        self._slices = None
+        self._leasing = None
         if isinstance(self._cursor, Ordered):
             self._dataset.ask("rewind")
 
-    def _ordered(self) -> Iterator[Shard]:
+    def _slice_steps(self) -> Iterator[Shard]:
         order = self._index.order(self.epoch)
         for task in self._cursor.tasks(self._size):
             for place, start, end in order.runs(task.start, task.end):
-                self._last, self._cursor.mark = task, (task, order.start(place) + end)
-                yield self._shard(order.shards[place], start, end, task.first // self._size)
+                self._last = task
+                self._cursor.mark = (task, order.start(place) + end)
+                yield self._make_shard(order.shards[place], start, end, task.first // self._size)
 
-    def _leased(self, answer: list[int]) -> Shard:
+    def _note_lease(self, answer: list[int]) -> Shard:
         assert isinstance(self._cursor, Dynamic)
         self._last = self._cursor.leased(answer)
-        return self._whole(self._last)
+        return self._make_leased_shard(self._last)
 
-    def _whole(self, task: Task) -> Shard:
+    def _make_leased_shard(self, task: Task) -> Shard:
         order = self._index.order(task.epoch)
         ((place, start, end),) = order.runs(task.start, task.end)
-        return self._shard(order.shards[place], start, end, place)
+        return self._make_shard(order.shards[place], start, end, place)
 
-    def _shard(self, number: int, start: int, end: int, position: int) -> Shard:
+    def _make_shard(self, number: int, start: int, end: int, position: int) -> Shard:
         base = number * self._index.shard_size
         return Shard(number, self._index.paths(number), base + start, base + end, position)

@@ -18,11 +18,12 @@ T = TypeVar("T")
 
 
 class DataLoaderIter(Generic[T]):
-    """Gives the batches of `dataloader` in their order, each loop from the beginning. `num_actors` processes read
-    its dataset and collate, each up to `prefetch` batches ahead; `dataloader` itself stays as it is. A process that dies is
-    replaced, and no batch is lost.
-    An `IterableDataset` is read by as many as `dataloader` has workers, and at least by one: it may not know how to
-    share its samples out, and each process would give all of them.
+    """Gives the batches of `dataloader` in their order, each loop from the beginning.
+
+    `num_actors` processes read its dataset and collate, each up to `prefetch` batches ahead;
+    `dataloader` itself stays as it is. A process that dies is replaced, and no batch is lost.
+    An `IterableDataset` is read by as many as `dataloader` has workers, and at least by one: it
+    may not know how to share its samples out, and each process would give all of them.
     """
 
     def __init__(self, dataloader: DataLoader[T], num_actors: int = 4, prefetch: int = 2) -> None:
@@ -30,18 +31,19 @@ class DataLoaderIter(Generic[T]):
 
         if not isinstance(dataloader, DataLoader):
             raise MisuseError(f"DataLoaderIter takes a DataLoader, not {type(dataloader).__name__}")
-        processes, prefetch = whole("num_actors", num_actors, 1), whole("prefetch", prefetch, 1)
-        self._loader = loader = copy(dataloader)
-        loader.num_workers = (
-            max(1, loader.num_workers) if isinstance(loader.dataset, IterableDataset) else processes
-        )
+        processes = whole("num_actors", num_actors, 1)
+        prefetch = whole("prefetch", prefetch, 1)
+
+        loader = copy(dataloader)
+        is_stream = isinstance(loader.dataset, IterableDataset)
+        loader.num_workers = max(1, loader.num_workers) if is_stream else processes
         loader.prefetch_factor = prefetch
         loader._iterator = None  # persistent workers stay with the original
         # A subclass that makes its own iterator keeps it.
         if type(loader)._get_iterator.__module__ in ("torch.utils.data.dataloader", __name__):
-            vars(loader)["_get_iterator"] = partial(
-                _helpers, weakref.proxy(loader), processes, prefetch
-            )
+            start = partial(_start_helpers, weakref.proxy(loader), processes, prefetch)
+            vars(loader)["_get_iterator"] = start
+        self._loader = loader
 
     def __iter__(self) -> Iterator[T]:
         return iter(self._loader)
@@ -51,22 +53,26 @@ class DataLoaderIter(Generic[T]):
 
 
 def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], None]:
-    """Make every `DataLoader` of this process work as a `DataLoaderIter`; one that has `num_workers` keeps that number.
-    Gives a function that undoes it."""
+    """Make every `DataLoader` of this process work as a `DataLoaderIter`.
+
+    One that has `num_workers` keeps that number. Returns a function that undoes the change.
+    """
     from multiprocessing import current_process
 
     from torch.utils.data import DataLoader
 
     before = DataLoader._get_iterator
-    processes, prefetch = whole("num_actors", num_actors, 1), whole("prefetch", prefetch, 1)
+    processes = whole("num_actors", num_actors, 1)
+    prefetch = whole("prefetch", prefetch, 1)
 
-    def iterator(loader: Any) -> Any:
+    def make_iterator(loader: Any) -> Any:
         if current_process().daemon:  # a helper can have none
             return before(loader)
-        return _helpers(loader, loader.num_workers or processes, loader.prefetch_factor or prefetch)
+        count = loader.num_workers or processes
+        return _start_helpers(loader, count, loader.prefetch_factor or prefetch)
 
     patch = partial(setattr, DataLoader, "_get_iterator")
-    patch(iterator)
+    patch(make_iterator)
     return partial(patch, before)
 
 
@@ -77,7 +83,7 @@ def is_dataloader_patched() -> bool:
     return DataLoader._get_iterator.__module__ != DataLoader.__module__
 
 
-def _helpers(loader: Any, processes: int, prefetch: int) -> Any:
+def _start_helpers(loader: Any, processes: int, prefetch: int) -> Any:
     from runtime.datasets.helpers import Helpers
 
     return Helpers(loader, processes, prefetch)

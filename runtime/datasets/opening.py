@@ -13,7 +13,7 @@ from runtime.datasets.file_source import FileSource
 from runtime.datasets.groups import find_group
 from runtime.datasets.leases import Dynamic
 from runtime.datasets.map_source import MapSource
-from runtime.datasets.registry import DatasetRegistry, Registered, look_up
+from runtime.datasets.registry import Registered, look_up
 from runtime.datasets.source import Source
 from runtime.errors import MisuseError
 from runtime.given import whole
@@ -21,13 +21,7 @@ from runtime.given import whole
 _OPTIONS = {"ordered": ("rank", "world_size", "drop_last"), "dynamic": ("alone",)}
 
 
-def open_source(
-    dataset: Any,
-    *,
-    seed: int | None = None,
-    mix: int = 16,
-    registry: DatasetRegistry | None = None,
-) -> Source:
+def open_source(dataset: Any, *, seed: int | None = None, mix: int = 16) -> Source:
     """Return the source for the id of a registered dataset, or for a map-style dataset.
 
     `seed` shuffles a map-style dataset; registered files have theirs from `register`.
@@ -36,7 +30,7 @@ def open_source(
     if isinstance(dataset, Source):
         return dataset
     if isinstance(dataset, str):
-        return open_files(look_up(dataset, registry), mix)
+        return open_files(look_up(dataset, None), mix)
     if isinstance(dataset, os.PathLike):
         raise MisuseError(f"{dataset} is a path: register() the files, and give their id")
     return MapSource(dataset, seed)

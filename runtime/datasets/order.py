@@ -51,7 +51,7 @@ class Window:
 
 
 class Order:
-    """The shards of an epoch, one after the other. A shard's number in this order is its *place*."""
+    """The shards of an epoch, one after the other. Where a shard stands there is its *place*."""
 
     def __init__(self, total: int, shard_size: int, seed: int | None, epoch: int) -> None:
         self.epoch = epoch
@@ -60,7 +60,7 @@ class Order:
         self._size = shard_size
         self._lack = -total % shard_size
         self._short = self.shards.index(len(self.shards) - 1)
-        """The place of the dataset's last shard, which has `_lack` samples fewer than the others."""
+        """The place of the dataset's last shard, which is `_lack` samples short."""
 
     def start(self, place: int) -> int:
         """Return the position at which a place begins; past the last one, the epoch's end."""

@@ -12,11 +12,13 @@ from runtime.given import whole
 
 
 def stable_hash(key: str | bytes | int) -> int:
+    """Return a hash of 64 bits that is the same in every process and in every release."""
     data = key if isinstance(key, bytes) else str(key).encode(errors="surrogatepass")
     return int.from_bytes(blake2b(data, digest_size=8).digest())
 
 
 def checked_weight(weight: float) -> float:
+    """Return a worker's weight, and refuse what is none."""
     if not isinstance(weight, int | float) or not 0 < weight <= 1000:
         raise MisuseError(f"weight={weight!r}: must be a number above 0, and at most 1000")
     return weight
@@ -25,8 +27,9 @@ def checked_weight(weight: float) -> float:
 class ConsistentHash:
     """Each node has `vnodes` × its weight points on a ring, and a key belongs to the next point.
 
-    A node that comes or goes moves only its own keys. With 128 points, loads differ by about a tenth; `ShardManager`
-    balances exactly."""
+    A node that comes or goes moves only its own keys. With 128 points, loads differ by about a
+    tenth; `ShardManager` balances exactly.
+    """
 
     def __init__(
         self,
@@ -34,56 +37,64 @@ class ConsistentHash:
         vnodes: int = 128,
         weights: Mapping[str, float] | None = None,
     ) -> None:
-        self._vnodes, self._weights = whole("vnodes", vnodes, 1), dict[str, float]()
+        self._vnodes = whole("vnodes", vnodes, 1)
+        self._weights: dict[str, float] = {}
         self._points: list[tuple[int, str]] = []
-        for node, weight in (
-            dict.fromkeys([nodes] if isinstance(nodes, str) else nodes, 1.0) | dict(weights or {})
-        ).items():
+        """The ring. It is empty after a change, until it is needed."""
+
+        names = [nodes] if isinstance(nodes, str) else nodes
+        all_weights = dict.fromkeys(names, 1.0) | dict(weights or {})
+        for node, weight in all_weights.items():
             self.add_node(node, weight)
 
     @property
     def nodes(self) -> list[str]:
-        """Sorted."""
+        """The names of the nodes, sorted."""
         return sorted(self._weights, key=str)
 
     def add_node(self, node: str, weight: float = 1.0) -> None:
-        """A node that is there gets the new weight."""
-        self._weights[node], self._points = checked_weight(weight), []
+        """Add a node, or change its weight."""
+        self._weights[node] = checked_weight(weight)
+        self._points = []
 
     def remove_node(self, node: str) -> None:
-        """One that is not there is removed already."""
+        """Remove a node, if it is there."""
         self._weights.pop(node, None)
         self._points = []
 
     def get_node(self, key: str | bytes | int) -> str:
-        """Raises `MisuseError` if the ring is empty."""
+        """Return the owner of a key. Raises `MisuseError` if the ring is empty."""
         if not (isinstance(key, str | bytes) or hasattr(key, "__index__")):
             raise MisuseError(f"a key is text, bytes or a whole number, not {type(key).__name__}")
         if not self._weights:
             raise MisuseError("the ring has no node: add_node() first")
-        points = self._points = self._points or sorted(
-            (stable_hash(f"{node}#{n}"), node)
-            for node, weight in self._weights.items()
-            for n in range(max(1, round(self._vnodes * weight)))
-        )
+        points = self._points or self._place_points()
+        self._points = points
         hashed = stable_hash(key if isinstance(key, str | bytes) else int(key))
-        return points[bisect(points, (hashed,)) % len(points)][1]
+        _, node = points[bisect(points, (hashed,)) % len(points)]
+        return node
 
     def get_node_for_shard(self, dataset: str, shard: int) -> str:
-        """The owner of the key "dataset:shard"."""
+        """Return the owner of the key "dataset:shard"."""
         return self.get_node(f"{dataset}:{shard}")
 
     def to_json(self) -> str:
-        """For `from_json`."""
-        return json.dumps(
-            {"vnodes": self._vnodes, "nodes": [[node, self._weights[node]] for node in self.nodes]}
-        )
+        """Return the ring as text, for `from_json`."""
+        nodes = [[node, self._weights[node]] for node in self.nodes]
+        return json.dumps({"vnodes": self._vnodes, "nodes": nodes})
 
     @classmethod
     def from_json(cls, text: str) -> ConsistentHash:
-        """Raises `MisuseError` for other text than that of `to_json`."""
+        """Make a ring of what `to_json` has returned. Raises `MisuseError` for other text."""
         try:
             found = json.loads(text)
             return cls((), found["vnodes"], dict(found["nodes"]))
         except (ValueError, KeyError, TypeError):
             raise MisuseError(f"{text!r:.60} is not what to_json() gives") from None
+
+    def _place_points(self) -> list[tuple[int, str]]:
+        points = []
+        for node, weight in self._weights.items():
+            for number in range(max(1, round(self._vnodes * weight))):
+                points.append((stable_hash(f"{node}#{number}"), node))
+        return sorted(points)

@@ -1,7 +1,8 @@
-"""Divides shards or files among workers: balanced, with the fewest moves, and the same wherever it is computed.
+"""Divides shards or files among workers: balanced, with the fewest moves, and the same everywhere.
 
-The workers are added one by one, and each takes its share from those that have most. So the answer for 101 workers
-differs from that for 100 only in what the last one has, and nobody has to remember the earlier answer.
+The workers are added one by one, and each takes its share from those that have most. So the answer
+for 101 workers differs from that for 100 only in what the last one has, and nobody has to remember
+the earlier answer.
 """
 
 from __future__ import annotations
@@ -17,12 +18,15 @@ from runtime.given import whole
 
 MOST_SHARDS = 1_000_000
 _TRIES = 16
-"""A new worker stops taking once it has passed over about so many others, whose smallest item was too large for it."""
+"""A new worker stops taking once it has passed over about so many others, whose smallest item was
+too large for it."""
 Changes = tuple[tuple[str, float], ...]
 """Workers with their weights in the order of their coming; weight 0 removes one."""
 
 
 class _Division:
+    """The items of each worker. They are numbered by their sizes, the largest first."""
+
     def __init__(self, sizes: Sequence[int]) -> None:
         self._sizes = sizes
         self.shares: dict[str, list[int]] = {}
@@ -44,13 +48,14 @@ class _Division:
     def _add(self, new: str, weight: float) -> None:
         own = [] if self.shares else list(range(len(self._sizes)))
         self._number.setdefault(new, len(self._number))
-        self.shares[new], self._weight[new] = own, weight
+        self.shares[new] = own
+        self._weight[new] = weight
         self._load[new] = sum(self._sizes) if own else 0
         passed = [new]
         while self._givers and len(passed) < _TRIES:
-            fullness, _, giver = heapq.heappop(self._givers)
+            negated_fullness, _, giver = heapq.heappop(self._givers)
             size = self._sizes[self.shares[giver][-1]]
-            if (self._load[new] + size) / weight >= -fullness:
+            if (self._load[new] + size) / weight >= -negated_fullness:
                 passed.append(giver)
                 continue
             own.append(self.shares[giver].pop())
@@ -64,12 +69,14 @@ class _Division:
     def _remove(self, gone: str) -> None:
         left = self.shares.pop(gone)
         del self._weight[gone]
-        takers = sorted((self._load[w] / self._weight[w], self._number[w], w) for w in self.shares)
+        takers = sorted(
+            (self._measure_fullness(worker), self._number[worker], worker) for worker in self.shares
+        )
         for item in left if takers else ():
             _, number, taker = takers[0]
             self.shares[taker].append(item)
             self._load[taker] += self._sizes[item]
-            heapq.heapreplace(takers, (self._load[taker] / self._weight[taker], number, taker))
+            heapq.heapreplace(takers, (self._measure_fullness(taker), number, taker))
         self._givers = []
         for worker, share in self.shares.items():
             share.sort()
@@ -77,15 +84,16 @@ class _Division:
 
     def _offer(self, worker: str) -> None:
         if len(self.shares[worker]) > 1:
-            heapq.heappush(
-                self._givers,
-                (-self._load[worker] / self._weight[worker], -self._number[worker], worker),
-            )
+            giver = (-self._measure_fullness(worker), -self._number[worker], worker)
+            heapq.heappush(self._givers, giver)
+
+    def _measure_fullness(self, worker: str) -> float:
+        return self._load[worker] / self._weight[worker]
 
 
 @lru_cache(4)
-def _divided(sizes: tuple[int, ...] | int, changes: Changes) -> Mapping[str, list[int]]:
-    """`sizes`: the largest first, or the number of equal ones."""
+def _divide(sizes: tuple[int, ...] | int, changes: Changes) -> Mapping[str, list[int]]:
+    """Return each worker's items. `sizes` has the largest first, or counts equal items."""
     division = _Division([1] * sizes if isinstance(sizes, int) else sizes)
     for change in changes:
         division.change(*change)
@@ -93,32 +101,37 @@ def _divided(sizes: tuple[int, ...] | int, changes: Changes) -> Mapping[str, lis
 
 
 def id_of(worker: int | str, changes: Changes) -> str:
-    """A number is a rank: workers count in the order in which they first came."""
+    """Return a worker's id. A number is a rank: workers count in the order of their coming."""
     known = list(dict(changes))
     if worker in known:
         return worker
     if isinstance(worker, str) or whole("worker_rank", worker, 0) >= len(known):
-        raise MisuseError(
-            f"there is no worker {worker!r}; there are {len(known)}: {listed(list(map(str, known)), 8)}"
-        )
+        names = listed(list(map(str, known)), 8)
+        raise MisuseError(f"there is no worker {worker!r}; there are {len(known)}: {names}")
     return known[worker]
 
 
 def share_of(
     worker: int | str, changes: Changes, order: Sequence[int], sizes: Sequence[int] | None = None
 ) -> list[int]:
-    """The items of `order` that fall to a worker, in that order; none if it was removed. `sizes`: by item."""
+    """Return the items of `order` that fall to a worker, in that order; none if it was removed.
+
+    `sizes` has the size of each item. Without it, all are equal.
+    """
     worker = id_of(worker, changes)
     if sizes is None:
-        return [order[place] for place in _divided(len(order), changes).get(worker, ())]
+        return [order[place] for place in _divide(len(order), changes).get(worker, ())]
     ranked = sorted(order, key=lambda item: -sizes[item])
-    shares = _divided(tuple(max(1, sizes[item]) for item in ranked), changes)
+    shares = _divide(tuple(max(1, sizes[item]) for item in ranked), changes)
     own = {ranked[place] for place in shares.get(worker, ())}
     return [item for item in order if item in own]
 
 
 class ShardManager:
-    """The assignment of a `DatasetRegistry`, without one. Processes that make the same calls get the same answers."""
+    """Assigns shards as a `DatasetRegistry` does, without one.
+
+    Processes that make the same calls get the same answers.
+    """
 
     def __init__(
         self,
@@ -128,7 +141,8 @@ class ShardManager:
         seed: int | None = None,
         shuffle: bool = False,
     ) -> None:
-        self.dataset_id, self.total_shards = dataset_id, whole("total_shards", total_shards, 0)
+        self.dataset_id = dataset_id
+        self.total_shards = whole("total_shards", total_shards, 0)
         if self.total_shards > MOST_SHARDS:
             raise MisuseError(f"total_shards={total_shards}: at most {MOST_SHARDS:,} are allowed")
         if isinstance(workers, int | str):
@@ -137,15 +151,17 @@ class ShardManager:
         self._changes: Changes = tuple((worker, 1) for worker in workers)
 
     def add_worker(self, worker_id: str, weight: float = 1) -> None:
-        """It takes its share from the others, and nothing else moves."""
+        """Add a worker. It takes its share from the others, and nothing else moves."""
         self._changes += ((worker_id, checked_weight(weight)),)
 
     def remove_worker(self, worker_id: str) -> None:
-        """Its shards go to the others, and nothing else moves."""
+        """Give a worker's shards to the others; nothing else moves."""
         self._changes += ((id_of(worker_id, self._changes), 0),)
 
     def assign_shards(self, epoch: int, worker: int | str) -> list[int]:
-        """The shards of a worker, given by id or rank. At equal weights, shares differ by one shard at most."""
-        return share_of(
-            worker, self._changes, shuffled(self.total_shards, self._seed, whole("epoch", epoch, 0))
-        )
+        """Return the shards of a worker, given by id or rank.
+
+        At equal weights, shares differ by one shard at most.
+        """
+        order = shuffled(self.total_shards, self._seed, whole("epoch", epoch, 0))
+        return share_of(worker, self._changes, order)

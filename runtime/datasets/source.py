@@ -12,7 +12,7 @@ from typing import Any
 
 
 class Source(ABC):
-    """Registered files, a map-style dataset, or a mix of sources.
+    """Registered files, a map-style dataset, or a blend of sources.
 
     The sample at a position follows from the epoch and the facts of `describe` alone. It is the
     same in every process and in every release, since checkpoints store positions. Loader

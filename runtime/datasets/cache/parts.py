@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import io
 import json
-import logging
 import shutil
 import time
 from abc import ABC, abstractmethod
@@ -24,8 +23,6 @@ from runtime.datasets.cache import entries
 from runtime.datasets.cache.entries import EntryWriter
 from runtime.datasets.formats import packing, parquet
 from runtime.errors import DatasetError
-
-log = logging.getLogger(__name__)
 
 BLOCK_BYTES = 8 << 20
 
@@ -125,22 +122,22 @@ class WholeFile(Part):
         how = dict(self.file.options)
         blocks: list[list[int]] = []
 
-        with self.file.open(ahead=2 * BLOCK_BYTES) as source:
-            marks = formats.scan(self.file.format, source, self.file.path, how, writer.create_copy)
+        with self.file.open(ahead=2 * BLOCK_BYTES) as stream:
+            marks = formats.scan(self.file.format, stream, self.file.path, how, writer.create_copy)
             for count, mark in enumerate(marks):
                 writer.add_mark(mark)
                 if not blocks or mark - blocks[-1][1] >= BLOCK_BYTES:
                     blocks.append([count, mark])
                 if count % _SAMPLES_PER_REPORT == 0:
-                    report(source.tell())
+                    report(stream.tell())
             if blocks[-1][0] != count:
                 blocks.append([count, mark])
-            ends = hashlib.sha256(read_ends(source, self.file.size)).hexdigest()
+            ends = hashlib.sha256(read_ends(stream, self.file.size)).hexdigest()
             writer.notes = {"how": how, "blocks": [] if writer.has_copy else blocks, "ends": ends}
 
             if self._download and not writer.has_copy:
-                source.seek(0)
-                shutil.copyfileobj(source, writer.create_copy())
+                stream.seek(0)
+                shutil.copyfileobj(stream, writer.create_copy())
 
 
 class Block(Part):
@@ -153,9 +150,9 @@ class Block(Part):
         self._count = count
 
     def _write(self, writer: EntryWriter, report: Report) -> None:
-        with self.file.open(ahead=self.size) as source:
-            source.seek(self._start)
-            data = source.read(self.size)
+        with self.file.open(ahead=self.size) as stream:
+            stream.seek(self._start)
+            data = stream.read(self.size)
 
         offset = self._start
         if self.file.is_remote:
@@ -185,15 +182,14 @@ class ParquetRows(Part):
         self._rows = rows
 
     def _write(self, writer: EntryWriter, report: Report) -> None:
-        with self.file.open() as source:
-            writer.add_samples(self._pack_rows(source, report))
+        with self.file.open() as stream:
+            writer.add_samples(self._pack_rows(stream, report))
 
-    def _pack_rows(self, source: IO[bytes], report: Report) -> Iterator[bytes]:
+    def _pack_rows(self, stream: IO[bytes], report: Report) -> Iterator[bytes]:
         path = self.file.path
-        how = self._how | {"warnings": []}
         pack = packing.make_packer()
 
-        rows = parquet.read_rows(source, path, how, self._rows.start, self._rows.stop)
+        rows = parquet.read_rows(stream, path, self._how, self._rows.start, self._rows.stop)
         for count, row in enumerate(rows, 1):
             try:
                 yield pack(row)
@@ -204,17 +200,13 @@ class ParquetRows(Part):
             if count % _SAMPLES_PER_REPORT == 0:
                 report(self.size * count // len(self._rows))
 
-        if self._rows.start == 0:
-            for warning in how["warnings"]:
-                log.warning("%s", warning)
 
-
-def read_ends(source: IO[bytes], size: int) -> bytes:
+def read_ends(stream: IO[bytes], size: int) -> bytes:
     """Return the first and the last bytes of a file, which tell it from most others."""
-    source.seek(max(0, size - _DIGESTED_BYTES))
-    tail = source.read(_DIGESTED_BYTES)
-    source.seek(0)
-    return source.read(_DIGESTED_BYTES) + tail
+    stream.seek(max(0, size - _DIGESTED_BYTES))
+    tail = stream.read(_DIGESTED_BYTES)
+    stream.seek(0)
+    return stream.read(_DIGESTED_BYTES) + tail
 
 
 def _make_changed_error(path: str) -> DatasetError:

@@ -25,7 +25,7 @@ _parse = json.JSONDecoder().raw_decode
 
 
 class JsonStream:
-    """A position in a JSON file, which begins at the file's start or at a mark, and goes forward."""
+    """Goes forward through a JSON file, from its start or from a mark."""
 
     def __init__(self, scan: Scan, start: int | None = None) -> None:
         self._scan = scan

@@ -124,6 +124,7 @@ class Job:
             "XDG_RUNTIME_DIR": str(self.runtime_dir),
             "TMPDIR": str(self.temp_dir),
             "HOME": str(self.home),
+            "XDG_CACHE_HOME": str(self.home / ".cache"),
         }
         return inherited | ours | dict(env)
 

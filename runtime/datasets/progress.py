@@ -87,7 +87,8 @@ class Progress:
             return
         if epoch < current == self._cursor.resumed:
             log.warning(
-                "set_epoch(%d) leaves the restored position in epoch %d: loop from dataset.epoch on",
+                "set_epoch(%d) leaves the restored position in epoch %d: "
+                "loop from dataset.epoch on",
                 epoch,
                 current,
             )

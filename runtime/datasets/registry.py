@@ -1,4 +1,4 @@
-"""`DatasetRegistry`: makes datasets known to the control plane, and says which worker has which files or shards."""
+"""`DatasetRegistry`: makes files known as a dataset, and says which worker has which of them."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _reported: dict[str, tuple[str, list[str]]] = {}
 
 
 class ShardAssignment(NamedTuple):
-    """A shard. Samples are numbered through all files of the dataset, and `end_sample` is the first of the next shard."""
+    """A shard. Samples are numbered through all files, and `end_sample` is not included."""
 
     shard_id: int
     file_paths: list[str]
@@ -78,15 +78,21 @@ class Registered:
 
 
 def look_up(dataset_id: str, registry: DatasetRegistry | None) -> Registered:
-    return (registry or DatasetRegistry(_urls.get(dataset_id)))._look_up(dataset_id)
+    """Return a dataset's current version; by default where this process has registered it."""
+    registry = registry or DatasetRegistry(_urls.get(dataset_id))
+    return registry._look_up(dataset_id)
 
 
 class DatasetRegistry:
-    """The datasets of a standing coordinator, "tcp://host:port". Without a URL: those of `COORDINATOR_URL`, else of this
-    job, else of this process alone. Making it connects nothing."""
+    """The datasets of a standing coordinator, "tcp://host:port".
+
+    Without a URL: those of `COORDINATOR_URL`, else of this job, else of this process alone.
+    Making it connects nothing.
+    """
 
     def __init__(self, coordinator_url: str | None = None) -> None:
-        self._url, self._link = coordinator_url, link_to(coordinator_url)
+        self._url = coordinator_url
+        self._link = link_to(coordinator_url)
         self._indexes: dict[str, tuple[str, Index]] = {}
 
     def register(
@@ -158,7 +164,7 @@ class DatasetRegistry:
                     log.warning("dataset %r: %s", name, warning)
             if is_our_turn:
                 index = index if index.total else index.scanned()
-                entry = {"index": zlib.compress(_json(index)), "shards": index.shards}
+                entry = {"index": zlib.compress(_encode(index)), "shards": index.shards}
         finally:
             if is_our_turn:
                 self._ask("register", dataset=name, facts=facts, **entry)
@@ -179,24 +185,30 @@ class DatasetRegistry:
         return bool(turn == "yours")
 
     def get_shard(self, dataset_id: str, worker_rank: int | str, epoch: int) -> list[str]:
-        """The whole files of a worker, given by rank or id. Each file has one owner, and they are balanced by samples."""
-        index, epoch = self._look_up(dataset_id).index, whole("epoch", epoch, 0)
+        """Return the whole files of a worker, given by rank or id.
+
+        Each file has one owner, and they are balanced by samples.
+        """
+        index = self._look_up(dataset_id).index
+        epoch = whole("epoch", epoch, 0)
         members = self._members(worker_rank, f"{dataset_id} {epoch}")
         order = shuffled(len(index.files), index.seed, epoch)
-        return [
-            index.files[number] for number in share_of(worker_rank, members, order, index.weights())
-        ]
+        numbers = share_of(worker_rank, members, order, index.weights())
+        return [index.files[number] for number in numbers]
 
     def get_assignment(
         self, dataset_id: str, worker_rank: int | str, epoch: int
     ) -> list[ShardAssignment]:
-        """The shards of a worker. Each has one owner, and shares differ by one shard at most."""
-        index, epoch = self._look_up(dataset_id).index, whole("epoch", epoch, 0)
-        members, size = self._members(worker_rank, f"{dataset_id} {epoch}"), index.shard_size
-        return [
-            ShardAssignment(n, index.paths(n), n * size, min(index.total, (n + 1) * size))
-            for n in share_of(worker_rank, members, index.order(epoch).shards)
-        ]
+        """Return a worker's shards. Each has one owner, and shares differ by one shard at most."""
+        index = self._look_up(dataset_id).index
+        epoch = whole("epoch", epoch, 0)
+        members = self._members(worker_rank, f"{dataset_id} {epoch}")
+        assignments = []
+        for shard in share_of(worker_rank, members, index.order(epoch).shards):
+            samples = index.find_samples(shard)
+            paths = index.paths(shard)
+            assignments.append(ShardAssignment(shard, paths, samples.start, samples.stop))
+        return assignments
 
     def add_worker(self, worker_id: str, weight: float = 1) -> None:
         """Add a member of all datasets, or change a member's weight. Only its own shards move."""
@@ -212,23 +224,27 @@ class DatasetRegistry:
         self._ask("change", worker=id_of(worker_id, self._members(worker_id, "")), weight=0)
 
     def current_epoch(self, dataset_id: str) -> int:
-        """Where new readers begin that name no epoch."""
+        """Return the epoch in which new readers begin that name no epoch."""
         return self._look_up(dataset_id).epoch
 
     def advance_epoch(self, dataset_id: str) -> int:
-        """Add one to that, with each call; gives the new epoch."""
+        """Add one to the current epoch, with each call, and return the new one."""
         return int(self._ask("advance", dataset=dataset_id))
 
     def statistics(self, dataset_id: str, epoch: int | None = None) -> DatasetStatistics:
-        """`version`, `total_samples`, `total_shards`, `files`, `metadata`; and `leased_shards`, `acked_shards` of `epoch`."""
+        """Return `version`, `total_samples`, `total_shards`, `files` and `metadata`, with the
+        `leased_shards` and `acked_shards` of `epoch`."""
         index = self._look_up(dataset_id).index
         return DatasetStatistics(
-            total_samples=index.total, total_shards=index.shards, files=len(index.files), metadata=json.loads(index.metadata),
+            total_samples=index.total,
+            total_shards=index.shards,
+            files=len(index.files),
+            metadata=json.loads(index.metadata),
             **self._ask("statistics", dataset=dataset_id, epoch=epoch),
-        )  # fmt: skip
+        )
 
     def _round(self, name: str, facts: str) -> dict[str, Any]:
-        """By this the ledger tells ranks that disagree from ranks that go on to a new version."""
+        """Return what tells ranks that disagree from ranks that go on to a new version."""
         before, changes = _said.get(name, (facts, 0))
         _said[name] = facts, changes + (before != facts)
         link = link_to(self._url)
@@ -265,7 +281,7 @@ def announce(line: str) -> None:
 
 def _digest_facts(index: Index) -> str:
     """Make the digest by which the ledger knows a dataset that has not been scanned yet."""
-    digest = hashlib.sha256(_json(index))
+    digest = hashlib.sha256(_encode(index))
     if index.total:
         return digest.hexdigest()  # With `total_samples`, the files need not even exist.
     # A ledger may outlive a change of the files, and sizes do not show a swap of equal ones.
@@ -278,5 +294,5 @@ def _digest_facts(index: Index) -> str:
     return digest.hexdigest()
 
 
-def _json(index: Index) -> bytes:
+def _encode(index: Index) -> bytes:
     return json.dumps(vars(index), sort_keys=True).encode()

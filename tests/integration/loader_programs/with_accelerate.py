@@ -1,4 +1,4 @@
-"""Run on 2 ranks: loaders under accelerate and transformers' Trainer. It makes its own assertions."""
+"""Run on 2 ranks: loaders under accelerate and transformers' Trainer. It checks itself."""
 
 import json
 import random

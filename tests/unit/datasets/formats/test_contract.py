@@ -19,23 +19,25 @@ RECORD = bytes.fromhex("000000000000000029039807d8ea82a2")
 
 def read(path, data, format, **options):
     if data is not None:
-        (path := path / "file").write_bytes(data)
+        path = path / "file"
+        path.write_bytes(data)
     DatasetRegistry().register("d", path, format, shard_size=2, **options)
     return list(ShardedDataset("d"))
 
 
 @given(
-    st.lists(st.text('aü😀,;\t"\n\u2028 ', max_size=6), min_size=3, max_size=7), st.sampled_from(",;\t|"),
-    st.sampled_from(["\n", "\r\n", "\r", "\r\r\n", "\n\n"]), st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"]),
+    st.lists(st.text('aü😀,;\t"\n\u2028 ', max_size=6), min_size=3, max_size=7),
+    st.sampled_from(",;\t|"),
+    st.sampled_from(["\n", "\r\n", "\r", "\r\r\n", "\n\n"]),
+    st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"]),
     st.sampled_from(["", "Export", "Export{0}", "sep={0}"]),
-)  # fmt: skip
+)
 def test_any_way_of_saving_gives_the_same_rows(tmp_path, cells, delimiter, end, encoding, title):
-    rows, lines = (
-        [{"id": str(n), "text": cell} for n, cell in enumerate(cells)],
-        [title.format(delimiter)],
-    )
+    rows = [{"id": str(n), "text": cell} for n, cell in enumerate(cells)]
+    lines = [title.format(delimiter)]
     for row in [rows[0], *map(dict.values, rows), ["", ""]]:
-        csv.writer(line := io.StringIO(), delimiter=delimiter).writerow(row)
+        line = io.StringIO()
+        csv.writer(line, delimiter=delimiter).writerow(row)
         lines.append(line.getvalue()[:-2])
     assert read(tmp_path, end.join(lines).encode(encoding), "CSV") == rows
     lines = [json.dumps(row, ensure_ascii=False) for row in rows]
@@ -45,10 +47,18 @@ def test_any_way_of_saving_gives_the_same_rows(tmp_path, cells, delimiter, end, 
 
 @pytest.mark.parametrize(
     ("format", "data", "words"),
-    [("csv", b"a,b\n1,2\n\n3\n", "row 4: has 1 cells"), ("csv", b'a,b\n1,"2\n3,4\n', "row 2: has a quote"), ("csv", b"1,x\n2,y", "row 1: .*columns="),
-     ("jsonl", b'{}\n{"a": \n{}', "row 2: "), ("text", b"a\nb\n\xfc\n", "row 3: .*cp1252"), ("text", b"\n", "0 samples"),
-     ("jsonl", gzip.compress(b"{}", mtime=0)[:-4], "cut off"), ("tfrecord", RECORD + RECORD[:-1], "row 2: "), ("parquet", b"no such thing", "arquet")],
-)  # fmt: skip
+    [
+        ("csv", b"a,b\n1,2\n\n3\n", "row 4: has 1 cells"),
+        ("csv", b'a,b\n1,"2\n3,4\n', "row 2: has a quote"),
+        ("csv", b"1,x\n2,y", "row 1: .*columns="),
+        ("jsonl", b'{}\n{"a": \n{}', "row 2: "),
+        ("text", b"a\nb\n\xfc\n", "row 3: .*cp1252"),
+        ("text", b"\n", "0 samples"),
+        ("jsonl", gzip.compress(b"{}", mtime=0)[:-4], "cut off"),
+        ("tfrecord", RECORD + RECORD[:-1], "row 2: "),
+        ("parquet", b"no such thing", "arquet"),
+    ],
+)
 def test_a_bad_file_is_refused_with_its_row(tmp_path, format, data, words):
     with pytest.raises(DatasetError, match=f"{tmp_path}/file.*{words}"):
         read(tmp_path, data, format)

@@ -14,9 +14,9 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from runtime.datasets import sources
-from runtime.datasets.sources import Listing
+from runtime.datasets import storage
 from runtime.datasets.splits import Split, find_splits
+from runtime.datasets.storage import Listing
 from runtime.errors import DatasetError, MisuseError, listed, nearest
 
 _ENDINGS = {
@@ -112,7 +112,7 @@ def find_files(
 
 
 def _list_members(path: str) -> list[Listing]:
-    listings = sources.list_files(path)
+    listings = storage.list_files(path)
     missing = [listing.path for listing in listings if not listing.sizes]
     if 0 < len(missing) < len(listings):
         raise DatasetError(
@@ -171,7 +171,7 @@ def _read_saved_files(listing: Listing) -> dict[str, set[str]]:
         folder, name = os.path.split(path)
         if name != "state.json" or f"{folder}/dataset_info.json" not in listing.sizes:
             continue
-        with sources.opened(path, size) as file:
+        with storage.opened(path, size) as file:
             try:
                 saved[folder] = {entry["filename"] for entry in json.load(file)["_data_files"]}
             except (ValueError, KeyError, TypeError):

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
-from runtime.datasets import formats, sources
+from runtime.datasets import formats, storage
+from runtime.datasets.cache.fetching import close_files, load_parts
 from runtime.datasets.cache.folders import Cache
-from runtime.datasets.cache.loading import close_files, load_parts
 from runtime.datasets.cache.parts import File, WholeFile, read_ends
 from runtime.datasets.formats import parquet
 from runtime.datasets.order import Order
@@ -165,6 +165,6 @@ def content_of(files: dict[str, int]) -> str:
     digest = hashlib.sha256(str(list(files.values())).encode())
     paths = list(files)
     for path in paths if len(paths) < 2 else (paths[0], paths[-1]):
-        with sources.opened(path, files[path]) as source:
+        with storage.opened(path, files[path]) as source:
             digest.update(read_ends(source, files[path]))
     return digest.hexdigest()[:16]

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from runtime import config
 from runtime.coordinator.links import JobLink, Link, link_to
-from runtime.datasets import sources
+from runtime.datasets import storage
 from runtime.datasets.cache.parts import read_ends
 from runtime.datasets.finding import Found, find_files
 from runtime.datasets.formats import check_options
@@ -289,7 +289,7 @@ def _digest_facts(index: Index) -> str:
     files = zip(index.files, index.sizes, strict=True)
     alike = [(path, size) for path, size in files if files_of_size[size] > 1]
     for path, size in alike[:_MOST_COMPARED]:
-        with sources.opened(path, size) as file:
+        with storage.opened(path, size) as file:
             digest.update(read_ends(file, size))
     return digest.hexdigest()
 

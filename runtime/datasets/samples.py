@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 from runtime.checkpoint.lane import Lane, side_by_side
 from runtime.datasets import formats
-from runtime.datasets.cache import folders, loading
+from runtime.datasets.cache import fetching, folders
 from runtime.datasets.cache.entries import DamagedEntry
+from runtime.datasets.cache.fetching import S3_THREADS, Loaded
 from runtime.datasets.cache.folders import Busy, Cache, Unwritable
-from runtime.datasets.cache.loading import S3_THREADS, Loaded
 from runtime.datasets.cache.parts import (
     Block,
     ParquetRows,
@@ -127,7 +127,7 @@ class SampleReader:
         self._next_touch = 0.0
         self._wanted: Sequence[range] = ()
         self._prefetching = Lane("dataset-prefetch")
-        weakref.finalize(self, loading.close_files)
+        weakref.finalize(self, fetching.close_files)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return SampleReader, (self._index,)
@@ -136,7 +136,7 @@ class SampleReader:
         """Cache a local dataset of moderate size now, so that no training step waits for it."""
         if self._is_remote or sum(self._index.sizes) > _PREPARED_BYTES:
             return
-        loading.fill_cache(self._store, self._list_parts([range(self._index.total)]))
+        fetching.fill_cache(self._store, self._list_parts([range(self._index.total)]))
 
     def expect(self, soon: Sequence[range], later: Sequence[range] = ()) -> None:
         """Let go of all but what these samples need, and begin to fetch them from S3."""
@@ -247,7 +247,7 @@ class SampleReader:
             else:
                 missing[span.part] = file, span.numbers
 
-        for part, loaded in loading.load_parts(self._store, list(missing)):
+        for part, loaded in fetching.load_parts(self._store, list(missing)):
             file, samples = missing[part]
             if loaded.entry.count != len(samples):
                 raise DatasetError(

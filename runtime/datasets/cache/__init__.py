@@ -1,5 +1,5 @@
 """The cache that lets a reader fetch any sample of a file by its number.
 
 A file consists of `parts`. Each part becomes one of the `entries`, which lie in the `folders`.
-`loading` finds or makes them.
+`fetching` finds or makes them, and shows a `progress_bar` meanwhile.
 """

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import IO, Any
 
-from runtime.datasets import formats, sources
+from runtime.datasets import formats, storage
 from runtime.datasets.cache import entries
 from runtime.datasets.cache.entries import EntryWriter
 from runtime.datasets.formats import packing, parquet
@@ -49,7 +49,7 @@ class File:
     @classmethod
     def find(cls, format: str, path: str, size: int, options: dict[str, Any]) -> File:
         """Return the version that is there now. Raises `DatasetError` if its size is another."""
-        stamp = sources.read_stamp(path)
+        stamp = storage.read_stamp(path)
         if stamp[0] != size:
             raise _make_changed_error(path)
         return cls(format, path, size, options, stamp)
@@ -59,10 +59,10 @@ class File:
         return self.path.startswith("s3://")
 
     def open(self, ahead: int = 8192) -> AbstractContextManager[IO[bytes]]:
-        return sources.opened(self.path, self.size, ahead)
+        return storage.opened(self.path, self.size, ahead)
 
     def has_changed(self) -> bool:
-        return sources.read_stamp(self.path) != self.stamp
+        return storage.read_stamp(self.path) != self.stamp
 
     def wait_for_next_tick(self) -> None:
         """Wait until a write would change the stamp, as one in the same clock tick would not."""

@@ -14,7 +14,7 @@ _TERMINAL_INTERVAL_S = 0.2
 _LOG_INTERVAL_S = 30.0
 
 
-class Progress:
+class ProgressBar:
     """Shows on stderr how many of `total` bytes are done, unless the work ends within moments.
 
     A terminal gets one line that is drawn again, and a log gets a new line now and then. tqdm only

@@ -2,25 +2,25 @@
 
 import sys
 
-from runtime.datasets.cache import progress
-from runtime.datasets.cache.progress import Progress
+from runtime.datasets.cache import progress_bar
+from runtime.datasets.cache.progress_bar import ProgressBar
 
 
 def count_to_100():
-    with Progress("indexing a.jsonl", 100) as bar:
+    with ProgressBar("indexing a.jsonl", 100) as bar:
         for done in range(1, 101):
             bar.report("a.jsonl", done)
 
 
 def test_short_work_shows_nothing(capsys, monkeypatch):
-    monkeypatch.setattr(progress, "_SILENT_S", 3600)
+    monkeypatch.setattr(progress_bar, "_SILENT_S", 3600)
     count_to_100()
     assert capsys.readouterr().err == ""
 
 
 def test_a_log_gets_few_plain_lines(capsys, monkeypatch):
-    monkeypatch.setattr(progress, "_SILENT_S", 0)
-    monkeypatch.setattr(progress, "_LOG_INTERVAL_S", 3600)
+    monkeypatch.setattr(progress_bar, "_SILENT_S", 0)
+    monkeypatch.setattr(progress_bar, "_LOG_INTERVAL_S", 3600)
     count_to_100()
     first, last = capsys.readouterr().err.splitlines()
     assert first.startswith("indexing a.jsonl:   1%|")
@@ -28,7 +28,7 @@ def test_a_log_gets_few_plain_lines(capsys, monkeypatch):
 
 
 def test_a_terminal_gets_one_line_that_is_drawn_again(capsys, monkeypatch):
-    monkeypatch.setattr(progress, "_SILENT_S", 0)
+    monkeypatch.setattr(progress_bar, "_SILENT_S", 0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     count_to_100()
     shown = capsys.readouterr().err

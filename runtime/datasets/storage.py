@@ -34,7 +34,7 @@ class Listing(NamedTuple):
 
 def list_files(path: str) -> list[Listing]:
     """List a file, a folder or a pattern. A brace pattern gives a listing for each member."""
-    with telling(path):
+    with _explaining(path):
         # A name that has braces in it means itself, if it exists.
         literal = _list_bucket(path) if _is_url(path) else _list_disk(path)
         if literal.sizes:
@@ -131,8 +131,11 @@ def _bucket(address: Address) -> Bucket:
 
 
 class _Object(io.RawIOBase):
+    """An object on S3, as a file. Each read is one request."""
+
     def __init__(self, url: str) -> None:
-        (self._bucket, self._key), self._at = _split(url), 0
+        self._bucket, self._key = _split(url)
+        self._at = 0
         self._size = self._bucket.stat(self._key).size
 
     def readable(self) -> bool:
@@ -154,15 +157,15 @@ class _Object(io.RawIOBase):
 
 class _Buffered(io.BufferedReader):
     def read1(self, size: int = -1) -> bytes:
-        """Text is read by this, which would bypass the buffer: one request for each 8 KiB."""
+        """Read through the buffer. Otherwise text would take one request for each 8 KiB."""
         return self.read(size)
 
 
 @contextmanager
 def opened(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
-    """The file, if it still has that size. `ahead`: the least that is asked of S3."""
+    """Open a file, if it still has that size. S3 is asked for `ahead` bytes at least."""
     with (
-        telling(path),
+        _explaining(path),
         _Buffered(_Object(path), ahead) if path.startswith("s3://") else open(path, "rb") as file,
     ):
         if file.seek(0, os.SEEK_END) != size:
@@ -186,7 +189,8 @@ def read_stamp(path: str) -> tuple[int | str, ...]:
 
 
 @contextmanager
-def telling(path: str) -> Iterator[None]:
+def _explaining(path: str) -> Iterator[None]:
+    """Turn an `OSError` of the block into a `DatasetError`."""
     try:
         yield
     except OSError as error:

@@ -10,12 +10,12 @@ from contextlib import suppress
 from functools import lru_cache, partial
 
 from runtime.checkpoint.lane import side_by_side
-from runtime.datasets import sources
+from runtime.datasets import storage
 from runtime.datasets.cache import folders
 from runtime.datasets.cache.entries import DamagedEntry, Entry, read_entry
 from runtime.datasets.cache.folders import Build, Busy, Cache, Unwritable
 from runtime.datasets.cache.parts import Part
-from runtime.datasets.cache.progress import Progress
+from runtime.datasets.cache.progress_bar import ProgressBar
 from runtime.errors import DatasetError
 
 S3_THREADS = 8
@@ -80,7 +80,7 @@ class Loaded:
             return os.pread(file.descriptor, size, offset)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):
-                raise sources.explain(error, self._place) from error
+                raise storage.explain(error, self._place) from error
             raise DamagedEntry from None
 
     def _read_original(self, size: int, offset: int) -> bytes:
@@ -88,10 +88,10 @@ class Loaded:
             file = _open(self.path, self._owner)
             return os.pread(file.descriptor, size, offset)
         except OSError as error:
-            raise sources.explain(error, self.path) from error
+            raise storage.explain(error, self.path) from error
 
 
-def load_parts(store: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Loaded]]:
+def load_parts(cache: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Loaded]]:
     """Yield each part with its entry, in any order.
 
     Processes that need the same parts share the work: each passes over those that another is
@@ -99,7 +99,7 @@ def load_parts(store: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Load
     """
     missing = []
     for part in parts:
-        loaded = _find(store, part)
+        loaded = _find(cache, part)
         if loaded is None:
             missing.append(part)
         else:
@@ -107,11 +107,11 @@ def load_parts(store: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Load
     if not missing:
         return
 
-    with _show_progress(missing) as progress:
+    with _show_progress(missing) as bar:
 
         def load(part: Part) -> Loaded | None:
             with suppress(Busy):
-                return _make(store, part, progress, wait=False)
+                return _make(cache, part, bar, wait=False)
             return None
 
         is_parallel = missing[0].file.is_remote and len(missing) > 1
@@ -124,28 +124,28 @@ def load_parts(store: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Load
                 yield part, loaded
 
         for part in postponed:
-            yield part, _make(store, part, progress, wait=True)
+            yield part, _make(cache, part, bar, wait=True)
 
 
-def fill_cache(store: Cache, parts: Sequence[Part]) -> None:
+def fill_cache(cache: Cache, parts: Sequence[Part]) -> None:
     """Make the entries that are missing and that nobody else is making, while there is room."""
-    missing = [part for part in parts if store.find(part.key) is None]
+    missing = [part for part in parts if cache.find(part.key) is None]
     if not missing:
         return
-    with _show_progress(missing) as progress, suppress(Unwritable):
+    with _show_progress(missing) as bar, suppress(Unwritable):
         for part in missing:
             with suppress(Busy):
-                _store(store, part, progress, wait=False)
+                _store(cache, part, bar, wait=False)
 
 
-def _show_progress(parts: Sequence[Part]) -> Progress:
+def _show_progress(parts: Sequence[Part]) -> ProgressBar:
     paths = {part.file.path for part in parts}
     subject = os.path.basename(paths.pop()) if len(paths) == 1 else f"{len(paths)} files"
-    return Progress(f"indexing {subject}", sum(part.size for part in parts))
+    return ProgressBar(f"indexing {subject}", sum(part.size for part in parts))
 
 
-def _find(store: Cache, part: Part) -> Loaded | None:
-    path = store.find(part.key)
+def _find(cache: Cache, part: Part) -> Loaded | None:
+    path = cache.find(part.key)
     if path is None:
         return None
     try:
@@ -155,26 +155,26 @@ def _find(store: Cache, part: Part) -> Loaded | None:
         return None
 
 
-def _store(store: Cache, part: Part, progress: Progress, *, wait: bool) -> str:
-    path = store.make(part.key, _bind(part, progress), wait=wait)
-    progress.report(part, part.size)  # Another process may have made it.
+def _store(cache: Cache, part: Part, bar: ProgressBar, *, wait: bool) -> str:
+    path = cache.make(part.key, _bind(part, bar), wait=wait)
+    bar.report(part, part.size)  # Another process may have made it.
     return path
 
 
-def _bind(part: Part, progress: Progress) -> Build:
-    return partial(part.build, report=partial(progress.report, part))
+def _bind(part: Part, bar: ProgressBar) -> Build:
+    return partial(part.build, report=partial(bar.report, part))
 
 
-def _make(store: Cache, part: Part, progress: Progress, *, wait: bool) -> Loaded:
+def _make(cache: Cache, part: Part, bar: ProgressBar, *, wait: bool) -> Loaded:
     try:
-        return Loaded(part, _store(store, part, progress, wait=wait))
+        return Loaded(part, _store(cache, part, bar, wait=wait))
     except Unwritable as error:
         reason = str(error)
     except DamagedEntry:
         reason = "has lost the entry"
 
     try:
-        return Loaded(part, folders.build_in_memory(_bind(part, progress), part.memory_limit))
+        return Loaded(part, folders.build_in_memory(_bind(part, bar), part.memory_limit))
     except Unwritable:
         raise DatasetError(
             f"{part.file.path} has to be converted, and is too large to do that in memory. The "

@@ -214,8 +214,8 @@ class DatasetRegistry:
         """Add a member of all datasets, or change a member's weight. Only its own shards move."""
         if not isinstance(worker_id, str):
             raise MisuseError(
-                f"worker_id={worker_id!r}: give a name, such as 'worker-1'. A number is the rank of "
-                "a member that is there already"
+                f"worker_id={worker_id!r}: give a name, such as 'worker-1'. "
+                "A number is the rank of a member that is there already"
             )
         self._ask("change", worker=worker_id, weight=checked_weight(weight))
 

@@ -7,6 +7,7 @@ import random
 import shutil
 from pathlib import Path
 
+import msgspec  # noqa: F401 - or its import at the first sample would count as bytes read
 import pyarrow
 import pyarrow.parquet
 import pytest

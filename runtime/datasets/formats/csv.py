@@ -9,6 +9,7 @@ from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import cached_property
 from itertools import islice
 
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, Lines
@@ -17,6 +18,7 @@ from runtime.errors import DatasetError
 
 _HEAD_LINES = 200
 _MOST_TITLES = 20
+_NUMBER = r"-?\d+([.,]\d+)?"
 _NO_NAMES_ADVICE = "register with columns=[...]"
 
 
@@ -186,17 +188,38 @@ class _Table:
             doubt = "has a carriage return, which ends a row here; if it is text, put it in quotes"
             self._scan.warn("line ends", doubt, self._lines.row)
 
-        # Between commas, quotes are the standard, and lines of prose often look like rows.
-        if len(self._row_lines) < 2 or self.delimiter == "," or "quoting" in self._scan.how:
+        if len(self._row_lines) < 2 or "quoting" in self._scan.how:
             return
-        outer_lines = (self._row_lines[0], self._row_lines[-1])
-        if all(line.count(self.delimiter) >= len(self.columns) - 1 for line in outer_lines):
+        if self._lines_look_like_rows():
             doubt = (
                 f"a quote makes one sample of all lines up to row {self._lines.row}, though they "
                 "look like rows of their own. If quotes mean nothing in this file, register it "
                 "with quoting=False; quoting=True confirms this reading"
             )
             self._scan.warn("joined rows", doubt, self._first_row)
+
+    def _lines_look_like_rows(self) -> bool:
+        """Tell whether the lines of the current row could be rows of their own."""
+        if self.delimiter != ",":
+            outer_lines = (self._row_lines[0], self._row_lines[-1])
+            return all(line.count(self.delimiter) >= len(self.columns) - 1 for line in outer_lines)
+
+        # Prose has commas, too. So each line must also have a number or a label in one column.
+        if any(line.count(",") != len(self.columns) - 1 for line in self._row_lines):
+            return False
+        rows = [line.strip(BLANK).split(",") for line in self._row_lines]
+        for number, cells in enumerate(zip(*rows, strict=True)):
+            are_numbers = all(re.fullmatch(_NUMBER, cell) for cell in cells)
+            are_labels = all((number, cell) in self._cells_of_head for cell in cells)
+            if are_numbers or are_labels:
+                return True
+        return False
+
+    @cached_property
+    def _cells_of_head(self) -> set[tuple[int, str]]:
+        """The cells of the first rows that are not empty, each with the number of its column."""
+        rows = _split_head(self._head, self.delimiter, self.quoting)
+        return {(number, cell) for row in rows for number, cell in enumerate(row) if cell}
 
     def _has_stray_return(self) -> bool:
         # Some programs end each line with CR CR LF, so the file's first line sets the rule.
@@ -257,7 +280,7 @@ class _Table:
     def _check_names(self, names: list[str]) -> None:
         """Refuse names that must be a sample, and warn of those that may be one."""
         named = [name for name in names if name]
-        has_numbers = any(re.fullmatch(r"-?\d+([.,]\d+)?", name) for name in named)
+        has_numbers = any(re.fullmatch(_NUMBER, name) for name in named)
         is_counted = named == [str(number) for number in range(len(named))]  # pandas does this.
         if (has_numbers and not is_counted) or len(set(named)) < len(named):
             raise self._lines.error(

@@ -16,6 +16,20 @@ def test_rows_that_quotes_join_are_told(read, caplog):
     assert "a.tsv, row 3: a quote makes one sample of all lines up to row 5" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("rows", "is_told"),
+    [
+        (b'1,"it began\n2,dull\n3,of 15"\n', True),
+        (b'good,fine\nbad,poor\ngood,"it began\nbad,of 15"\n', True),
+        (b'1,"Hello\nThanks, Ann"\n2,"Hello\nThanks, Bob"\n', False),
+        (b'good,"Hello\ngood, I said, good"\n', False),
+    ],
+)
+def test_rows_joined_between_commas_are_told_from_prose(read, caplog, rows, is_told):
+    read(b"label,text\n" + rows, "a.csv")
+    assert ("a quote makes one sample" in caplog.text) == is_told
+
+
 def test_the_option_quoting_settles_it(read, caplog):
     unquoted = read(SWALLOWING, "a.tsv", quoting=False)
     assert texts(unquoted) == ["fine", '"it began', "dull", 'of 15"']

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Sampler
 
-from runtime.datasets import groups
+from runtime.datasets import groups, trainer
 from runtime.datasets.batches import Batches, Collate, collate_as_torch, keep
 from runtime.datasets.cursors import Cursor, Ordered, Task
 from runtime.datasets.dataset import ShardedDataset
@@ -115,6 +115,7 @@ class Loader(DataLoader[Any]):
     def __iter__(self) -> Any:
         def read(cursor: Cursor) -> Marked:
             if self._inner is None:
+                trainer.warn_of_shifted_resume(cursor, self._size.for_all(cursor))
                 self._inner = self._make_inner(cursor)
             for task, batch in self._inner:
                 yield (task, task.end), batch

@@ -1,8 +1,10 @@
 """Run on 2 ranks: loaders under accelerate and transformers' Trainer. It checks itself."""
 
 import json
+import logging
 import random
 from itertools import chain, islice, product
+from logging.handlers import BufferingHandler
 
 import datasets
 import pytest
@@ -176,12 +178,12 @@ class OwnPreparedLoader(transformers.Trainer):
         return self.accelerator.prepare(make_table_loader())
 
 
-def make_trainer(kind, **data):
+def make_trainer(kind, batch_size=4, accumulation=2, **data):
     arguments = transformers.TrainingArguments(
         kind.__name__,
         max_steps=6,
-        gradient_accumulation_steps=2,
-        per_device_train_batch_size=4,
+        gradient_accumulation_steps=accumulation,
+        per_device_train_batch_size=batch_size,
         per_device_eval_batch_size=4,
         save_steps=1,
         use_cpu=True,
@@ -212,6 +214,28 @@ def check_trainer():
     assert sorted(predictions.tolist()) == ALL
 
 
+def check_shifted_resume_of_trainer_is_told():
+    def train(name, batch_size, accumulation, length=200, checkpoint=None):
+        """Return the warnings of a training."""
+        kind = type(name, (transformers.Trainer,), {})
+        dataset = ShardedDataset([{"n": number} for number in range(length)])
+        trainer = make_trainer(kind, batch_size, accumulation, train_dataset=dataset)
+        handler = BufferingHandler(capacity=100)
+        log = logging.getLogger("runtime.datasets.trainer")
+        log.addHandler(handler)
+        trainer.train(checkpoint)
+        log.removeHandler(handler)
+        return " ".join(record.getMessage() for record in handler.buffer)
+
+    assert not train("Saved", 4, 2)
+    saved = "Saved/checkpoint-5"
+    assert not train("Same", 4, 2, checkpoint=saved)
+    assert not train("OtherBatches", 8, 1, checkpoint=saved)
+    assert "skipped or repeated" in train("Larger", 8, 2, checkpoint=saved)
+    assert "skipped or repeated" in train("Smaller", 4, 1, checkpoint=saved)
+    assert "skipped or repeated" in train("Shorter", 4, 2, length=80, checkpoint=saved)
+
+
 def main():
     first = Accelerator(cpu=True)
     if first.is_main_process:
@@ -227,6 +251,7 @@ def main():
     check_resumes()
     check_a_stream_around_the_dataset()
     check_trainer()
+    check_shifted_resume_of_trainer_is_told()
     print("all checks have passed")
     dist.destroy_process_group()
 

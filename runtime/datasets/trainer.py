@@ -1,0 +1,63 @@
+"""Notices if transformers' Trainer resumes at another place in the data than it had reached.
+
+Trainer stores no position of ours, and computes where to go on from its step. That is wrong once
+the batch size, the number of ranks or the dataset's length has changed. But it also stores how many
+epochs it had trained, as a fraction, and the two can be compared.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+from typing import Any
+
+from runtime.datasets.cursors import Cursor, Ordered
+
+log = logging.getLogger(__name__)
+
+
+def warn_of_shifted_resume(cursor: Cursor, size: int) -> None:
+    """Warn if a Trainer begins to train at `cursor`, more than a step from where it had stopped.
+
+    `size` is the number of samples in a batch of all ranks.
+    """
+    if not isinstance(cursor, Ordered) or cursor.is_at_loaded_position:
+        return
+    trainer = _find_trainer(cursor)
+    if trainer is None or not trainer.state.epoch or trainer.args.ignore_data_skip:
+        return
+    firsts, _ = cursor.steps(0, size)
+    if not firsts:
+        return
+
+    position, _ = cursor.where()
+    resumed_at = cursor.epoch + position / size / len(firsts)
+    # Trainer counts batches, and the last may be short. So the fraction moves by up to an optimizer
+    # step if the same samples of such a step are divided into other batches.
+    optimizer_step = trainer.args.gradient_accumulation_steps / len(firsts)
+    if abs(resumed_at - trainer.state.epoch) >= optimizer_step:
+        log.warning(
+            "Trainer had trained for %.6g epochs, but goes on in %r after %.6g, so samples are "
+            "skipped or repeated. Resume with the same dataset, and keep "
+            "per_device_train_batch_size * ranks * gradient_accumulation_steps the same",
+            trainer.state.epoch,
+            cursor.source.name,
+            resumed_at,
+        )
+
+
+def _find_trainer(cursor: Cursor) -> Any:
+    """Return the Trainer among the callers that trains on this cursor's samples, or None."""
+    module = sys.modules.get("transformers.trainer")
+    if module is None:
+        return None
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_globals is vars(module):
+            caller = frame.f_locals.get("self")
+            if isinstance(caller, module.Trainer):
+                progress = getattr(caller.callback_handler.train_dataloader, "_progress", None)
+                return caller if progress is not None and progress.cursor is cursor else None
+        frame = frame.f_back
+    return None

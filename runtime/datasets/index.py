@@ -12,7 +12,7 @@ from runtime.datasets import formats, storage
 from runtime.datasets.cache.fetching import close_files, load_parts
 from runtime.datasets.cache.folders import Cache
 from runtime.datasets.cache.parts import File, WholeFile, read_ends
-from runtime.datasets.formats import parquet
+from runtime.datasets.formats import json, parquet
 from runtime.datasets.order import Order
 from runtime.datasets.shares import MOST_SHARDS
 from runtime.errors import DatasetError
@@ -87,7 +87,10 @@ class Index:
 
     def find_file(self, number: int) -> File:
         """Return the present version of a file. Raises `DatasetError` if its size has changed."""
-        return File.find(self.format, self.files[number], self.sizes[number], self.options)
+        options = self.options
+        if self.hows and self.hows[number].get("lines"):  # The other files may have settled that.
+            options = options | {"lines": True}
+        return File.find(self.format, self.files[number], self.sizes[number], options)
 
     def scanned(self) -> Index:
         """Return the index with its samples counted. Raises `DatasetError`.
@@ -98,6 +101,8 @@ class Index:
             return self
         files = [self.find_file(number) for number in range(len(self.files))]
         scans = list(map(_scan_parquet, files)) if self.format == "parquet" else _scan_whole(files)
+        for number in json.find_misjudged_arrays([scan.how for scan in scans]):
+            scans[number] = _scan_as_one_sample(files[number])
         hows = [scan.how for scan in scans]
         formats.reconcile(self.files, hows)
 
@@ -131,6 +136,15 @@ def _scan_whole(files: list[File]) -> list[_Scan]:
     finally:
         close_files()
     return [scans[part] for part in parts]
+
+
+def _scan_as_one_sample(file: File) -> _Scan:
+    (scan,) = _scan_whole([replace(file, options=file.options | {"lines": True})])
+    doubt = (
+        f"{file.path}: is one JSON array, and is taken for one sample, since other files have "
+        "lists as samples. lines=True confirms that; with lines=False its items are the samples"
+    )
+    return scan._replace(how=scan.how | {"warnings": [doubt]})
 
 
 def _scan_parquet(file: File) -> _Scan:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 import weakref
@@ -19,12 +20,15 @@ from runtime.datasets.cache.fetching import S3_THREADS, Loaded
 from runtime.datasets.cache.folders import Busy, Cache, Unwritable
 from runtime.datasets.cache.parts import (
     Block,
+    File,
     ParquetRows,
     Part,
     WholeFile,
 )
 from runtime.datasets.index import Index
 from runtime.errors import DatasetError
+
+log = logging.getLogger(__name__)
 
 _PREPARED_BYTES = 2 << 30
 """A local dataset up to this size is cached before the first read, a larger one as it is read."""
@@ -124,6 +128,8 @@ class SampleReader:
         """The `first` of each of these, for a quick search."""
         self._earlier: dict[str, _Ready] = {}
         """Parts from before `expect` by their keys. They serve again if their file is unchanged."""
+        self._versions: dict[str, tuple[int | str, ...]] = {}
+        """By path, the version of each file that samples were read from last."""
         self._next_touch = 0.0
         self._wanted: Sequence[range] = ()
         self._prefetching = Lane("dataset-prefetch")
@@ -255,7 +261,20 @@ class SampleReader:
                     "of samples; register the dataset under a new id",
                     part.file.path,
                 )
+            self._warn_of_edit(part.file)
             self._add(_Ready(samples.start, samples.stop, loaded, self._make_decoder(file, loaded)))
+
+    def _warn_of_edit(self, file: File) -> None:
+        """Warn if a file was written since it was read last. Shuffling its rows keeps its size."""
+        # The rest of a local file's stamp also changes with its permissions and its links.
+        version = file.stamp[:2]
+        if self._versions.get(file.path, version) != version:
+            log.warning(
+                "%s was written while it is being read, and the samples now come from the new "
+                "version. If rows have moved, this epoch repeats some and misses others",
+                file.path,
+            )
+        self._versions[file.path] = version
 
     def _add(self, ready: _Ready) -> None:
         place = bisect(self._firsts, ready.first)

@@ -20,7 +20,7 @@ from runtime.errors import DatasetError, MisuseError, nearest
 
 log = logging.getLogger(__name__)
 
-VERSION = 1
+VERSION = 2
 """Raise this when marks, copies or notes change, so that cached scans are made anew."""
 
 _MOST_WARNINGS = 5
@@ -156,7 +156,6 @@ def reconcile(paths: Sequence[str], hows: Sequence[How]) -> None:
     """Check that scanned files make one dataset, and log the warnings of their scans."""
     tables.hide_uneven_index(hows)
     _refuse_different_columns(paths, hows)
-    json.refuse_mixed_lists(paths, hows)
 
     warnings = [warning for how in hows for warning in how.get("warnings", ())]
     for warning in warnings[:_MOST_WARNINGS]:

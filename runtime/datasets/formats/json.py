@@ -10,7 +10,7 @@ from typing import Any
 from runtime.datasets.formats.json_stream import JsonStream
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW
 from runtime.datasets.formats.scanning import Decoder, How, Scan, import_package
-from runtime.errors import DatasetError, listed
+from runtime.errors import listed
 
 ORIENTS = ("columns", "index", "split")
 """The layouts of `DataFrame.to_json` in which a row is not one item of an array."""
@@ -72,17 +72,12 @@ def make_decoder(how: How) -> Decoder:
     return decode_quickly
 
 
-def refuse_mixed_lists(paths: Sequence[str], hows: Sequence[How]) -> None:
-    """Refuse a guess that a line holds rows, if such a line is one sample in another file."""
-    files = list(zip(paths, hows, strict=True))
-    guessed = [path for path, how in files if how.get("is_guessed_array")]
-    with_lists = [path for path, how in files if how.get("has_list_samples")]
-    if guessed and with_lists:
-        raise DatasetError(
-            f"{guessed[0]} looks like one array of samples, but in {with_lists[0]} each array is a "
-            "sample. Register with lines=True if each is, else with lines=False",
-            guessed[0],
-        )
+def find_misjudged_arrays(hows: Sequence[How]) -> list[int]:
+    """Return the files whose only line was taken for rows, though other files have lists as
+    samples. They are probably short parts of the same jsonl."""
+    if not any(how.get("has_list_samples") for how in hows):
+        return []
+    return [number for number, how in enumerate(hows) if how.get("is_guessed_array")]
 
 
 def _scan_values(current: Scan) -> Iterator[int]:

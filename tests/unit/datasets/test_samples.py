@@ -132,6 +132,35 @@ def test_an_edit_that_keeps_size_and_time_gives_no_stale_sample(tmp_path, ending
     assert list(ShardedDataset("d")) == edited
 
 
+def test_rows_that_move_in_mid_epoch_are_told_and_new_permissions_are_not(tmp_path, caplog):
+    path = register(tmp_path, "jsonl")
+    samples = iter(ShardedDataset("d"))
+    next(samples)
+    path.chmod(0o600)
+    next(samples)
+    assert not caplog.messages
+
+    write_rows(path, ROWS[::-1])
+    list(samples)
+    (message,) = caplog.messages
+    assert "rows.jsonl was written while it is being read" in message
+
+
+def test_an_only_line_is_one_sample_if_other_files_have_lists_as_samples(tmp_path, caplog):
+    pair = [{"text": "chosen"}, {"text": "rejected"}]
+    contents = {
+        "a.jsonl": f"{json.dumps(pair)}\n" * 2,
+        "b.jsonl": f"{json.dumps(pair)}\n",
+        "c.jsonl": json.dumps(pair, indent=2),
+    }
+    for name, content in contents.items():
+        (tmp_path / name).write_text(content)
+    DatasetRegistry().register("d", [tmp_path / name for name in contents], "jsonl")
+    assert list(ShardedDataset("d")) == [pair, pair, pair, *pair]
+    (message,) = caplog.messages
+    assert "b.jsonl: is one JSON array, and is taken for one sample" in message
+
+
 def test_an_edit_that_changes_the_number_of_samples_is_refused(tmp_path):
     path = tmp_path / "lines.txt"
     path.write_text("a\nb\n")

@@ -62,14 +62,6 @@ def test_a_file_of_one_value_is_never_silent(read, caplog, value, is_one_sample,
     assert advice in caplog.text
 
 
-def test_a_line_is_not_rows_in_one_file_and_a_sample_in_another():
-    hows = [{}, {}]
-    for how, data in zip(hows, [b"[{}]\n[{}]\n", b"[{}]\n"], strict=True):
-        list(formats.scan("jsonl", BytesIO(data), "a.jsonl", how, BytesIO))
-    with pytest.raises(DatasetError, match=r"last looks like one array.*lines=True"):
-        formats.reconcile(["first", "last"], hows)
-
-
 @pytest.mark.parametrize(
     ("data", "options", "words"),
     [

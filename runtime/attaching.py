@@ -128,6 +128,7 @@ class Attachment:
                 peer.run(peer.node.control.members(), _REACH_S)
                 return peer
         raise MisuseError(
-            f"the workers of job {self._job.job_id} cannot be called from this machine; run the program on "
-            f"{host.machine}, with runtime.attach({self._job.job_id!r}). status, logs and stop work here"
+            f"the workers of job {self._job.job_id} cannot be called from this machine; "
+            f"run the program on {host.machine}, with runtime.attach({self._job.job_id!r}). "
+            "status, logs and stop work here"
         )

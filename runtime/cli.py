@@ -115,7 +115,8 @@ def _add_join(commands: Any) -> None:
         "--host",
         dest="hosts",
         metavar="HOST",
-        help="the job's first host, its master's, or one that has joined it, which is asked by ssh (needless with a shared home directory)",
+        help="the job's first host, its master's, or one that has joined it, which is asked by "
+        "ssh (needless with a shared home directory)",
     )
     way.add_argument(
         "--rdzv-endpoint", metavar="HOST:PORT", help="ask there instead, with RUNTIME_JOB_KEY"

@@ -34,9 +34,11 @@ _CLOSED = "the node of this process has been closed: nobody can be reached any m
 
 
 class Identity(NamedTuple):
-    """Who a node is in its job. `control`: where the control plane listens; `actors`: all, as of the news `version`.
+    """Who a node is in its job.
 
-    `lost` are the processes that had been declared lost by then."""
+    `control` is where the control plane listens. `actors` are all those of the job as of the news
+    `version`, and `lost` are the processes that had been declared lost by then.
+    """
 
     me: ActorInfo
     incarnation: int

@@ -115,9 +115,13 @@ def _count_local_ranks() -> int:
 def wait_for_earlier_saves(path: str) -> None:
     """Wait for saves that trainers began before they died: else ranks could go on from different steps."""
     me = own_place()
-    # An agent that has ended meanwhile refuses the second connection, which is an answer.
-    if me.agent and not _ask_agent_to_settle(me, path) and not _ask_agent_to_settle(me, path):
-        raise CheckpointError(f"{path}: cannot wait for earlier saves: {_NOT_ACCEPTED}")
+    if me.agent:
+        has_answered = _ask_agent_to_settle(me, path)
+        if not has_answered:
+            # An agent that has ended meanwhile refuses a second connection, which is an answer.
+            has_answered = _ask_agent_to_settle(me, path)
+        if not has_answered:
+            raise CheckpointError(f"{path}: cannot wait for earlier saves: {_NOT_ACCEPTED}")
     _wait_while(lambda: has_orphan(path), path)  # of no job, or of torchrun's attempt before
 
 

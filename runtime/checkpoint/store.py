@@ -37,8 +37,9 @@ T = TypeVar("T")
 
 
 class Address(NamedTuple):
-    """Where a store is, as plain data: an absolute path, or "s3://bucket/prefix" with the settings for that.
+    """Where a store is, as plain data.
 
+    `path` is absolute, or "s3://bucket/prefix", for which the next three fields are.
     `lease_path` is the lease of this host (`processes/lease.py`), or "" outside of a job."""
 
     path: str

@@ -156,7 +156,7 @@ def finished(job: Roster, message: Message) -> Any:
 
 
 def end(job: Roster, message: Message) -> Any:
-    """Say how the job has ended, once it has. With `alone`, wait for all other agents' last word."""
+    """Say how the job has ended, once it has. `alone` waits for all other agents' last word."""
     others = message.get("alone") and sum(node.state == "up" for node in job.nodes) > 1
     if job.stage != "ended" or others:
         return Later("stage", "waiting for the job's end")

@@ -1,4 +1,4 @@
-"""Tells when a failure is its host's and not the program's. Functions on the `Roster` that change nothing.
+"""Tell when a failure is its host's and not the program's. These functions only read the `Roster`.
 
 A host is *unfit* if it came late and cannot even start what has run elsewhere. It is dropped.
 A host is *failing* if the same rank fails there again and again. That rank moves to a spare.
@@ -11,7 +11,7 @@ from runtime.control.failures import Death
 from runtime.control.roster import Actor, Role, Roster
 
 TRIAL_S = 600.0
-"""A host that has joined, or was a spare, can be found unfit for so long after it has got a role."""
+"""A host that came late can be found unfit for so long after it has got a role."""
 _CANNOT_EXECUTE = (126, 127)
 _ERRORS_OF_SETUP = ("ImportError", "ModuleNotFoundError", "FileNotFoundError", "PermissionError")
 _LEAD = 2
@@ -47,7 +47,10 @@ def shows_unfit_host(job: Roster, actor: Actor, death: Death) -> bool:
 
 
 def count_failures_on_failing_host(job: Roster, actor: Actor, death: Death) -> int:
-    """Return how often an actor has failed on its host, with this `death`; 0 if the host is not to blame."""
+    """Return how often an actor has failed on its host, this `death` included.
+
+    Return 0 if the host is not to blame.
+    """
     role = job.roles[actor.role]
     left_behind = {job.nodes[number].name for number in role.failing_nodes}
     here = 1

@@ -1,8 +1,8 @@
 """What a process knows of its job, and its way to the control plane.
 
 `ControlClient` joins its process to the job, hears of ended processes and of changed roles by one long poll,
-tells the endpoint who is dead or lost, and is the `Directory` that calls by name go through. The functions that
-users call (`barrier`, `kv`, …) stand in `control.public`.
+tells the endpoint who is dead or lost, and is the `Directory` that calls by name go through.
+The functions that users call (`barrier`, `kv`, …) stand in `control.public`.
 """
 
 from __future__ import annotations

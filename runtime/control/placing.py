@@ -101,9 +101,10 @@ def move_homeless(job: Roster) -> None:
 
 
 def find_bundle(job: Roster, actor: Actor) -> list[Actor]:
-    """Return the actors that leave a failing host with this one, itself included; none if it cannot move.
+    """Return the actors that leave a failing host with this one, itself included.
 
-    Those are all of its role there, so that local ranks get no gaps, and what is collocated with them.
+    Those are all of its role there, so that local ranks get no gaps, and what is collocated with
+    them. The list is empty if the actor cannot move.
     """
     role = job.roles[actor.role]
     if role.reservation:
@@ -169,7 +170,7 @@ def _order(node: Node) -> float:
 
 
 def _has_other_rank(new: Node, old: Node) -> bool:
-    """Tell whether a node has come for the workers of its own --node-rank, and not for those of `old`."""
+    """Tell whether `new` has come for the workers of another --node-rank than that of `old`."""
     return new.order is not None and old.order is not None and new.order != old.order
 
 

@@ -191,7 +191,7 @@ def _choose_bundles(
 
 
 def _has_orphaned_group(job: Roster) -> bool:
-    """Tell whether a group is still ending whose cluster is gone. A restarted driver needs its GPUs."""
+    """Tell whether a group is still ending whose cluster is gone. Its GPUs are about to be free."""
     return any(
         role.reservation and role.reservation not in job.reservations for role in job.roles.values()
     )

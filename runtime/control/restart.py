@@ -5,8 +5,8 @@
     never   a failure is the end of the job
 
 Each role (gang) or actor (one) may be restarted `max` times; a lost host uses up none of these. An event only marks actors
-as due. `advance` then does whatever has become possible. Where a failure is its host's (`bad_hosts.py`), the
-restart takes place on another one.
+as due. `advance` then does whatever has become possible.
+Where a failure is its host's (`bad_hosts.py`), the restart takes place on another one.
 
 What a worker does after it was asked to stop is no failure, unless it loses a save in a job that would count as finished.
 Which failure was the first is decided when all are known (`failures.py`).
@@ -215,7 +215,7 @@ def _advance_roles(job: Roster) -> None:
 
 
 def _find_restarts(job: Roster) -> list[tuple[Role, list[Actor], list[Death]]]:
-    """Return each gang, or single actor, that has failed and has ended, with its role and its failures."""
+    """Return role, actors and failures of each gang or single actor that has failed and ended."""
     units: dict[str, tuple[Role, list[Actor]]] = {}
     for death in job.failures:
         actor = None if death.recovered else job.find(death.name)
@@ -280,7 +280,7 @@ def _may_restart(role: Role, actors: list[Actor], failures: list[Death]) -> bool
 
 
 def _stop_partners(job: Roster, partners: list[Actor], why: str) -> None:
-    """Stop actors that are to move with one that has failed. That uses up none of their restarts."""
+    """Stop actors that are to move with one that has failed. That uses up no restart."""
     for actor in partners:
         role = job.roles[actor.role]
         if role.policy == "gang":

@@ -141,7 +141,7 @@ class Role:
     first_failures: list[list[str]] = field(default_factory=list)
     """Name, host and `Death.way` of the failures that have used up its restarts."""
     failing_nodes: list[int] = field(default_factory=list)
-    """The nodes that it has left because it kept failing there. It returns only for want of others."""
+    """The nodes that it has left since it kept failing there. It returns for want of others."""
     stop: dict[str, Any] = field(default_factory=dict)
     """How they were asked: why, grace_s, and limit_s, the time that the whole stop has."""
 
@@ -388,7 +388,7 @@ class Roster:
         *,
         limit_s: float | None = None,
     ) -> None:
-        """Ask the processes of a role, or only these `actors`, to stop, unless they have been asked."""
+        """Ask the processes of a role, or only these `actors`, to stop. None is asked twice."""
         grace_s = grace_s or self.settings.stop_timeout_s
         for actor in role.actors if actors is None else actors:
             if actor.want == "run":

@@ -196,7 +196,7 @@ class _Connection:
             self._silent = asyncio.Event()
 
     async def _connect(self) -> ControlClient:
-        """Reach the coordinator. It, its name and its key file may all come later than the workers."""
+        """Reach the coordinator. It, its name and its key file may come later than the workers."""
         from runtime.transport.sockets import SocketTransport
 
         self._lacking = ""

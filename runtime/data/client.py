@@ -4,7 +4,7 @@ Items of a `get` are handed to the caller when the owner has been told that they
 where it goes by a unix socket, else when it is answered. If the caller gave up in that very moment, they are sent back.
 
 When the owner dies, what it had not answered goes to the next one. When only the connection breaks, a put fails: whether its items
-went in is not known. So a put whose connection breaks waits until it is known which of the two it is.
+went in is not known. So such a put first waits for the master's verdict on the owner.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class Request:
     owner and its answer may take."""
 
     __slots__ = (
-        "__weakref__", "arguments", "breaks", "call", "client", "deadline", "future", "id", "items", "timeout",
+        "__weakref__", "arguments", "breaks", "call", "client", "deadline", "future", "id",
+        "items", "timeout",
     )  # fmt: skip
 
     def __init__(

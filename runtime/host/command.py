@@ -1,8 +1,8 @@
 """An agent's tie to the control plane, whichever agent is its master.
 
 It hands the wanted state of its host to a `Supervisor`, and it beats. When that is refused, or not answered for the
-heartbeat timeout, it ends its workers, for the job goes on without it or not at all. It also takes the notices
-of other agents' deaths (`death_notice.py`).
+heartbeat timeout, it ends its workers, for the job goes on without it or not at all.
+It also takes the notices of other agents' deaths (`death_notice.py`).
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class Tie(Service):
         return not (self._is_alone or self._stopping)
 
     def draft_death_notice(self) -> death_notice.Notice:
-        """Say who must hear of it if this agent dies now: the master, and those who may become it."""
+        """Say who must hear of it if this agent dies now: the master and who may succeed it."""
         me = self._replica.me
         agents = self._replica.master.plane.agents
         ends_job = self._is_alone and len(agents) < VOTERS

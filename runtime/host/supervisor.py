@@ -5,7 +5,7 @@ process; "stop" becomes SIGTERM, and SIGKILL after a while; an exit, seen throug
 worker wrote about its error.
 
 Exits that are seen in one pass of the event loop are told with causes before their consequences.
-Each report says whether the worker failed before it was asked to stop, which only its host can know.
+Each report says whether the worker failed before it was asked to stop. Only its host can know.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ logger = logging.getLogger(__name__)
 _LAST_OUTPUT_S = 1.0
 _LOOK_S = 0.02
 _DRIVERS_SHARE = 0.8
-"""Of the time that a host has to leave the job, its drivers may take so much before the rest is asked."""
+"""The share of a leaving host's time that its drivers may take before the others are asked."""
 
 
 @dataclass

@@ -1,10 +1,10 @@
 """The exchange at `--rdzv-endpoint`, by which a node gets into a job without ssh.
 
 1. The first agent sends the job's id, version and public key.
-2. The node makes a key pair, listens with it for that key alone, and sends its address and public key,
-   its version, and who runs what there (`membership.py`).
-3. The first agent calls the node there, encrypted, and hands over the job with its secret key. Then it says so,
-   or why it has refused.
+2. The node makes a key pair, listens with it for that key alone, and sends its address,
+   its public key, its version, and who runs what there (`membership.py`).
+3. The first agent calls the node there, encrypted, and hands over the job with its secret key.
+   Then it says so, or why it has refused.
 
 Steps 1 and 2 are lines of JSON on plain TCP, each with an HMAC under `RUNTIME_JOB_KEY`. A line that is replayed is of no
 use without the secret half of its key. Without `RUNTIME_JOB_KEY`, whoever reaches the endpoint can join.
@@ -165,7 +165,8 @@ async def knock(
         job = f"the job at {at[0]}:{at[1]}"
         if me.job_id not in (None, offer["job"], offer["name"]):
             raise ConfigError(
-                f"{job} has the id {offer['job']}, not {me.job_id}; each job needs a port of its own"
+                f"{job} has the id {offer['job']}, not {me.job_id}; "
+                "each job needs a port of its own"
             )
         version = offer.get("version", UNSTATED)
         if version != VERSION:

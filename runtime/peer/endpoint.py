@@ -239,7 +239,7 @@ class Endpoint(Service):
             mourner(peer, cause)
 
     def fence(self, peer: str) -> None:
-        """Refuse all calls of a process that was declared lost, also those that wait here already."""
+        """Refuse all calls of a process that was declared lost, also those that wait here."""
         is_news = self._fence.add(peer)
         if is_news and self._mailbox is not None:
             self._serving.drop_calls_of_lost()

@@ -97,7 +97,7 @@ def start(
         calls.append(endpoint.caller.call(target, method, parcel, waiter, options))
     except RuntimeFault as error:
         waiter(Outgoing(0, target, method, parcel, options), None, error)
-    except Exception as error:  # noqa: BLE001 - the caller waits on another thread, and has to hear of it
+    except Exception as error:  # noqa: BLE001 - the caller waits on another thread
         fault = RuntimeFault(f"{target}.{method}() cannot be sent: {limits.explain(error)}")
         fault.__cause__ = error
         waiter(Outgoing(0, target, method, parcel, options), None, fault)

@@ -19,8 +19,8 @@ class Incoming:
     `origin`: see `messages.Call`."""
 
     __slots__ = (
-        "_waits", "blocked", "deadline", "exported", "how", "id", "lane", "link", "origin", "parcel",
-        "state", "stream", "task", "tells", "timed",
+        "_waits", "blocked", "deadline", "exported", "how", "id", "lane", "link", "origin",
+        "parcel", "state", "stream", "task", "tells", "timed",
     )  # fmt: skip
 
     def __init__(

@@ -1,7 +1,7 @@
 """The link from a process to itself: a group's call reaches the caller's own handlers, too.
 
 Records go round by way of the loop, so that a handler never starts inside the call that asks for it,
-and the handler gets buffers of its own: a private mapping of those in shared memory, a copy of others.
+and the handler gets buffers of its own: private mappings of shared memory, and copies of the rest.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Loopback:
         try:
             for record in queue:
                 self._received(self._other, record)
-        except Exception as error:  # noqa: BLE001 - the calls on the link fail; later ones may use it again
+        except Exception as error:  # noqa: BLE001 - the calls on the link fail, but it stays usable
             reason = report_failure(self.peer, self, error)
             for end in (self, self._other):
                 end.close()

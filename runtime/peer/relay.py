@@ -2,8 +2,8 @@
 
     caller ── RELAY, the bytes ──▶ first member of a host ── the call itself ──▶ each member of the host
 
-It receives the bytes into shared memory, so there is one copy for all, and gives the answers of all as its own. This is its side;
-the caller's stands in `broadcast`.
+It receives the bytes into shared memory, so there is one copy for all, and gives the answers of all
+as its own. This is its side; the caller's stands in `broadcast`.
 """
 
 from __future__ import annotations

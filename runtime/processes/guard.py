@@ -1,8 +1,9 @@
 """The process above an agent, for the case that the agent is killed.
 
-It waits for the agent, ends whatever of the job has outlived it, carries out the agent's `Will`, and exits with the agent's
-code as a shell gives it. So a launcher need not adopt orphans, or tell them from its program's own children. The guard
-holds neither end of the launcher's link, so that the link ends with the agent.
+It waits for the agent, ends whatever of the job has outlived it, carries out the agent's `Will`,
+and exits with the agent's code as a shell gives it. So a launcher need not adopt orphans, or tell
+them from its program's own children. The guard holds neither end of the launcher's link, so that
+the link ends with the agent.
 """
 
 from __future__ import annotations

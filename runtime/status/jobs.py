@@ -1,8 +1,8 @@
 """Jobs as they can be found again: a private file each, and how each one ended.
 
 `~/.runtime/jobs/<job id>/endpoint.json` (folder 0700, file 0600) names a job's hosts and the commands that lead there.
-The launcher and each master write it. What others learn of the job's hosts goes into `learned.json` beside it, so that
-they never replace a master's newer file in a shared home.
+The launcher and each master write it. What others learn of the job's hosts goes into
+`learned.json` beside it, so that they never replace a master's newer file in a shared home.
 A file that is not ours, or that others may write, is not believed, since we run those commands. How a job ended stands
 in `outcome.json`: in its log folder, from its first agent, or beside the endpoint, from whoever heard of it here.
 """
@@ -219,7 +219,8 @@ def matching(which: str | None) -> list[JobEndpoint]:
         raise MisuseError(
             "\n".join(
                 (
-                    f"{what} was launched from here by this user ({socket.gethostname()}); ask where it was launched, on its master's host, or on a host that has joined it",
+                    f"{what} was launched from here by this user ({socket.gethostname()}); ask "
+                    "where it was launched, on its master's host, or on a host that has joined it",
                     *refused,
                 )
             )

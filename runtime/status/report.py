@@ -29,8 +29,10 @@ MAX_LINE = 2000
 @dataclass(frozen=True)
 class Outcome:
     """How a job ended. `code` is its exit code; `summary` says it in words ("failed after 2 restarts", "stopped by
-    Ctrl-C"), `detail` in more. `failures`: the first, then those that followed. `checkpoints` says of a job that was
-    stopped, for each role that saves, whether it committed one during the stop."""
+    Ctrl-C"), `detail` in more. `failures`: the first, then those that followed.
+
+    `checkpoints` has the lines that say what each role of a stopped job has saved.
+    """
 
     code: int = 0
     summary: str = "finished"

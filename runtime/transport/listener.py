@@ -26,7 +26,8 @@ class Acceptor:
     `on_connection` gets each connection, non-blocking, on the loop, and must close it.
 
     A process without a free descriptor cannot accept, and the kernel keeps the connection queued.
-    If that lasts, the socket is closed, which resets all that are queued, and `listen` makes a new one.
+    If that lasts, the socket is closed, which resets all that are queued, and `listen` makes a
+    new one.
     """
 
     def __init__(

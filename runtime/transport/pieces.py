@@ -205,7 +205,7 @@ class Arrivals:
         return [] if item.cuts else self._whole(self._incomplete.popleft())
 
     def _write_shared(self, item: _Incomplete, block: Block, data: Buffer, size: int) -> None:
-        """Write a piece of a buffer of `size` bytes into `block`, or go on without shared memory."""
+        """Write a piece of a buffer of `size` bytes into `block`, or else into private memory."""
         if not self._got:
             self._view = block.begin_buffer(size)
         if block.write(data):

@@ -137,7 +137,7 @@ class RouterSocket:
         return [(frame.tracker, len(frame)) for frame in frames if frame.tracker is not None]
 
     def abort(self) -> None:
-        """End the message that was begun with an empty part, for which its receiver ends the link."""
+        """End the message under way with an empty part, for which its receiver ends the link."""
         self._send(b"", _NOBLOCK)
 
     def event(self) -> tuple[int, int, str] | None:

@@ -235,7 +235,7 @@ class Pool:
             return None
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> list[Buffer]:
-        """Copy `buffers`: the large ones into shared memory if there is room. See `Transport.stage`."""
+        """Copy `buffers`, the large ones into shared memory. See `Transport.stage`."""
         sources = [_as_bytes(buffer) for buffer in buffers]
         least = _LEAST_BROADCAST_BYTES if broadcast else LEAST_BYTES
         sizes = [len(source) for source in sources if len(source) >= least]
@@ -253,7 +253,7 @@ class Pool:
         return staged
 
     def reserve(self, sizes: Sequence[int], broadcast: bool = False) -> Block | None:
-        """Return room for buffers of these sizes, or None. A `broadcast` may exceed the allowance."""
+        """Return room for buffers of these sizes, or None. A `broadcast` may exceed the bound."""
         size = _round_up(sum(map(_aligned, sizes)))
         memory = self._take(size)
         if memory is None and broadcast and not self._closed:
@@ -312,7 +312,8 @@ class Pool:
         if not self._allowance.has_room(size):
             _warn_once(
                 "a broadcast takes shared memory beyond --arena, since each worker would otherwise "
-                "get a copy. Broadcasts are quicker if --arena has room for two versions of the weights"
+                "get a copy. Broadcasts are quicker if --arena has room for two versions of the "
+                "weights"
             )
         return memory
 

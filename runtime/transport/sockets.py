@@ -104,7 +104,10 @@ class SocketTransport:
         pool: Pool | None = None,
     ) -> None:
         """`address`: ipc:// (the file is made, mode 0600, and removed) or tcp:// (port 0: any), or several. Raises
-        `ConfigError` for tcp:// without keys. `pool` takes the buffers that the receiver passes on."""
+        `ConfigError` for tcp:// without keys.
+
+        `pool` takes the buffers that the receiver passes on.
+        """
         size = len(peer.encode("utf-8", "replace"))
         if not 0 < size <= _PEER_ID_BYTES:
             raise MisuseError(f"a peer id has 1 to {_PEER_ID_BYTES} bytes, {peer!r} has {size}")

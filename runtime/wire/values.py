@@ -86,8 +86,8 @@ def encode(
 ) -> Encoded:
     """Take `value` apart. What lies in the buffers must not change until it has left.
 
-    With `for_staging`, or without `wait_for_gpu`, some buffers may still be on a GPU (`wire.gpu_copies`).
-    Only `Endpoint.stage` can take those.
+    With `for_staging`, or without `wait_for_gpu`, some buffers may still be on a GPU
+    (`wire.gpu_copies`). Only `Endpoint.stage` can take those.
 
     Raises `MisuseError`, naming the type and its place in `what`, for what cannot be pickled, or would have
     to be although `pickle` is off.

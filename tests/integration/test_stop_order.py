@@ -1,4 +1,4 @@
-"""A job that is stopped: drivers first, then the roles that serve them, and a word on checkpoints."""
+"""A stop asks drivers first, then the roles that serve them, and says what was saved."""
 
 import os
 import signal

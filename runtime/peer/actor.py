@@ -73,7 +73,7 @@ class RoleActor:
         """Call `method` one way: nobody hears whether it arrived or what came of it. Waits while the
         member is behind with what it was sent; in an async handler that is `Full`."""
         name, parcel, options = self._request(method, args, kwargs)
-        self._endpoint.check_room_for_cast((self.name,), name, parcel)
+        self._endpoint.check_room_for_cast((self.name,), name)
         caller = self._endpoint.caller
         self._endpoint.mailbox.run(caller.cast, self.name, name, parcel, options.within)
 

@@ -24,15 +24,15 @@ def wait_for_room(
     """See `Endpoint.admit`."""
 
     def told() -> str:
-        who = ", ".join(routes.full(names, size)[:8]) or "nobody"
+        who = ", ".join(routes.full(names)[:8]) or "nobody"
         return f"room for {size} bytes: {who} behind with what was sent before"
 
     begun = time.monotonic()
     behind = mailbox.waiting() * size * len(names) > AHEAD_BYTES
-    while behind or routes.full(names, size):
+    while behind or routes.full(names):
         behind = False
         room = Future[None](mailbox, (), told, lambda _: None)
-        mailbox.post(routes.when_room, names, size, room.settle)
+        mailbox.post(routes.when_room, names, room.settle)
         waited = time.monotonic() - begun
         try:
             room.result(None if timeout is None else max(0.0, timeout - waited))

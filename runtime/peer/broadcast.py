@@ -113,9 +113,8 @@ class Broadcast:
             if not behind:
                 self._relay(members, held)
 
-        # A member that is behind with its calls holds the broadcast back, as if it got the bytes.
-        size = size_of(*self._request.parcel)
-        options = CallOptions(self.options.timeout, within=within, least_size=size)
+        # A member that is behind with its calls holds the broadcast back: the ping waits for room.
+        options = CallOptions(self.options.timeout, within=within)
         ping = gather.Request(PING, _NO_ARGUMENTS, options)
         for name in list(behind):
             gather.start(self._endpoint, name, ping, arrived, self._calls)

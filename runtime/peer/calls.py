@@ -35,7 +35,7 @@ from runtime.peer.directory import PeerAddress
 from runtime.peer.finding import FATE_S, PING, Finder
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import is_internal
-from runtime.peer.outgoing import DEFAULT, CallOptions, Outgoing, Waiter, size_of
+from runtime.peer.outgoing import DEFAULT, CallOptions, Outgoing, Waiter
 from runtime.peer.routes import Connect, Route, Routes, Spawn, Target
 from runtime.peer.running import current_handler
 from runtime.peer.timers import Timers
@@ -182,7 +182,7 @@ class Caller:
         """Send a one-way call, made by the handler `within`. Raises `MisuseError` and `Closed`; on the loop's
         thread also `Full`, where other threads waited in `Endpoint.admit`."""
         route = self._routed(target)
-        if not self._mailbox.delivering and route.full(size_of(*parcel)):
+        if not self._mailbox.delivering and route.full():
             who = f"{route.name}.{method}()"
             raise Full(f"{who}: {route.name} is behind with what it was sent: {route}")
         self.call(target, method, parcel, _one_way, CallOptions(within=within, how=messages.CAST))

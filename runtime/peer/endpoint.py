@@ -31,7 +31,7 @@ from runtime.peer.finding import Finder
 from runtime.peer.loopback import Loopback
 from runtime.peer.mailbox import Mailbox
 from runtime.peer.method import Exports, method_of, rpc_methods
-from runtime.peer.outgoing import DEFAULT, CallOptions, size_of
+from runtime.peer.outgoing import DEFAULT, CallOptions
 from runtime.peer.pending import Stager
 from runtime.peer.relay import RELAY, Relay
 from runtime.peer.routes import Target
@@ -219,14 +219,14 @@ class Endpoint(Service):
         if current_handler.get() is None and asyncio._get_running_loop() is None:
             wait_for_room(self.mailbox, self.caller.routes, names, size, timeout)
 
-    def check_room_for_cast(self, names: Sequence[str], method: str, parcel: codec.Encoded) -> None:
+    def check_room_for_cast(self, names: Sequence[str], method: str) -> None:
         """Raise `Full` if an async handler casts to somebody who is behind with what it was sent.
 
         Such a handler cannot wait in `admit`, and no answer would ever slow it down.
         """
         if current_handler.get() is None or not user_loop.is_running_here():
             return
-        behind = self.caller.routes.full(names, size_of(*parcel))
+        behind = self.caller.routes.full(names)
         if behind:
             raise Full(f"{behind[0]}.{method}(): {behind[0]} is behind with what it was sent")
 

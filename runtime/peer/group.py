@@ -178,7 +178,7 @@ class RoleGroup(Sequence[RoleActor]):
     def cast(self, method: Method, /, *args: Any, **kwargs: Any) -> None:
         """Call `method` of every member one way."""
         name, parcel, options = self._request(self._actors, method, args, kwargs)
-        self._endpoint.check_room_for_cast([actor.name for actor in self._actors], name, parcel)
+        self._endpoint.check_room_for_cast([actor.name for actor in self._actors], name)
 
         def send() -> None:
             for actor in self._actors:

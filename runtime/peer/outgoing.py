@@ -26,7 +26,6 @@ class CallOptions(NamedTuple):
     `origin`: the process for which the call is only passed on; if that is lost, the callee refuses.
     `awaits_verdict`: as with `retry`, a broken connection fails the call only once it is known
     whether the callee lives.
-    `least_size`: the call waits for room as if it had that many bytes.
     """
 
     timeout: float | None = None
@@ -39,7 +38,6 @@ class CallOptions(NamedTuple):
     unpack: Callable[[Encoded], Any] | None = None
     origin: str = ""
     awaits_verdict: bool = False
-    least_size: int = 0
 
 
 DEFAULT = CallOptions()
@@ -67,8 +65,6 @@ class Outgoing:
         self.id, self.target, self.method, self.options = id, target, method, options
         self.parcel: Encoded | None = parcel
         self.size = size_of(*parcel)
-        if options.least_size:
-            self.size = max(self.size, options.least_size)
         self.staging = find_staging(parcel.buffers) if parcel.buffers else None
         """Done when the GPU tensors among its arguments have been copied. None if there are none."""
         self.retry = options.retry if options.idempotent else 0

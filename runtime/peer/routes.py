@@ -29,7 +29,11 @@ Connect = Callable[[PeerAddress, Lane], Link]
 Spawn = Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
 
 LIMIT_BYTES = 16 * 1024**2
-"""On the way to one actor at most, or else one single larger call."""
+"""No call leaves while so much is on the way to its actor.
+
+The size of the call itself plays no part. Small calls count until they are answered, and their
+handlers may wait for a large one, as `generate` does for weights.
+"""
 
 
 class Route:
@@ -110,7 +114,7 @@ class Route:
             return
         if call.options.first:
             self._broadcasts[call] = None
-        if self.link and (overdraws or (not self._queue and self._admits(call))):
+        if self.link and (overdraws or (not self._queue and self._has_room())):
             self._leave(call, self.link)
         else:
             self._queue[call] = None
@@ -131,8 +135,8 @@ class Route:
         within = call.options.within
         return within is None or any(b.options.within is within for b in self._broadcasts)
 
-    def _admits(self, call: Outgoing) -> bool:
-        return not self.on_way or self.on_way + call.size <= self._limit
+    def _has_room(self) -> bool:
+        return self.on_way < self._limit
 
     def _leave(self, call: Outgoing, link: Link) -> None:
         call.counts = True
@@ -142,9 +146,9 @@ class Route:
     def _pump(self) -> None:
         """Send what waits, as far as there is room."""
         while self._queue and self.link is not None:
-            call = next(iter(self._queue))
-            if not self._admits(call):
+            if not self._has_room():
                 return
+            call = next(iter(self._queue))
             self.withdraw(call)
             self._leave(call, self.link)
         if self._gates and self.on_way * 2 <= self._limit:
@@ -222,12 +226,12 @@ class Route:
 
     # -- room -----------------------------------------------------------------------------------
 
-    def full(self, size: int) -> bool:
-        """From any thread: would `size` bytes more have to wait?"""
+    def full(self) -> bool:
+        """Tell whether another call would have to wait for room. Any thread may ask."""
         before = self.on_way + self.waiting
         if self._staging:  # it is not the callee that these wait for
             before -= sum(call.size for call in self._staging.copy())
-        return before > 0 and before + size > self._limit
+        return before >= self._limit
 
     def when_room(self, tell: Callable[[], None]) -> None:
         """Call `tell` when there may be room."""
@@ -325,13 +329,13 @@ class Routes:
         for call in route.withdraw_all():
             self._fail(call, error)
 
-    def full(self, names: Sequence[str], size: int) -> list[str]:
-        """From any thread: for which of these actors `size` bytes more would have to wait."""
-        return [n for n in names if (route := self._routes.get(n)) and route.full(size)]
+    def full(self, names: Sequence[str]) -> list[str]:
+        """Return those of these actors that have no room for a call. Any thread may ask."""
+        return [n for n in names if (route := self._routes.get(n)) and route.full()]
 
-    def when_room(self, names: Sequence[str], size: int, tell: Callable[[], None]) -> None:
+    def when_room(self, names: Sequence[str], tell: Callable[[], None]) -> None:
         """Call `tell` when the first that is full may not be so any more; at once if none is."""
-        full = self.full(names, size)
+        full = self.full(names)
         if full:
             self._routes[full[0]].when_room(tell)
         else:

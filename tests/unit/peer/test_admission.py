@@ -15,7 +15,7 @@ from runtime.peer.endpoint import Endpoint
 from runtime.peer.outgoing import RECORD_BYTES
 from runtime.peer.routes import LIMIT_BYTES as WINDOW_BYTES
 from runtime.wire import codec
-from tests.unit.peer.support import echo, until, world
+from tests.unit.peer.support import Handlers, echo, until, world
 
 MIB = 1024**2
 
@@ -51,7 +51,7 @@ async def test_a_quick_thread_waits_for_a_slow_receiver_and_nothing_is_lost(size
         sent: list[int] = []
         work = asyncio.get_running_loop().run_in_executor(None, send, a, count, size, sent)
         window = a.caller.routes._routes["b-0"]
-        await until(lambda: window.full(size))
+        await until(window.full)
         stuck = -1
         while len(sent) != stuck:
             stuck = len(sent)
@@ -65,6 +65,24 @@ async def test_a_quick_thread_waits_for_a_slow_receiver_and_nothing_is_lost(size
         await until(lambda: len(receiver.seen) == count)
         assert receiver.seen == list(range(count))
         await until(lambda: not window.on_way)
+
+
+@pytest.mark.parametrize("size", [WINDOW_BYTES - 2 * RECORD_BYTES, WINDOW_BYTES + MIB])
+async def test_a_large_call_reaches_small_ones_that_wait_for_it(size: int) -> None:
+    handlers = Handlers()
+
+    async def load(weights: bytes) -> None:
+        handlers.gate.set()
+
+    async with world(a=1, b=1) as job:
+        a = await job.start("a-0")
+        await job.start("b-0", generate=handlers.wait, load=load)
+        generating = asyncio.ensure_future(a.call("b-0", "generate", ("prompt",)))
+        await until(lambda: handlers.events)
+        await asyncio.to_thread(a.admit, ["b-0"], size, 10)
+        async with asyncio.timeout(10):
+            await a.call("b-0", "load", (bytes(size),))
+            assert await generating == "prompt"
 
 
 async def test_waiting_for_room_ends_with_its_time_and_says_for_whom(

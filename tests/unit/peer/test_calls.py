@@ -57,7 +57,7 @@ async def test_what_had_not_been_sent_when_its_connection_ended_goes_by_the_next
         handlers = Handlers()
         a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang, echo=echo)
         await a.call("b-0", "echo", (1,))
-        first = [a.call("b-0", "hang", (bytes(9 * 1024**2),)) for _ in range(2)]
+        first = [a.call("b-0", "hang", (bytes(16 * 1024**2),)) for _ in range(2)]
         later = a.call("b-0", "echo", (2,))
         cut(job, a, b)
         assert await later == 2

@@ -188,7 +188,7 @@ async def test_calls_to_and_fro_go_on_although_both_windows_are_full() -> None:
         ]
         await asyncio.sleep(1)
         for me, other in (("a-0", "b-0"), ("b-0", "a-0")):
-            assert ends[me].caller.routes.full([other], 1)
+            assert ends[me].caller.routes.full([other])
         outside = ends["a-0"].call("a-0", "bounce", (1,))  # to itself: its own window is free
         await asyncio.sleep(1)
         assert outside.done(), "what a handler calls is not held back"

@@ -405,8 +405,13 @@ async def _keep_lease(tie: Tie, job_dir: str) -> None:
     path = lease.locate(job_dir)
     while True:
         end = await tie.wait_for_lease()
-        with suppress(TimeoutError):
+        try:
             await on_disk(lease.renew, path, end)
+        except TimeoutError:
+            pass  # The next heartbeat tries again.
+        except OSError:
+            # No thread can be started, as when a worker has used up `ulimit -u` for a while.
+            lease.renew(path, end)
 
 
 async def _keep(outcome: Outcome, me: str) -> None:

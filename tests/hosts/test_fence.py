@@ -8,7 +8,10 @@ import time
 import psutil
 import pytest
 
+from runtime import CheckpointManager
 from tests.support.hosts_job import AGENT, HostsJob
+
+WRITER = r".*runtime\.checkpoint\.writer"
 
 ROLES = """
 [roles.rollout]
@@ -66,6 +69,28 @@ def go_on_as_if_nothing_had_happened(rollout):
         change.join(0.5)
     pathlib.Path("errors.tmp").write_text(json.dumps(errors))
     pathlib.Path("errors.tmp").rename("errors")
+"""
+
+LEAVING_TRAINER = """
+import os, pathlib, time
+import numpy
+import runtime
+
+class Rollout:
+    @runtime.rpc
+    def generate(self):
+        pass
+
+def trainer():
+    saves = runtime.CheckpointManager("saves", keep_last_n=1)
+    saves.save({"weights": numpy.zeros(4)}, 1)
+    saves.wait_sync()
+    pathlib.Path("saved").touch()
+    while not os.path.exists("enough"):
+        time.sleep(0.02)
+    saves.save({"weights": numpy.ones(4)}, 2, alone=True)
+    pathlib.Path("handed over").touch()
+    os._exit(0)
 """
 
 RETRYING_TRAINER = """
@@ -145,6 +170,21 @@ def test_a_lost_trainer_that_runs_on_changes_neither_weights_nor_checkpoints(sta
     assert saved == {"checkpoint-1.ckpt": b"attempt 1"}
     (tmp_path / "enough").touch()
     job.assert_nothing_left(within=60)
+
+
+def test_the_lease_lasts_for_a_save_that_outlives_its_trainer_and_the_job(start, tmp_path):
+    timeout_s = 6
+    job = start(LEAVING_TRAINER, ["rollout", "rollout", "trainer"], timeout_s)
+    wait_for_file(job, "saved")
+    job.kill("host3", WRITER, signal.SIGSTOP)  # It stays for the next save.
+    (tmp_path / "enough").touch()
+    wait_for_file(job, "handed over")
+    wait_until(job, lambda: not job.pids("host2", AGENT), "the end of the host without a save")
+    time.sleep(timeout_s)  # By then, a lease that is not renewed has run out.
+    job.kill("host3", WRITER, signal.SIGCONT)
+
+    job.assert_nothing_left(within=60)
+    assert CheckpointManager(tmp_path / "saves").restore(step=2)["weights"].tolist() == [1] * 4
 
 
 def test_killed_agents_are_missed_without_heartbeats_and_retry_finds_the_next_callee(start):

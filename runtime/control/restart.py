@@ -14,6 +14,7 @@ Which failure was the first is decided when all are known (`failures.py`).
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import asdict, replace
 
 from runtime.control import bad_hosts, last_saves, placing, stop_order
@@ -235,11 +236,28 @@ def _find_restarts(job: Roster) -> list[tuple[Role, list[Actor], list[Death]]]:
 
 def _drop_unfit_hosts(job: Roster) -> None:
     """Drop the hosts that have come late and cannot run their workers. That uses up no restart."""
-    for role, _, failures in _find_restarts(job):
+    for role, actors, failures in _find_restarts(job):
         for death in failures:
             actor = role.actors[death.rank]
-            if not actor.displaced and bad_hosts.shows_unfit_host(job, actor, death):
-                lose(job, actor.node, f"unfit for {role.name}: {death.summary}", "dropped")
+            if actor.displaced or not bad_hosts.shows_unfit_host(job, actor, death):
+                continue
+            # A missing file may yet appear, so a restart is better than the certain end of the job.
+            if _may_restart(role, actors, failures) and not _can_do_without(job, actor.node):
+                continue
+            lose(job, actor.node, f"unfit for {role.name}: {death.summary}", "dropped")
+
+
+def _can_do_without(job: Roster, node: int) -> bool:
+    """Tell whether all workers of a node could move, be done without, or wait for a new host."""
+    trial = deepcopy(job)
+    lose(trial, node, "")
+    placing.move_homeless(trial)
+    for role in trial.roles.values():
+        is_stuck = any(actor.due and trial.homeless(actor) for actor in role.actors)
+        may_wait = not role.reservation and (role.join_timeout_s or job.settings.join_timeout_s)
+        if is_stuck and not may_wait and placing.resized(trial, role) is None:
+            return False
+    return trial.stage == "running"
 
 
 def _leave_failing_hosts(job: Roster) -> set[str]:

@@ -8,6 +8,7 @@ from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
 SPARE = {"spare": True}
 NO_ENTRY = {"code": 2, "error": {"type": "MisuseError", "message": "no module", "final": True}}
 NO_LIBRARY = {"code": 1, "error": {"type": "ModuleNotFoundError", "message": "no module"}}
+NO_FILE = {"code": 1, "error": {"type": "FileNotFoundError", "message": "no file"}}
 NO_PROGRAM = {"code": 127, "cause": "no module"}
 BUG = {"code": 1, "error": {"type": "ValueError", "message": "bad"}}
 
@@ -63,12 +64,24 @@ def test_an_unfit_spare_makes_way_for_the_next(policy):
 
 
 def test_without_another_host_the_job_ends_with_what_the_spare_lacked():
-    rig = Rig(spread("t"), nodes=[{}, {}, SPARE])
+    rig = Rig(spread("t", most=0), nodes=[{}, {}, SPARE])
     rig.loses(1)
     stop_the_others(rig)
     end = fail(rig, "t-1", NO_LIBRARY)[-1]
     assert (end["code"], end["first"]["host"]) == (1, "h2")
     assert end["reason"].startswith("no other host has room for t-1")
+
+
+def test_the_last_spare_is_kept_while_a_restart_may_help():
+    rig = Rig(spread("t", most=1), nodes=[{}, {}, SPARE, SPARE])
+    rig.loses(1)
+    stop_the_others(rig)
+    fail(rig, "t-1", NO_FILE)
+    assert (rig.where(), rig.emitted[-1]["attempt"]) == ("t-0@h0 t-1@h3", 0)
+    fail(rig, "t-1", NO_FILE)
+    assert (rig.where(), rig.emitted[-1]["attempt"]) == ("t-0@h0 t-1@h3", 1)
+    end = fail(rig, "t-1", NO_FILE)[-1]
+    assert (end["code"], end["first"]["host"]) == (1, "h3")
 
 
 @pytest.mark.parametrize("how", [NO_ENTRY, NO_LIBRARY])

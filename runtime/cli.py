@@ -286,12 +286,7 @@ async def _stop(arguments: argparse.Namespace) -> int:
         if not (force or is_other_version):
             _tell("`stop --force` kills what is left of it")
             return 1
-    limit = queries.stop_limit(job, force)
-    _tell(
-        f"killing job {job.job_id}"
-        if force
-        else f"stopping job {job.job_id}, for at most {limit:g} s"
-    )
+    _tell(f"killing job {job.job_id}" if force else _describe_stop(job))
     async with aio.background(_tell_who_is_left(job), "who is left"):
         left = await queries.stop(job, _REASON, force=force, silent=is_silent)
     if arguments.json:
@@ -308,6 +303,14 @@ async def _stop(arguments: argparse.Namespace) -> int:
                 _print(line)
         _print(f"job {job.job_id} has ended: nothing of it is left on {', '.join(left)}")
     return int(any(left.values()))
+
+
+def _describe_stop(job: JobEndpoint) -> str:
+    """Say how long a stop may take, and how much of that the workers have to finish their step."""
+    return (
+        f"stopping job {job.job_id}, for at most {queries.stop_limit(job, force=False):g} s; "
+        f"workers are killed after {job.shutdown_timeout_s:g} s (its --shutdown-timeout)"
+    )
 
 
 async def _tell_who_is_left(job: JobEndpoint) -> None:

@@ -150,7 +150,9 @@ def test_a_job_that_does_not_stop_is_named_and_then_killed(detached: Callable[..
     here = Terminal(job)
     patient = here.start("stop")
     assert patient.stderr is not None
-    assert "stopping job" in patient.stderr.readline()
+    first_line = patient.stderr.readline()
+    assert "stopping job" in first_line
+    assert "workers are killed after 30 s (its --shutdown-timeout)" in first_line
     assert patient.stderr.readline() == "runtime: waiting for 2 ranks: default-0, default-1\n"
     code, out, err = here.run("stop", "--force")
     assert (code, "nothing of it is left" in out) == (0, True), err

@@ -76,10 +76,13 @@ def holders(job: Roster) -> str:
 
 
 def promote(job: Roster, spare: int, lost: int) -> None:
-    """A spare takes the place of a lost node."""
+    """Let a spare take the place of a node that is lost, or on which a rank keeps failing."""
     new, old = job.nodes[spare], job.nodes[lost]
     new.spare, new.replaces, new.role, new.workers = False, lost, old.role, old.workers
-    job.say(f"the spare {new.name} replaces {old.name}")
+    if old.state == "lost":
+        job.say(f"the spare {new.name} replaces {old.name}")
+    else:
+        job.say(f"{new.name} is no spare any more; {old.name} stays in the job")
 
 
 def move_homeless(job: Roster) -> None:

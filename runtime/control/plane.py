@@ -110,9 +110,9 @@ class Plane:
         """The answer to a process that was lost; nothing for any other."""
         if (cause := self._fenced.get(call.client)) is None:
             return []
-        return [
-            Fail(call, MisuseError(f"{call.client} was declared lost ({cause}); it is not heard"))
-        ]
+        # An agent's id means nothing to the user, who reads this in the last screen of its host.
+        who = "this host" if call.client.startswith("@agent") else call.client
+        return [Fail(call, MisuseError(f"{who} was declared lost ({cause}); it is not heard"))]
 
     def apply(self, entry: Entry) -> list[Effect]:
         """Take the next entry of the log. Log time never goes back."""

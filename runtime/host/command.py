@@ -394,15 +394,21 @@ class Tie(Service):
                     moves = self._can_move and max(agents, len(self._replica.voters)) >= VOTERS
                     no_majority = "; QuorumLost, unless only this host is cut off" if moves else ""
                     self._lose(f"its heartbeat was not answered for {limit:g} s{no_majority}")
+            except MisuseError as refusal:
+                self._cut(f"{self._assignment.host} is out of the job: {refusal.reason}")
             except RuntimeFault as error:
                 self._lose(f"its heartbeat was not taken: {error.reason}")
             await asyncio.sleep(sent + beat.heartbeat_interval_ms / 1000 - clock())
 
     def _lose(self, why: str) -> None:
+        first = self.client.address.host or self._assignment.first
+        what = "its place as master" if self.is_master else f"the control plane on {first}"
+        self._cut(f"{self._assignment.host} lost {what}: {why}")
+
+    def _cut(self, why: str) -> None:
+        """End this host's part in the job, unless it is ending for another reason."""
         if not self._why:
-            first = self.client.address.host or self._assignment.first
-            what = "its place as master" if self.is_master else f"the control plane on {first}"
-            self._why = f"{self._assignment.host} lost {what}: {why}"
+            self._why = why
             self._cut_off.set()
 
     async def _end_cut_off(self) -> None:

@@ -237,7 +237,9 @@ async def test_a_host_that_comes_back_too_late_is_refused_and_leaves() -> None:
         await job.conductor.command({"op": "gone", "node": 1, "cause": "no sign of life"})
         await asyncio.sleep(2)
         assert job.hands[1].left == [0.0]
-        assert "was declared lost (no sign of life)" in job.hands[1].ended.result()["lost"]
+        assert job.hands[1].ended.result()["lost"] == (
+            "h2 is out of the job: this host was declared lost (no sign of life); it is not heard"
+        )
 
 
 async def test_what_the_launcher_knows_of_a_host_is_the_cause_of_its_loss() -> None:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from tests.soak.job import BATCH_SIZE, PROMPT_SHARDS, SAMPLES, train_step
 
+_EXIT_HOST_LOST = 69
 _EXIT_KILLED = 137
 _WAKING_S = 3
 """A host that was frozen or cut off may run for about 2 s more before it kills its workers."""
@@ -46,8 +47,10 @@ def _is_on_struck_host(outcome, entry, kinds=None):
 
 
 def _has_lost_quorum(outcome):
-    """Tell whether the job ended because two voters were struck at once, as the manual says."""
-    if not outcome.faults or "QuorumLost" not in outcome.last_screen:
+    """Tell whether the job ended because two hosts were struck at once, which may be voters."""
+    # If no master was left to write the job's end down, it has no exit code.
+    says_so = "QuorumLost" in outcome.last_screen and outcome.exit_code in (_EXIT_HOST_LOST, None)
+    if not outcome.faults or not says_so:
         return False
     last_began = outcome.faults[-1].began
     struck = set()
@@ -76,6 +79,9 @@ def check_exit(outcome, site):
         first_failure = [line for line in screen.splitlines() if line.startswith("first")]
         if kill.target.replace("-", " rank ") not in "".join(first_failure):
             yield f"{kill.target} was killed, but the screen says {first_failure}"
+
+    if outcome.exit_code == 0 and not outcome.history.find("final"):
+        yield "the job has finished, though its trainer has not"
 
     # A host that was in the job to its end exits with the job's code.
     if outcome.exit_code == 0:
@@ -135,7 +141,7 @@ def check_state(outcome, site):
     """Compare the state at each step with that of one process that meets no faults."""
     history = outcome.history
     states = history.find("step") + history.find("restored") + history.find("final")
-    last_step = max(state.step for state in states)
+    last_step = max((state.step for state in states), default=0)
     reference = site.run_python("-m", "tests.soak.job", last_step)
     assert reference.returncode == 0, reference.stderr
     batches = json.loads(reference.stdout.splitlines()[-1])
@@ -217,7 +223,7 @@ def check_lock(outcome, site):
     exits = [error for error in history.find("error") if error.type in ("Closed", "MisuseError")]
     newest = None
     for holder in history.find("in lock"):
-        if newest is None or holder.fence > newest.fence:
+        if newest is None or holder.number > newest.number:
             newest = holder
         if holder.process == newest.process:
             continue
@@ -265,16 +271,12 @@ def check_queue(outcome, site):
                 yield f"item {put.token} of {put.process} is lost"
 
     # An item may come twice only if it was put twice, since its first owner did not answer.
-    errors = history.find("error")
     for ack in history.find("acked item"):
         put = puts.get(ack.token)
         if put is None or last_got.get(ack.token, 0) <= ack.time:
             continue
-        has_retried = any(
-            error.process == put.process and error.type == "PeerLostError" for error in errors
-        )
         has_met_successor = any(put.began < at < put.time + 1 for at in successors)
-        if not has_retried and not has_met_successor:
+        if put.attempts == 1 and not has_met_successor:
             yield f"item {ack.token} came again after its ack"
 
 

@@ -275,11 +275,11 @@ class _Rollout:
         name = self._me.name if IS_BROKEN else "the lock"
         # Before a fault strikes a host, this file makes sure that the lock is held there.
         hold_file = get_folder() / f"hold-lock.{socket.gethostname()}"
-        with runtime.lock(name) as fence:
+        with runtime.lock(name) as number:
             for turn in itertools.count():
                 if turn >= 2 and not hold_file.exists():
                     break
-                record("in lock", fence=fence)
+                record("in lock", number=number)
                 time.sleep(0.1)
 
     def _generate(self):
@@ -303,11 +303,11 @@ class _Rollout:
         record("all shards done", last_epoch=runtime.kv.get("last epoch"))
 
     def _put(self, queue, item):
-        while True:
+        for attempts in itertools.count(1):
             with recording_errors(runtime.PeerLostError):
                 began = time.monotonic()
                 queue.put(item)
-                record("put item", began=began, **item)
+                record("put item", began=began, attempts=attempts, **item)
                 return
 
     def _agree_on_last_epoch(self, next_epoch):

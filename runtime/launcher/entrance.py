@@ -114,10 +114,11 @@ def _judge(missing: Missing, found: _Found) -> Missing:
     """Say what it means for the job that one host knows nothing of it."""
     if not found.is_exhausted:
         return missing
-    quorum_lost = f"QuorumLost (exit code {HOST_LOST})"
     if found.doubt:
-        return Missing("unknown", f"{quorum_lost}, unless it goes on elsewhere: {found.doubt}")
-    return missing._replace(reason=f"{quorum_lost}: {missing.reason}")
+        return Missing(
+            "unknown", f"QuorumLost, or else it still runs on other hosts: {found.doubt}"
+        )
+    return missing._replace(reason=f"QuorumLost (exit code {HOST_LOST}): {missing.reason}")
 
 
 async def _search(job: JobEndpoint, gate: asyncio.Semaphore | None) -> _Found:

@@ -34,7 +34,7 @@ def loader(
     """Return a `DataLoader` that gives each rank one batch for each step, and whose `state_dict`
     is exact for any number of ranks and workers.
 
-    `dataset` is a map-style dataset, the id of registered files, or a `ShardedDataset`.
+    `dataset` is a map-style dataset, the id of registered files, a `blend`, or a `ShardedDataset`.
     `batch_size` is that of each rank, `global_batch_size` that of all ranks together.
     `options` are `shuffle`, `seed`, `drop_last`, `rank` and `world_size` of the data-parallel
     group, and what `DataLoader` takes for its workers. A `ShardedDataset` has the first five

@@ -5,6 +5,7 @@ import inspect
 import os
 import re
 import tomllib
+from operator import attrgetter
 from pathlib import Path
 
 import runtime
@@ -17,7 +18,7 @@ SECTIONS = {
     "In a worker": "current_worker Worker ActorInfo JobInfo init shutdown",
     "Calls": "rpc RoleGroup RoleActor Future FutureSequence Whole remote export_rpc_method export_rpc_instance create_rpc_proxy UserRpcProxy",
     "Data": "DataQueue Leased",
-    "Datasets": "DatasetRegistry ShardAssignment ShardedDataset ShardIterator Shard ShardManager ConsistentHash DataLoaderIter patch_dataloader",
+    "Datasets": "data.loader data.blend DatasetRegistry ShardAssignment ShardedDataset ShardIterator Shard ShardManager ConsistentHash DataLoaderIter patch_dataloader",
     "Checkpoints": "CheckpointManager SaveHandle latest_checkpoint notify_checkpoint RecoveryInfo CheckpointWriter StorageBackend LocalBackend S3Backend",
     "Worker groups": "VirtualCluster WorkerGroup WorkerBuilder MultiWorkerFuture ResourceUsage NamedSharding BatchedDataDict",
     "Pipelines": "LocalEnvironment Environment Stream TaskContext Packet StopSignal Dispatcher Result",
@@ -66,10 +67,10 @@ def members(cls):
 
 
 def entry(name):
-    thing = getattr(runtime, name)
+    thing = attrgetter(name)(runtime)
     assert thing.__doc__, name
     text = inspect.cleandoc(thing.__doc__)
-    if getattr(thing, "__name__", name) != name:
+    if getattr(thing, "__name__", name) != name.rpartition(".")[2]:
         return [f"Another name of `{thing.__name__}`."]
     if inspect.isfunction(thing):
         return [head(name, thing, runtime), text]
@@ -91,7 +92,8 @@ def entry(name):
 
 
 def test_the_api_page_is_made_of_the_docstrings_of_all_public_names():
-    named = " ".join(SECTIONS.values()).split()
+    # A name with a dot belongs to a subpackage, and is not in `__all__`.
+    named = [name for name in " ".join(SECTIONS.values()).split() if "." not in name]
     assert {name.removesuffix("_async") for name in runtime.__all__} == {*named, "__version__"}
     parts = [
         "# API",

@@ -3,6 +3,7 @@
 accelerate builds a new loader from the attributes of the one that it is given, and has no hook by
 which a dataset could object. So its two functions that do this are wrapped, and `prepared.py`
 takes over for our datasets. What gets past them is refused by `callers.py`.
+Its `gather` is wrapped as well, since our last batches are not padded (`gathering.py`).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-from runtime.datasets import prepared
+from runtime.datasets import gathering, prepared
 
 _MODULE = "accelerate.data_loader"
 
@@ -53,6 +54,7 @@ class _WrappingFinder:
 def _wrap_functions(module: ModuleType) -> None:
     _wrap_everywhere(module.prepare_data_loader, prepared.prepare)
     _wrap_everywhere(module.skip_first_batches, prepared.skip)
+    _wrap_everywhere(sys.modules["accelerate.utils"].gather, gathering.gather)
 
 
 def _wrap_everywhere(original: Callable[..., Any], replacement: Callable[..., Any]) -> None:

@@ -106,6 +106,24 @@ def check_settings_of_a_plain_loader():
     accelerator.state.device = torch.device("cpu")
 
 
+def check_uneven_batches_are_gathered():
+    accelerator = Accelerator(cpu=True)
+    not_five = ShardedDataset(ALL).filter(lambda number: number != 5)
+    cases = [
+        (loader(ALL, 4), ALL),
+        (loader(ALL, global_batch_size=5), ALL),
+        (loader(not_five, 4), ALL[:5] + ALL[6:]),
+    ]
+    for batches, expected in cases:
+        seen = []
+        for batch in accelerator.prepare(batches):
+            outputs = {"pairs": torch.stack([batch, -batch], dim=1), "sum": batch.sum()}
+            gathered = accelerator.gather_for_metrics(outputs)
+            assert gathered["sum"].sum() == accelerator.gather(batch).sum()
+            seen += gathered["pairs"].tolist()
+        assert seen == [[number, -number] for number in expected]
+
+
 def check_resumes():
     accelerator = Accelerator(cpu=True)
     whole = make_table_loader()
@@ -248,6 +266,7 @@ def main():
     check_torchdata_resumes()
     check_each_sample_comes_once()
     check_settings_of_a_plain_loader()
+    check_uneven_batches_are_gathered()
     check_resumes()
     check_a_stream_around_the_dataset()
     check_trainer()

@@ -11,7 +11,7 @@ a *position* is a place in that order. A *cursor* deals positions to a rank, as 
     where a rank is       cursors, leases (dynamic mode), groups (which ranks share a source),
                           progress (a cursor and the loop that moves it)
     tasks into batches    stages, batches; offload and helpers do it in other processes
-    under accelerate      accelerating, prepared, callers, trainer
+    under accelerate      accelerating, prepared, gathering, callers, trainer
     registering files     finding, splits, braces, storage, index
     reading files         samples, by way of cache/ and formats/
     comparing datasets    fingerprint

@@ -39,6 +39,7 @@ _DOCUMENT = re.compile(
     re.IGNORECASE,
 )
 _ABOUT_A_FILE = re.compile(r"\.(crc|idx|index|lock|md5|metadata|sha\d+)$", re.IGNORECASE)
+_HUB_NAME = re.compile(r"[\w-]+/[\w-]+")
 _SHOWN = 4
 """A message names so many files."""
 
@@ -197,6 +198,11 @@ def _prefer_usual_endings(files: list[str], format: str, found: Found) -> list[s
 
 def _explain_absence(listing: Listing, format: str) -> str:
     message = f"{listing.path}: there is no {format} file"
+    if _HUB_NAME.fullmatch(listing.path) and not os.path.exists(listing.path.partition("/")[0]):
+        return (
+            f"{message}, and no such folder. If that is a name on Hugging Face's hub, give "
+            "datasets.load_dataset(name, split=...) to runtime.data.loader"
+        )
     if not listing.sizes:
         return message
     others = _name_files(sorted(listing.sizes))

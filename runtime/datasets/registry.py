@@ -123,6 +123,11 @@ class DatasetRegistry:
         if shard_size is None:
             shard_size = config.read_config().dataset.default_shard_size
         total = 0 if total_samples is None else whole("total_samples", total_samples, 1)
+        if isinstance(path, Mapping):
+            raise MisuseError(
+                f"path is a dict with the keys {list(path)}: register each split under an id of "
+                "its own, with its files as the path"
+            )
         given = [path] if isinstance(path, str | os.PathLike) else path
         paths = [os.fspath(one) for one in given] or [""]
         found = find_files(paths, format, split, needed=not total)

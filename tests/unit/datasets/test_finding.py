@@ -131,3 +131,10 @@ def test_the_summary_names_what_was_left_out_and_why():
         "left out 1 file with a hidden name (0.jsonl); "
         "left out 1 file of another split (test.jsonl)"
     )
+
+
+def test_a_name_on_the_hub_is_told_from_a_missing_file():
+    with pytest.raises(DatasetError, match=r"no such folder\. If that is a name on Hugging Face's"):
+        find("tatsu-lab/alpaca", "parquet")
+    with pytest.raises(DatasetError, match=r"there is no parquet file$"):
+        find("data/train.parquet", "parquet")

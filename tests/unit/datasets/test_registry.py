@@ -46,3 +46,8 @@ def test_a_ledger_that_knows_the_dataset_notices_swapped_files(tmp_path):
     open_files("1234").load_state_dict(state)
     with pytest.raises(MisuseError, match="in another order"):
         open_files("1324").load_state_dict(state)
+
+
+def test_a_dict_of_splits_is_refused_as_the_path():
+    with pytest.raises(MisuseError, match="register each split under an id of its own"):
+        DatasetRegistry().register("splits", {"train": "a.jsonl"}, "jsonl")

@@ -29,6 +29,8 @@ def test_an_example_runs_over_hosts_as_on_one(
         "host1", run, *options, cwd=tmp_path, env={"HOME": str(tmp_path)}, timeout=200
     )
     assert all(word in done.stdout for word in words), done.stdout
-    assert done.stderr.count("runtime: ") == 2, done.stderr  # the first and the last line
+    # Beside the launcher's first and last line, only `register` has something to say.
+    ours = [line for line in done.stderr.splitlines() if "runtime: " in line]
+    assert len([line for line in ours if "runtime: dataset " not in line]) == 2, done.stderr
     assert len(list((tmp_path / "out").glob("curve.*"))) == 2
     hosts.assert_empty()

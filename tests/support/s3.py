@@ -2,6 +2,7 @@
 
 import gc
 import itertools
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -67,6 +68,10 @@ def s3(s3_server, monkeypatch):
     bucket.client.create_bucket(Bucket=bucket.bucket)
     yield bucket
     bucket.fail("")
+    # A dataset may still be fetching ahead, which would open a socket after the clients are closed.
+    for thread in threading.enumerate():
+        if thread.name == "dataset-prefetch":
+            thread.join()
     for client in clients:
         client.close()
     gc.collect()  # a pool closes its sockets when it is collected

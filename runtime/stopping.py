@@ -66,9 +66,12 @@ class StopRequest:
         deadline, _ = self._agents_note()
         return deadline > 0
 
-    @property
     def ends_job(self) -> bool:
-        """Tell whether the whole job is being stopped, and not only this worker."""
+        """Tell whether the whole job is being stopped, and not only this worker. It may wait."""
+        # A scheduler's SIGTERM may reach this worker before its agent's.
+        limit = time.monotonic() + _AGENTS_WORD_S
+        while self._link and not self.is_from_agent and time.monotonic() < limit:
+            time.sleep(0.01)
         _, code = self._agents_note()
         return code != 0
 

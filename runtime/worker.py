@@ -564,7 +564,7 @@ class _Run:
         if not self._stop.requested:
             self._stop.serves = limit is None  # Only our own agents stop a job in order.
             self._stop.leave_to(partial(over.put, None))
-        elif not self._stop.ends_job:
+        elif not self._stop.ends_job():
             return
         peer.call_soon(peer.node.see_through, partial(over.put, None))
         with contextlib.suppress(Empty):

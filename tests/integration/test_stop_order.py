@@ -4,11 +4,12 @@ import os
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
 PROGRAM = """
-import pathlib, time
+import os, pathlib, time
 import runtime
 from runtime import DataQueue, RoleGroup, VirtualCluster, WorkerGroup, current_worker, rpc
 
@@ -36,6 +37,7 @@ def produce():
     queue = DataQueue("samples", is_master=True)
     queue.put("last")
     stop = current_worker().stop_event
+    pathlib.Path("producer.pid").write_text(str(os.getpid()))
     pathlib.Path("producing").touch()
     stop.wait()
 
@@ -73,7 +75,7 @@ driver = false
 
 
 @pytest.mark.parametrize("signalled", ["launcher", "all, by Slurm", "by the command"])
-def test_a_trainer_finishes_its_step_with_all_that_serve_it(write, launch, signalled):
+def test_a_trainer_finishes_its_step_with_all_that_serve_it(write, launch, tmp_path, signalled):
     write("rl.py", PROGRAM)
     env = {"SLURM_JOB_ID": "7"} if signalled == "all, by Slurm" else {}
     job = launch("--job", write("job.toml", JOB), "--shutdown-timeout", "60", env=env)
@@ -85,8 +87,13 @@ def test_a_trainer_finishes_its_step_with_all_that_serve_it(write, launch, signa
         told = subprocess.check_output(stop, env=os.environ | {"HOME": str(job.home)}, text=True)
         assert "checkpoint trainer committed step 7 in" in told
     else:
-        for process in job.processes():
-            os.kill(process.pid, signal.SIGTERM)
+        # The worst order: the queue's owner gets its signal before the launcher and the agent.
+        producer = int((tmp_path / "producer.pid").read_text())
+        others = [process.pid for process in job.processes() if process.pid != producer]
+        os.kill(producer, signal.SIGTERM)
+        time.sleep(0.05)
+        for pid in others:
+            os.kill(pid, signal.SIGTERM)
     assert job.wait(90) == 143, job.describe()
     assert "rollout ends, saved: True" in job.out, job.describe()
     assert "checkpoint trainer committed step 7 in" in job.err, job.describe()

@@ -23,7 +23,7 @@ from bench import timing
 from bench.raw_bulk import WARM
 from bench.timing import COPIES, MIB
 from runtime import Node, RoleGroup, rpc
-from runtime.peer import broadcast, context
+from runtime.calls import broadcast, context
 
 _PIECES = 16
 _PIECE = 4 * MIB

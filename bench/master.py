@@ -14,9 +14,9 @@ from multiprocessing import Pipe
 from types import SimpleNamespace
 from typing import Any
 
-from runtime.host.command import Tie
+from runtime.agent.session import Tie
+from runtime.calls.endpoint import Endpoint
 from runtime.job import JobSpec
-from runtime.peer.endpoint import Endpoint
 from runtime.plan.assignment import Assignment
 from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import SocketTransport, mint

@@ -19,7 +19,7 @@ from typing import Any
 
 from bench import timing
 from runtime import DataQueue, RoleGroup, kv, rpc
-from runtime.peer import context
+from runtime.calls import context
 
 KIND = os.environ.get("BENCH_KIND", "cast")
 ITEM = int(os.environ.get("BENCH_ITEM_KIB", "32")) * 1024

@@ -17,8 +17,8 @@ from bench import timing
 from bench.rpc_job import LIMIT_S
 from bench.tensor_job import Sink, argument_figures
 from bench.timing import PAYLOAD
-from runtime.peer.context import PeerAddress
-from runtime.peer.endpoint import Endpoint
+from runtime.calls.context import PeerAddress
+from runtime.calls.endpoint import Endpoint
 from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import SocketTransport, mint
 

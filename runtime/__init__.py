@@ -9,19 +9,36 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from runtime.version import VERSION as _VERSION
+from runtime.base.version import VERSION as _VERSION
 
 TYPE_CHECKING = False  # not typing's: importing that takes longer than all else here
 
 __version__ = _VERSION
 
 if TYPE_CHECKING:
-    from runtime.builder import DLJobBuilder as DLJobBuilder
-    from runtime.builder import JobBuilder as JobBuilder
-    from runtime.checkpoint.backends import LocalBackend as LocalBackend
-    from runtime.checkpoint.backends import S3Backend as S3Backend
-    from runtime.checkpoint.backends import StorageBackend as StorageBackend
-    from runtime.checkpoint.handing import SaveHandle as SaveHandle
+    from runtime.api.builder import DLJobBuilder as DLJobBuilder
+    from runtime.api.builder import JobBuilder as JobBuilder
+    from runtime.api.roles import add_roles as add_roles
+    from runtime.api.roles import add_roles_async as add_roles_async
+    from runtime.api.roles import remove_role as remove_role
+    from runtime.api.roles import remove_role_async as remove_role_async
+    from runtime.api.run import JobHandle as JobHandle
+    from runtime.api.run import Run as Run
+    from runtime.api.run import attach as attach
+    from runtime.api.run import attach_async as attach_async
+    from runtime.api.run import start as start
+    from runtime.api.run import start_async as start_async
+    from runtime.calls.actor import RoleActor as RoleActor
+    from runtime.calls.batch import Whole as Whole
+    from runtime.calls.future import Future as Future
+    from runtime.calls.group import RoleGroup as RoleGroup
+    from runtime.calls.method import rpc as rpc
+    from runtime.calls.proxy import UserRpcProxy as UserRpcProxy
+    from runtime.calls.proxy import create_rpc_proxy as create_rpc_proxy
+    from runtime.calls.proxy import export_rpc_instance as export_rpc_instance
+    from runtime.calls.proxy import export_rpc_method as export_rpc_method
+    from runtime.calls.sequence import FutureSequence as FutureSequence
+    from runtime.calls.stub import remote as remote
     from runtime.checkpoint.latest import RecoveryInfo as RecoveryInfo
     from runtime.checkpoint.latest import latest_checkpoint as latest_checkpoint
     from runtime.checkpoint.latest import latest_checkpoint_async as latest_checkpoint_async
@@ -29,12 +46,13 @@ if TYPE_CHECKING:
     from runtime.checkpoint.latest import notify_checkpoint_async as notify_checkpoint_async
     from runtime.checkpoint.manager import CheckpointManager as CheckpointManager
     from runtime.checkpoint.manager import CheckpointWriter as CheckpointWriter
+    from runtime.checkpoint.staging import SaveHandle as SaveHandle
     from runtime.cluster.batches import BatchedDataDict as BatchedDataDict
     from runtime.cluster.calls import MultiWorkerFuture as MultiWorkerFuture
-    from runtime.cluster.crew import WorkerBuilder as WorkerBuilder
     from runtime.cluster.group import ResourceUsage as ResourceUsage
     from runtime.cluster.group import WorkerGroup as WorkerGroup
     from runtime.cluster.sharding import NamedSharding as NamedSharding
+    from runtime.cluster.supervisor import WorkerBuilder as WorkerBuilder
     from runtime.cluster.virtual import VirtualCluster as VirtualCluster
     from runtime.config import Config as Config
     from runtime.control.client import Member as Member
@@ -49,8 +67,6 @@ if TYPE_CHECKING:
     from runtime.control.public import members_async as members_async
     from runtime.coordinator.orchestrator import TrainingOrchestrator as TrainingOrchestrator
     from runtime.coordinator.service import CoordinatorService as CoordinatorService
-    from runtime.data.queue import DataQueue as DataQueue
-    from runtime.data.queue import Leased as Leased
     from runtime.dataflow import Dispatcher as Dispatcher
     from runtime.dataflow import Environment as Environment
     from runtime.dataflow import LocalEnvironment as LocalEnvironment
@@ -68,8 +84,6 @@ if TYPE_CHECKING:
     from runtime.datasets.registry import ShardAssignment as ShardAssignment
     from runtime.datasets.ring import ConsistentHash as ConsistentHash
     from runtime.datasets.shares import ShardManager as ShardManager
-    from runtime.embedding import init as init
-    from runtime.embedding import shutdown as shutdown
     from runtime.errors import ArgumentError as ArgumentError
     from runtime.errors import BarrierBroken as BarrierBroken
     from runtime.errors import CallGroupError as CallGroupError
@@ -95,38 +109,24 @@ if TYPE_CHECKING:
     from runtime.errors import VersionConflict as VersionConflict
     from runtime.errors import WireError as WireError
     from runtime.errors import WorkerFailureError as WorkerFailureError
-    from runtime.handle import JobHandle as JobHandle
-    from runtime.handle import Run as Run
-    from runtime.handle import attach as attach
-    from runtime.handle import attach_async as attach_async
-    from runtime.handle import start as start
-    from runtime.handle import start_async as start_async
     from runtime.job import ActorInfo as ActorInfo
     from runtime.job import JobInfo as JobInfo
     from runtime.job import JobSpec as JobSpec
     from runtime.job import Resource as Resource
     from runtime.job import Restart as Restart
     from runtime.job import RoleSpec as RoleSpec
-    from runtime.node import Node as Node
-    from runtime.peer.actor import RoleActor as RoleActor
-    from runtime.peer.batch import Whole as Whole
-    from runtime.peer.future import Future as Future
-    from runtime.peer.group import RoleGroup as RoleGroup
-    from runtime.peer.method import rpc as rpc
-    from runtime.peer.proxy import UserRpcProxy as UserRpcProxy
-    from runtime.peer.proxy import create_rpc_proxy as create_rpc_proxy
-    from runtime.peer.proxy import export_rpc_instance as export_rpc_instance
-    from runtime.peer.proxy import export_rpc_method as export_rpc_method
-    from runtime.peer.sequence import FutureSequence as FutureSequence
-    from runtime.peer.stub import remote as remote
-    from runtime.roles import add_roles as add_roles
-    from runtime.roles import add_roles_async as add_roles_async
-    from runtime.roles import remove_role as remove_role
-    from runtime.roles import remove_role_async as remove_role_async
+    from runtime.queues.queue import DataQueue as DataQueue
+    from runtime.queues.queue import Leased as Leased
     from runtime.status.records import JobStatus as JobStatus
     from runtime.status.records import WorkerStatus as WorkerStatus
-    from runtime.worker import Worker as Worker
-    from runtime.worker import current_worker as current_worker
+    from runtime.storage.backends import LocalBackend as LocalBackend
+    from runtime.storage.backends import S3Backend as S3Backend
+    from runtime.storage.backends import StorageBackend as StorageBackend
+    from runtime.worker.embedded import init as init
+    from runtime.worker.embedded import shutdown as shutdown
+    from runtime.worker.main import Worker as Worker
+    from runtime.worker.main import current_worker as current_worker
+    from runtime.worker.node import Node as Node
 
 _NAMES_BY_MODULE = {
     "runtime.checkpoint.manager": (
@@ -149,8 +149,8 @@ _NAMES_BY_MODULE = {
         "patch_dataloader",
         "DataLoaderIter",
     ),
-    "runtime.data.queue": ("DataQueue", "Leased"),
-    "runtime.embedding": ("init", "shutdown"),
+    "runtime.queues.queue": ("DataQueue", "Leased"),
+    "runtime.worker.embedded": ("init", "shutdown"),
     "runtime.errors": (
         "DataflowError",
         "DatasetError",
@@ -179,12 +179,12 @@ _NAMES_BY_MODULE = {
         "WorkerFailureError",
     ),
     "runtime.job": ("ActorInfo", "JobInfo", "JobSpec", "Resource", "Restart", "RoleSpec"),
-    "runtime.builder": ("DLJobBuilder", "JobBuilder"),
-    "runtime.handle": ("JobHandle", "Run", "attach", "attach_async", "start", "start_async"),
+    "runtime.api.builder": ("DLJobBuilder", "JobBuilder"),
+    "runtime.api.run": ("JobHandle", "Run", "attach", "attach_async", "start", "start_async"),
     "runtime.status.records": ("JobStatus", "WorkerStatus"),
-    "runtime.roles": ("add_roles", "add_roles_async", "remove_role", "remove_role_async"),
-    "runtime.checkpoint.handing": ("SaveHandle",),
-    "runtime.checkpoint.backends": ("LocalBackend", "S3Backend", "StorageBackend"),
+    "runtime.api.roles": ("add_roles", "add_roles_async", "remove_role", "remove_role_async"),
+    "runtime.checkpoint.staging": ("SaveHandle",),
+    "runtime.storage.backends": ("LocalBackend", "S3Backend", "StorageBackend"),
     "runtime.checkpoint.latest": (
         "RecoveryInfo",
         "latest_checkpoint",
@@ -202,7 +202,7 @@ _NAMES_BY_MODULE = {
     "runtime.config": ("Config",),
     "runtime.cluster.virtual": ("VirtualCluster",),
     "runtime.cluster.group": ("WorkerGroup", "ResourceUsage"),
-    "runtime.cluster.crew": ("WorkerBuilder",),
+    "runtime.cluster.supervisor": ("WorkerBuilder",),
     "runtime.cluster.calls": ("MultiWorkerFuture",),
     "runtime.cluster.sharding": ("NamedSharding",),
     "runtime.cluster.batches": ("BatchedDataDict",),
@@ -216,21 +216,21 @@ _NAMES_BY_MODULE = {
         "Result",
     ),
     "runtime.dataflow.graph": ("Stream",),
-    "runtime.node": ("Node",),
-    "runtime.peer.actor": ("RoleActor",),
-    "runtime.peer.batch": ("Whole",),
-    "runtime.peer.future": ("Future",),
-    "runtime.peer.group": ("RoleGroup",),
-    "runtime.peer.method": ("rpc",),
-    "runtime.peer.proxy": (
+    "runtime.worker.node": ("Node",),
+    "runtime.calls.actor": ("RoleActor",),
+    "runtime.calls.batch": ("Whole",),
+    "runtime.calls.future": ("Future",),
+    "runtime.calls.group": ("RoleGroup",),
+    "runtime.calls.method": ("rpc",),
+    "runtime.calls.proxy": (
         "UserRpcProxy",
         "create_rpc_proxy",
         "export_rpc_instance",
         "export_rpc_method",
     ),
-    "runtime.peer.sequence": ("FutureSequence",),
-    "runtime.peer.stub": ("remote",),
-    "runtime.worker": ("Worker", "current_worker"),
+    "runtime.calls.sequence": ("FutureSequence",),
+    "runtime.calls.stub": ("remote",),
+    "runtime.worker.main": ("Worker", "current_worker"),
 }
 _MODULE_OF = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 

@@ -17,7 +17,8 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from runtime import aio
+from runtime.base import aio
+from runtime.base.version import VERSION
 from runtime.check import flags as check_flags
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.launcher import queries
@@ -27,7 +28,6 @@ from runtime.status import jobs, logfiles, report, screens
 from runtime.status.logprint import LogPrinter
 from runtime.status.records import Ended, JobEndpoint, JobStatus, Missing
 from runtime.status.report import own_command
-from runtime.version import VERSION
 
 _TOLD_EVERY_S = 2.0
 _REASON = "stopped by `python -m runtime stop`"
@@ -360,7 +360,7 @@ def _is_old(job: JobEndpoint, seen: Ended | Missing, now: float) -> bool:
 
 
 async def _join(arguments: argparse.Namespace) -> int:
-    from runtime.launcher.around import look_around
+    from runtime.launcher.facts import look_around
     from runtime.launcher.options import LaunchOptions
     from runtime.launcher.run import Run
     from runtime.launcher.terminal import in_terminal
@@ -373,9 +373,9 @@ async def _join(arguments: argparse.Namespace) -> int:
 
 
 async def _coordinator(arguments: argparse.Namespace) -> int:
+    from runtime.base.logs import configure_logging
     from runtime.config import read_config
     from runtime.coordinator import access, service
-    from runtime.observe.logs import configure_logging
 
     settings, stopped = read_config(arguments.config), asyncio.Event()
     configure_logging(settings.log, sys.stderr)

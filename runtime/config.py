@@ -12,8 +12,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from runtime.base.logs import LogSpec
+from runtime.base.textfile import parse_toml, read_text
 from runtime.errors import ConfigError, nearest
-from runtime.textfile import parse_toml, read_text
 
 DEFAULT_FILE = "runtime.toml"
 GROUP_LIMIT_VARIABLE = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
@@ -67,14 +68,6 @@ class ProcessGroup:
     """How long the ranks of a process group have to meet and to connect."""
 
     start_timeout_s: int = 600
-
-
-@dataclass(frozen=True)
-class LogSpec:
-    """Which records are written: those of at least `level`, by logger name where `modules` says so."""
-
-    level: int = 30
-    modules: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True)

@@ -160,7 +160,7 @@ class JobSpec:
         `detach`: it goes on by itself instead, and its `Run` is given when all workers run. `hosts`, `options`, and what is
         raised: see `runtime.start`.
         """
-        handle = import_module("runtime.handle")  # the top layer: this record knows none of it
+        handle = import_module("runtime.api.run")  # the top layer: this record knows none of it
         return handle.submit(
             self, name, blocking and not detach, hosts=hosts, detach=detach, **options
         )

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields, is_dataclass, replace
 from typing import Any, Literal, get_args
 
+from runtime.base.textfile import parse_toml
 from runtime.errors import ConfigError, nearest
 from runtime.job import (
     ENTRY_FORMS,
@@ -28,7 +29,6 @@ from runtime.job import (
     raise_together,
     role_problems,
 )
-from runtime.textfile import parse_toml
 
 # Reading. A converter returns the value or raises ValueError with what is allowed.
 

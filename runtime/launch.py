@@ -77,8 +77,8 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
     from contextlib import closing
     from dataclasses import replace
 
-    from runtime.launcher import byhand, slurm
-    from runtime.launcher.around import look_around
+    from runtime.launcher import per_node, slurm
+    from runtime.launcher.facts import look_around
     from runtime.launcher.options import help_text, parse_options
     from runtime.launcher.run import Run, planned
     from runtime.launcher.terminal import in_terminal
@@ -106,7 +106,7 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
         return 0
     if options.dry_run:
         plan = planned(options, facts)
-        if waiting := byhand.waiting(options, plan, facts.env):
+        if waiting := per_node.waiting(options, plan, facts.env):
             sys.stderr.write(f"runtime: {waiting}; this plan knows nothing of the others\n")
         _print(to_json(plan) + "\n" if options.json else to_text(plan))
         return 0

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 from runtime.job import JobSpec
 from runtime.job_toml import job_from_toml
-from runtime.launcher.around import gpu_count
+from runtime.plan.hostinfo import gpu_count
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -21,7 +21,7 @@ from runtime.check.records import Finding, Survey
 from runtime.check.survey import Surveyor
 from runtime.errors import ConfigError
 from runtime.launcher import slurm
-from runtime.launcher.around import look_around
+from runtime.launcher.facts import look_around
 
 _FAILED = 1
 _USAGE = 2

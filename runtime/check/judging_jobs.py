@@ -199,7 +199,7 @@ def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: b
 
 def _choose_all_reduce_advice(check: Check, job: JobRecord, on_gpus: bool) -> str:
     """Advise on the part that has failed. The ranks meet, and gloo connects, before NCCL does."""
-    # These are the words in which `runtime.process_group` names its steps.
+    # These are the words in which `runtime.worker.process_group` names its steps.
     if "meeting the other ranks" in job.failure:
         return _STORE_ADVICE
     if "the other ranks with gloo" in job.failure or not on_gpus:

@@ -12,15 +12,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from runtime import gpu, rank_setup
+from runtime.base import gpu
+from runtime.calls import context
 from runtime.check import machine
 from runtime.check.records import Software
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import RuntimeFault
-from runtime.launcher.around import gpu_count
-from runtime.peer import context
 from runtime.plan.devices import MASK
-from runtime.worker import current_worker
+from runtime.plan.hostinfo import gpu_count
+from runtime.worker import rank_setup
+from runtime.worker.main import current_worker
 
 _SIDE = 1024
 _QUEUED_MATMULS = 512

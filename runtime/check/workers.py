@@ -15,13 +15,13 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
+from runtime.calls.group import RoleGroup
+from runtime.calls.method import rpc
 from runtime.check import machine
 from runtime.check.records import Result, Step
 from runtime.control.public import barrier
 from runtime.errors import RuntimeFault
-from runtime.peer.group import RoleGroup
-from runtime.peer.method import rpc
-from runtime.worker import current_worker
+from runtime.worker.main import current_worker
 
 _CALLS = 20
 _PAYLOAD_BYTES = 1 << 20

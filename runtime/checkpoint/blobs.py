@@ -14,10 +14,10 @@ from typing import Any, NamedTuple, TypeVar
 
 from xxhash import xxh3_128_digest
 
-from runtime.checkpoint.lane import side_by_side
+from runtime.base.serial import side_by_side
 from runtime.checkpoint.layout import part_name
-from runtime.checkpoint.store import Folder, Store
 from runtime.errors import CheckpointCorrupt
+from runtime.storage.store import Folder, Store
 from runtime.transport.memory import allocate
 
 FORMAT = 3

@@ -13,11 +13,11 @@ from typing import Any
 
 from runtime import config
 from runtime.checkpoint import layout, manifests
+from runtime.checkpoint.catalog import Shelf
 from runtime.checkpoint.output import replacing
-from runtime.checkpoint.paths import address_of, store_at
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.shelf import Shelf
 from runtime.errors import CheckpointCorrupt, CheckpointError, MisuseError
+from runtime.storage.paths import address_of, store_at
 
 _MAX_SHARD_BYTES = 5 * 10**9
 

@@ -12,9 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from runtime.errors import ConfigError
-
-PIECE_BYTES = 8 << 20
-"""Bytes handed on at a time: large enough for a disk, small enough to start writing at once."""
+from runtime.storage.store import PIECE_BYTES
 
 _PACKAGES = {"zstd": ("zstandard", "zstandard"), "lz4": ("lz4.frame", "lz4")}
 _GZIP = 16 + zlib.MAX_WBITS

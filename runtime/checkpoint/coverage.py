@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from runtime.base.geometry import Box, Flaw, find_flaws
 from runtime.checkpoint.index import Leaf, Path, where
-from runtime.geometry import Box, Flaw, find_flaws
 
 
 class Piece(NamedTuple):

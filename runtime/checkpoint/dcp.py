@@ -30,18 +30,18 @@ from torch.futures import Future
 
 from runtime.checkpoint import lone_shards, manifests
 from runtime.checkpoint.blobs import seal, stored_size
+from runtime.checkpoint.catalog import Shelf
 from runtime.checkpoint.devices import Shown
-from runtime.checkpoint.handing import Handing, dcp_writers, under_way
 from runtime.checkpoint.index import DICTS, INDEX, Path, opened
 from runtime.checkpoint.layout import part_name, parts_folder
-from runtime.checkpoint.paths import role_folder, store_at
 from runtime.checkpoint.restoring import Restoring
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.shelf import Shelf
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.checkpoint.store import Address, Store, put
+from runtime.checkpoint.staging import Handing, dcp_writers, under_way
 from runtime.checkpoint.tensors import Shard, is_sharded, shard_of
 from runtime.errors import CheckpointError, MisuseError
+from runtime.storage.paths import role_folder, store_at
+from runtime.storage.store import Address, Store, put
 
 
 class _Placed:

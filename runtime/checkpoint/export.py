@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import torch
 
 from runtime.checkpoint import safetensors_files
+from runtime.checkpoint.catalog import Shelf
 from runtime.checkpoint.coverage import SavedTensor
 from runtime.checkpoint.devices import Shown
 from runtime.checkpoint.index import DICTS, Path, opened, walk, where
@@ -18,7 +19,6 @@ from runtime.checkpoint.reading import read_whole
 from runtime.checkpoint.restoring import Restoring
 from runtime.checkpoint.safetensors_files import LazyTensor
 from runtime.checkpoint.saved import SavedStep
-from runtime.checkpoint.shelf import Shelf
 from runtime.errors import CheckpointError, MisuseError, listed
 
 log = logging.getLogger(__name__)

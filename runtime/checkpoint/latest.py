@@ -8,9 +8,9 @@ import os
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, NamedTuple
 
+from runtime.base.checks import as_json, whole
 from runtime.control.client import ControlClient
 from runtime.control.public import awaited, blocking
-from runtime.given import as_json, whole
 
 log = logging.getLogger(__name__)
 

@@ -37,7 +37,6 @@ _NAME = re.compile(
 )
 _DIGEST_LINE = re.compile(r"(?P<digest>[0-9a-f]{64})  (?P<name>.+)")
 _GENERATION_LINE = re.compile(rb"^# generation ([0-9]+)$", re.MULTILINE)
-_SERIES = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
 class Piece(NamedTuple):
@@ -91,11 +90,6 @@ def read_digests(name: str, text: bytes) -> tuple[str, ...]:
     lines = text.decode("utf-8", "replace").splitlines()
     found = [_DIGEST_LINE.fullmatch(line) for line in lines]
     return tuple(line["digest"] for line in found if line is not None and line["name"] == name)
-
-
-def is_series_name(name: str) -> bool:
-    """Whether `name` may name a series: it becomes a folder."""
-    return _SERIES.fullmatch(name) is not None
 
 
 def manifest_name(step: int) -> str:

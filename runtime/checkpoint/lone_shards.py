@@ -15,9 +15,9 @@ from contextlib import suppress
 
 from runtime import config
 from runtime.checkpoint import manifests
+from runtime.checkpoint.catalog import Shelf
 from runtime.checkpoint.index import Path, where
 from runtime.checkpoint.saved import SavedStep
-from runtime.checkpoint.shelf import Shelf
 from runtime.errors import CheckpointCorrupt, MisuseError
 
 log = logging.getLogger(__name__)

@@ -18,19 +18,19 @@ from functools import partial
 from typing import Any, ClassVar, Literal, ParamSpec, TypeVar
 
 from runtime import config
-from runtime.aio import first_done
+from runtime.base.aio import first_done
+from runtime.base.checks import as_json, whole
+from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.base.serial import Lane
+from runtime.calls import context
 from runtime.checkpoint import compress, lone_shards, unseen
-from runtime.checkpoint.backends import StorageBackend, with_own_lease
-from runtime.checkpoint.files import Files
-from runtime.checkpoint.handing import Handing, SaveHandle, own_place, wait_for_earlier_saves
-from runtime.checkpoint.lane import Lane
-from runtime.checkpoint.paths import address_of, series_at, store_at
+from runtime.checkpoint.catalog import Shelf
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.shelf import Shelf
+from runtime.checkpoint.staging import Handing, SaveHandle, own_place, wait_for_earlier_saves
 from runtime.errors import MisuseError, Timeout
-from runtime.given import as_json, whole
-from runtime.peer import context
-from runtime.waiting import SafeFuture, wait_for_all
+from runtime.storage.backends import StorageBackend, with_own_lease
+from runtime.storage.files import Files
+from runtime.storage.paths import address_of, series_at, store_at
 
 log = logging.getLogger(__name__)
 

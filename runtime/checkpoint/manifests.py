@@ -17,13 +17,13 @@ from functools import cache, partial
 from hashlib import sha256
 from typing import Any
 
+from runtime.base.serial import side_by_side
 from runtime.checkpoint import retention
 from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
-from runtime.checkpoint.lane import side_by_side
 from runtime.checkpoint.layout import MANIFEST, PARTS, manifest_name, part_name
 from runtime.checkpoint.saved import SavedStep
-from runtime.checkpoint.store import Folder, Store, map_small_reads
 from runtime.errors import CheckpointCorrupt, CheckpointError
+from runtime.storage.store import Folder, Store, map_small_reads
 
 log = logging.getLogger(__name__)
 

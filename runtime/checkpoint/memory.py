@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from runtime import syscalls
-from runtime.checkpoint.lane import Lane
+from runtime.base import syscalls
+from runtime.base.serial import Lane
 from runtime.checkpoint.room import reserve
 
 if TYPE_CHECKING:

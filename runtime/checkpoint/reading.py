@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
+from runtime.base.geometry import Box
 from runtime.checkpoint import blobs
 from runtime.checkpoint.blobs import Wanted
 from runtime.checkpoint.coverage import Piece, SavedTensor
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.tensors import Shard
-from runtime.geometry import Box
 
 Put = Callable[[Any, Any], object]
 """Takes a view of a shard and the saved values for it, which are valid only during the call."""

@@ -38,9 +38,9 @@ from runtime.checkpoint.optimizers import Like, SavedOptimizer
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.snapshot import name_tensor, stateful
 from runtime.checkpoint.sources import Sources
-from runtime.checkpoint.store import Store
 from runtime.checkpoint.tensors import Shard, identify_memory, is_a, is_tensor, list_parts
 from runtime.errors import CheckpointError, listed
+from runtime.storage.store import Store
 
 
 class Restoring:

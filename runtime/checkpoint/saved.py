@@ -10,14 +10,14 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from runtime.base.geometry import Box
+from runtime.base.serial import side_by_side
 from runtime.checkpoint import blobs, coverage, positions
 from runtime.checkpoint.blobs import Blobs, Wanted
 from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
 from runtime.checkpoint.index import INDEX, Leaf, Path, walk
-from runtime.checkpoint.lane import side_by_side
-from runtime.checkpoint.store import Store
 from runtime.errors import CheckpointError
-from runtime.geometry import Box
+from runtime.storage.store import Store
 
 _INDEX_READERS = 8
 

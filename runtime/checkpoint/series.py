@@ -29,9 +29,9 @@ from runtime.checkpoint.layout import (
     read_generation,
 )
 from runtime.checkpoint.manifests import only_tidying
-from runtime.checkpoint.paths import role_folder
-from runtime.checkpoint.store import Staged, Store, is_old, map_small_reads, put
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError
+from runtime.storage.paths import role_folder
+from runtime.storage.store import Staged, Store, is_old, map_small_reads, put
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from runtime import gpu
+from runtime.base import gpu
 from runtime.checkpoint.blobs import stored_size
 from runtime.checkpoint.index import INDEX, Path, where
 from runtime.checkpoint.tensors import Shard, identify_memory, is_a, is_tensor, list_parts, shard_of

@@ -11,11 +11,11 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from runtime.base.geometry import Box, find_flaws
 from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
 from runtime.checkpoint.index import INDEX, Leaf, MisfitError, Path, where
 from runtime.checkpoint.saved import SavedStep, select_pieces
 from runtime.checkpoint.tensors import Shard
-from runtime.geometry import Box, find_flaws
 
 
 class Sources:

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from runtime.base.geometry import Box, Tile, locate_dtensor
 from runtime.checkpoint.index import Path, where
 from runtime.errors import MisuseError
-from runtime.geometry import Box, Tile, locate_dtensor
 
 _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-from runtime.waiting import SafeFuture
+from runtime.base.futures import SafeFuture
 
 
 class Save(NamedTuple):

@@ -1,7 +1,7 @@
 """The process that writes a rank's part of a save, from shared memory. It imports no torch.
 
 It inherits the memory, and talks in lines of JSON on its standard input, a socket. It gets the
-request (`handing.py`), and says:
+request (`staging.py`), and says:
 
     {"ask": message}    for the machine "commits"; the agent answers. Outside of a job it has a
                         machine of its own
@@ -28,12 +28,12 @@ from typing import Any
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import part_name, parts_folder
-from runtime.checkpoint.paths import role_folder, store_at
-from runtime.checkpoint.store import Address, Store, put
 from runtime.control.commits import Commits
+from runtime.control.machine import Call, Reply
 from runtime.errors import CheckpointError
-from runtime.machine import Call, Reply
 from runtime.processes import descriptors
+from runtime.storage.paths import role_folder, store_at
+from runtime.storage.store import Address, Store, put
 
 Ask = Callable[..., dict[str, Any]]
 

@@ -7,9 +7,9 @@ import random
 from collections import Counter
 from typing import Any
 
+from runtime.base.futures import wait_for_any
+from runtime.calls.future import Future
 from runtime.cluster.calls import Caller, Part
-from runtime.peer.future import Future
-from runtime.waiting import wait_for_any
 
 STRATEGIES = ("round_robin", "least_loaded", "random")
 

@@ -13,6 +13,7 @@ from typing import Any, Self
 import numpy as np
 import torch
 
+from runtime.base.checks import whole
 from runtime.cluster import packing
 from runtime.cluster.columns import (
     Joiner,
@@ -27,7 +28,6 @@ from runtime.cluster.columns import (
     truncate,
 )
 from runtime.errors import MisuseError, nearest
-from runtime.given import whole
 
 log = logging.getLogger(__name__)
 

@@ -11,14 +11,14 @@ import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime.cluster import session
+from runtime.api import implicit_job
+from runtime.calls import holds
 from runtime.control.reservations import Release, Reserve, Vacate
 from runtime.control.roster import ReservedNode
 from runtime.errors import Closed, RuntimeFault
-from runtime.peer import holds
 
 if TYPE_CHECKING:
-    from runtime.cluster.crew import Crew
+    from runtime.cluster.supervisor import Crew
 
 
 class PlacementGroup(NamedTuple):
@@ -53,22 +53,22 @@ class Bundles:
     def reserve(self, wish: Reserve, timeout: float | None) -> None:
         """Ask the master for the bundles. Raises `ResourceInsufficientError`."""
         # The session's lock is not held here: another thread must be able to make room.
-        answer = session.ask(**wish.to_message(), timeout=timeout)
-        self.job_nodes = session.ask("status")["nodes"]
-        with session.lock:
-            if self not in session.clusters:
+        answer = implicit_job.ask(**wish.to_message(), timeout=timeout)
+        self.job_nodes = implicit_job.ask("status")["nodes"]
+        with implicit_job.lock:
+            if self not in implicit_job.clusters:
                 raise Closed(f"{wish.name} was shut down while it was being reserved")
             self.placed = [self._to_placement_group(ReservedNode(**one)) for one in answer]
 
     def reserve_port(self, node: int) -> tuple[str, int]:
         """Return the address of a node of the cluster, and a new port there."""
         host = self.job_nodes[self.placed[node].node_rank]
-        port = session.ask_agent(session.agent_of(host), "reserve", *self._ports)
+        port = implicit_job.ask_agent(implicit_job.agent_of(host), "reserve", *self._ports)
         return host["ip"] or "127.0.0.1", port
 
     def vacate(self, crew: Crew) -> None:
         """Take back the bundles of a crew whose workers have ended."""
-        with session.lock:
+        with implicit_job.lock:
             if crew in self.crews:
                 self.crews.remove(crew)
                 holds.unpin(crew.name)
@@ -76,10 +76,10 @@ class Bundles:
 
     def release(self) -> None:
         """Give the bundles back to the master, or withdraw the request for them."""
-        with session.lock:
+        with implicit_job.lock:
             _give_back(Release(self.key))
-            if self in session.clusters:
-                session.clusters.remove(self)
+            if self in implicit_job.clusters:
+                implicit_job.clusters.remove(self)
 
     def _to_placement_group(self, reserved: ReservedNode) -> PlacementGroup:
         host = self.job_nodes[reserved.node]["name"]
@@ -89,4 +89,4 @@ class Bundles:
 def _give_back(entry: Release | Vacate) -> None:
     """Tell the master, unless the job has ended."""
     with suppress(RuntimeFault):
-        session.ask(**entry.to_message())
+        implicit_job.ask(**entry.to_message())

@@ -10,16 +10,16 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
-from runtime import waiting
-from runtime.aio import first_done
+from runtime.base import futures
+from runtime.base.aio import first_done
+from runtime.calls import context, gather
+from runtime.calls.future import Future
+from runtime.calls.outgoing import DEFAULT, CallOptions, Outgoing
 from runtime.cluster import lockstep
 from runtime.cluster.guard import TICKET
 from runtime.cluster.lockstep import Lockstep, Step
 from runtime.errors import Failure, PeerLostError, RemoteError, Timeout, WorkerFailureError
 from runtime.job import actor_name
-from runtime.peer import context, gather
-from runtime.peer.future import Future
-from runtime.peer.outgoing import DEFAULT, CallOptions, Outgoing
 
 _LAST_LINES_S = 0.3
 _AFTER_DEATH_S = 0.5
@@ -84,7 +84,7 @@ class Caller:
                 self.open[rank][future] = now
             self._endpoint.mailbox.run(self._start, calls)
         except BaseException:  # After a signal nobody has the futures, though they may be sent.
-            waiting.cancel_all([future for _, future in sent])
+            futures.cancel_all([future for _, future in sent])
             raise
         for step in tickets:
             self.lockstep.note_sent(step)
@@ -130,7 +130,7 @@ class Caller:
 
         def one_done(future: Future[Any]) -> None:
             if whole.cancelled() or future.cancelled():
-                waiting.cancel_all([whole, *some])
+                futures.cancel_all([whole, *some])
             elif future is not whole and (error := future.exception()):
                 whole.settle(error=error)
             elif all(other.done() for other in some) and not whole.done():
@@ -236,13 +236,13 @@ class MultiWorkerFuture(list[Future[Any]]):
     def cancel(self) -> bool:
         """Withdraw the calls; a plain method that runs is not interrupted. If a rank of a process
         group has begun it, all ranks run it."""
-        return waiting.cancel_all(self.futures)
+        return futures.cancel_all(self.futures)
 
     def result(self, timeout: float | None = None) -> list[Any]:
         """Raises `Timeout` after so many seconds, and the calls go on."""
         until = inf if timeout is None else time.monotonic() + timeout
         if not self.done():
-            waiting.wait_for_all(self.futures, timeout, or_until=_has_failed)
+            futures.wait_for_all(self.futures, timeout, or_until=_has_failed)
         is_done = self.done()  # Read first: an error may come at any moment.
         if self._errors():
             self._wait_after_failure(until)
@@ -257,9 +257,9 @@ class MultiWorkerFuture(list[Future[Any]]):
         while pending := [future for future in self.futures if not future.done()]:
             left = max(0.0, until - time.monotonic())
             if any(is_death(failure.error) for failure in self._failures()):
-                waiting.wait_for_all(pending, min(left, _AFTER_DEATH_S))
+                futures.wait_for_all(pending, min(left, _AFTER_DEATH_S))
                 return
-            if waiting.wait_for_any(pending, min(left, lockstep.AFTER_ERROR_S)):
+            if futures.wait_for_any(pending, min(left, lockstep.AFTER_ERROR_S)):
                 continue
             if not left or self._give_up(self._silent()):
                 return
@@ -272,7 +272,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         return self._awaited().__await__()
 
     async def _awaited(self) -> list[Any]:
-        decided: waiting.SafeFuture[None] = waiting.SafeFuture()
+        decided: futures.SafeFuture[None] = futures.SafeFuture()
         left = set(self.futures)
 
         def one_done(future: Future[Any]) -> None:
@@ -322,7 +322,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         return error
 
 
-def _has_failed(future: waiting.SafeFuture[Any]) -> bool:
+def _has_failed(future: futures.SafeFuture[Any]) -> bool:
     return future.cancelled() or future.exception() is not None
 
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from runtime import process_group
+from runtime.worker import process_group
 
 Counts = dict[str, int]
 """By a name for the group and its backend, which is the same in all of its ranks."""

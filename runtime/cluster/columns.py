@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from runtime.base.imports import get_imported
 from runtime.errors import MisuseError
-from runtime.imports import get_imported
 
 Path = tuple[str, ...]
 """The name of a column, followed by the keys that lead to an entry of a TensorDict in it."""

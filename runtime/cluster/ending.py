@@ -13,13 +13,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from runtime import program
-from runtime.cluster import session
+from runtime.api import implicit_job
+from runtime.base import program
+from runtime.calls import holds, unfinished
 from runtime.cluster.bundles import Bundles
-from runtime.cluster.crew import Crew
+from runtime.cluster.supervisor import Crew
 from runtime.control.public import blocking
 from runtime.errors import Closed, ResourceInsufficientError, listed
-from runtime.peer import holds, unfinished
 
 log = logging.getLogger(__name__)
 
@@ -115,8 +115,8 @@ def sweep() -> bool:
     Returns whether a dropped group is left that is still at work.
     """
     is_any_busy = False
-    with session.lock:
-        for bundles in list(session.clusters):
+    with implicit_job.lock:
+        for bundles in list(implicit_job.clusters):
             for crew in list(bundles.crews):
                 if crew.is_dropped and not _end_if_idle(crew):
                     is_any_busy = True
@@ -139,7 +139,7 @@ def with_room(take: Callable[[], T], bundles: Bundles) -> T:
     try:
         return take()
     except ResourceInsufficientError as error:
-        if names := [crew.name for crew in session.list_crews()]:
+        if names := [crew.name for crew in implicit_job.list_crews()]:
             error.add_note(
                 f"This program still uses {listed(names)}. To free a group's bundles, call its "
                 "shutdown(), or delete all that refers to it."
@@ -171,7 +171,7 @@ def _drop_replaced_group(bundles: Bundles) -> None:
 
 
 def _find_crew(group: object) -> Crew | None:
-    crews: list[Crew] = session.list_crews()
+    crews: list[Crew] = implicit_job.list_crews()
     for crew in crews:
         if group is not None and crew.group is not None and crew.group() is group:
             return crew
@@ -193,7 +193,7 @@ def _end_if_idle(crew: Crew) -> bool:
 def _on_collected(pid: int) -> None:
     # The collector may have interrupted any thread, inside of any lock. So this neither waits nor
     # uses `threading.Thread`, whose start takes locks.
-    if os.getpid() == pid and session.clusters:
+    if os.getpid() == pid and implicit_job.clusters:
         with suppress(RuntimeError):  # the interpreter exits, and ends all groups anyway
             start_new_thread(_sweep_until_done, ())
 
@@ -216,5 +216,5 @@ def end_with_program() -> None:
 def _at_exit(pid: int) -> None:
     # The workers of a program that has failed are stopped with its job, and not waited for.
     if os.getpid() == pid and not program.find_exit_code():
-        with session.lock:
-            shut_down_unasked(session.list_crews(), at_exit=True)
+        with implicit_job.lock:
+            shut_down_unasked(implicit_job.list_crews(), at_exit=True)

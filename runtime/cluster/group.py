@@ -11,13 +11,18 @@ from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import Any, NamedTuple, Self
 
-from runtime import program
-from runtime.cluster import ending, session, spreading
+from runtime.api import implicit_job
+from runtime.base import program
+from runtime.base.checks import whole
+from runtime.calls import context
+from runtime.calls.future import Future
+from runtime.calls.group import RoleGroup
+from runtime.cluster import ending, spreading
 from runtime.cluster.balancing import STRATEGIES, Balancer
 from runtime.cluster.calls import MultiWorkerFuture, Part
-from runtime.cluster.crew import Crew, WorkerBuilder
 from runtime.cluster.sharding import NamedSharding
 from runtime.cluster.spreading import Axes
+from runtime.cluster.supervisor import Crew, WorkerBuilder
 from runtime.cluster.virtual import VirtualCluster
 from runtime.cluster.workers import WorkersInStep
 from runtime.control.roster import TiedBundles
@@ -29,10 +34,6 @@ from runtime.errors import (
     listed,
     nearest,
 )
-from runtime.given import whole
-from runtime.peer import context
-from runtime.peer.future import Future
-from runtime.peer.group import RoleGroup
 from runtime.status.overview import workers_by_role
 from runtime.status.records import WorkerStatus
 
@@ -109,7 +110,7 @@ class WorkerGroup:
             "compression": {True: "bf16"}.get(kind, kind),
         }
         cluster.get_placement_groups()  # outside of the lock, since it may wait for room
-        with session.lock:
+        with implicit_job.lock:
             self.name = _free_name(name_prefix or re.split(r"[.:]", builder.entry.target)[-1])
             bundles, tied = cluster._assign(self.name, workers_per_node, bundle_indices_list)
             self._crew = Crew(self.name, bundles, tied, builder, settings, restarts)
@@ -239,7 +240,7 @@ class WorkerGroup:
     def get_worker_status(self) -> list[WorkerStatus]:
         """By rank. `stuck_s`: how long its current call has run."""
         busy = {rank: seconds for rank, (seconds, _) in self._crew.busy().items()}
-        status = session.ask_agent(context.current().control.address, "status")
+        status = implicit_job.ask_agent(context.current().control.address, "status")
         workers = workers_by_role(status)[self.name]
         return [one._replace(stuck_s=busy.get(one.rank)) for one in workers]
 
@@ -340,8 +341,8 @@ class WorkerGroup:
 def _free_name(wished: str) -> str:
     """Made into a name that a role may have; numbered from the second on."""
     ending.sweep()  # a dropped group does not keep its name
-    taken = {member["role"] for member in session.ask("members")}
-    taken |= {crew.name for crew in session.list_crews()}
+    taken = {member["role"] for member in implicit_job.ask("members")}
+    taken |= {crew.name for crew in implicit_job.list_crews()}
     base = re.sub(r"[^A-Za-z0-9_.-]|^(?=[^A-Za-z_])|-(?=\d+$)", "_", wished[:50])
     names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
     return next(name for name in names if name not in taken)

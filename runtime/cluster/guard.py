@@ -22,9 +22,9 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from runtime.calls.method import RESERVED
 from runtime.cluster.collectives import Counts, count_collectives
 from runtime.errors import WorkerFailureError
-from runtime.peer.method import RESERVED
 
 log = logging.getLogger(__name__)
 

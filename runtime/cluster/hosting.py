@@ -18,17 +18,18 @@ from contextlib import aclosing, closing, contextmanager
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
-from runtime import gpu, process_group
+from runtime.base import gpu
+from runtime.calls import context, user_loop
+from runtime.calls.method import copy_mark, peer_loop_rpc, rpc
+from runtime.calls.proxy import export_rpc_method
+from runtime.calls.running import current_handler
 from runtime.cluster import compression
 from runtime.cluster.guard import StepGuard
 from runtime.errors import Closed, MisuseError
-from runtime.peer import context, user_loop
-from runtime.peer.method import copy_mark, peer_loop_rpc, rpc
-from runtime.peer.proxy import export_rpc_method
-from runtime.peer.running import current_handler
 from runtime.plan.devices import MASK, visible
-from runtime.rank_setup import describe_rank, find_device_type
-from runtime.worker import current_worker
+from runtime.worker import process_group
+from runtime.worker.main import current_worker
+from runtime.worker.rank_setup import describe_rank, find_device_type
 
 log = logging.getLogger(__name__)
 

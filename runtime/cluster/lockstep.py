@@ -19,14 +19,14 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from runtime import waiting
+from runtime.base import futures as waiting
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.future import Future
+from runtime.calls.outgoing import CallOptions, Outgoing
 from runtime.cluster.collectives import Counts
 from runtime.cluster.guard import METHOD_PREFIX, Ticket
 from runtime.errors import RuntimeFault, Timeout, WorkerFailureError
 from runtime.job import actor_name
-from runtime.peer.endpoint import Endpoint
-from runtime.peer.future import Future
-from runtime.peer.outgoing import CallOptions, Outgoing
 from runtime.wire.codec import encode_arguments
 
 log = logging.getLogger(__name__)

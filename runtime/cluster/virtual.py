@@ -11,13 +11,14 @@ from itertools import accumulate
 from numbers import Real
 from typing import Any, Self
 
-from runtime import program
-from runtime.cluster import ending, session
+from runtime.api import implicit_job
+from runtime.base import program
+from runtime.base.checks import seconds, whole
+from runtime.cluster import ending
 from runtime.cluster.bundles import Bundles, PlacementGroup
 from runtime.control.reservations import Assign, Reserve
 from runtime.control.roster import TiedBundles
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError, RuntimeFault
-from runtime.given import seconds, whole
 from runtime.plan.hosts import parse_hosts
 
 log = logging.getLogger(__name__)
@@ -130,11 +131,11 @@ class VirtualCluster:
             return bundles
 
     def _reserve(self, bundles: Bundles) -> None:
-        with session.lock:
+        with implicit_job.lock:
             ending.sweep()
-            session.join(self._hosts, self._options)
+            implicit_job.join(self._hosts, self._options)
             ending.end_with_program()
-            session.clusters.append(bundles)
+            implicit_job.clusters.append(bundles)
             self._bundles = bundles
         hosts = parse_hosts(self._hosts, "hosts") if self._hosts else []
         wish = Reserve(
@@ -160,12 +161,12 @@ class VirtualCluster:
             log.warning("%s has no GPUs: its workers use the CPU, and gloo", self.name)
 
     def _release(self, bundles: Bundles, error: BaseException | None) -> None:
-        with session.lock:
+        with implicit_job.lock:
             bundles.release()
             if self._bundles is bundles:
                 self._bundles = None
                 ending.sweep()  # a dropped cluster does not keep the job
-                session.end_if_unused(error)
+                implicit_job.end_if_unused(error)
 
     def _assign(
         self, name: str, per_node: int | Sequence[int] | None, tied: Sequence[TiedBundles] | None
@@ -182,7 +183,7 @@ class VirtualCluster:
         else:
             counts = _check_workers_per_node(per_node, sizes)
             entry = Assign(bundles.key, name, self._max_groups, counts=counts)
-        assigned = ending.with_room(lambda: session.ask(**entry.to_message()), bundles)
+        assigned = ending.with_room(lambda: implicit_job.ask(**entry.to_message()), bundles)
         return bundles, [(node, list(numbers)) for node, numbers in assigned]
 
 

@@ -7,13 +7,13 @@ from copy import copy
 from functools import partial
 from typing import Any
 
-from runtime import waiting
+from runtime.base import futures as waiting
+from runtime.calls import batch, gather
+from runtime.calls.future import Future
+from runtime.calls.group import RoleGroup
+from runtime.calls.method import rpc_name
 from runtime.cluster.calls import Caller, Part
 from runtime.errors import WorkerFailureError
-from runtime.peer import batch, gather
-from runtime.peer.future import Future
-from runtime.peer.group import RoleGroup
-from runtime.peer.method import rpc_name
 
 
 class WorkersInStep(RoleGroup):

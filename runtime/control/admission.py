@@ -6,9 +6,9 @@ from itertools import count
 
 from runtime.control import placing, reservations, restart
 from runtime.control.failures import HOST_LOST, USAGE
+from runtime.control.machine import Call, Emit, Fail, Message, Reply
 from runtime.control.roster import Node, Request, Role, Roster
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, RuntimeFault
-from runtime.machine import Call, Emit, Fail, Message, Reply
 
 GATHER_S = 60.0
 """An agent that the launcher has started is lost if it has not reported within this time."""

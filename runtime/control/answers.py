@@ -9,10 +9,10 @@ from typing import Any
 
 from runtime.control import last_saves
 from runtime.control.failures import in_order, root_of
+from runtime.control.machine import Later, Message
 from runtime.control.messages import text, whole
 from runtime.control.roster import Actor, Roster
 from runtime.errors import MisuseError, PeerLostError, listed
-from runtime.machine import Later, Message
 
 _PUBLIC = (
     "name",

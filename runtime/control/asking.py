@@ -14,10 +14,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from runtime.aio import Backoff
+from runtime.base.aio import Backoff
+from runtime.control.machine import Message
 from runtime.control.messages import error_from
 from runtime.errors import MisuseError, PeerLostError, Timeout
-from runtime.machine import Message
 
 logger = logging.getLogger(__name__)
 

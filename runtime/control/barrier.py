@@ -19,9 +19,9 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from runtime.control.machine import Call, Effect, Fail, Message, Reply
 from runtime.control.messages import Operation, asked, flag, operation, text
 from runtime.errors import BarrierBroken, MisuseError, listed
-from runtime.machine import Call, Effect, Fail, Message, Reply
 
 EVERYBODY = "*"
 """The scope that holds every actor of the job."""

@@ -14,15 +14,15 @@ from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime.aio import Backoff, Service
+from runtime.base.aio import Backoff, Service
+from runtime.calls.context import PeerAddress
 from runtime.control.asking import Asker
+from runtime.control.machine import Message
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.job import ActorInfo, ranks_of
-from runtime.machine import Message
-from runtime.peer.context import PeerAddress
 
 if TYPE_CHECKING:
-    from runtime.peer.endpoint import Endpoint
+    from runtime.calls.endpoint import Endpoint
 
 logger = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from runtime.control.machine import Call, Changed, Effect, Emit, Later, Message, Reply
 from runtime.control.messages import asked, mapping, operation, text, whole
 from runtime.errors import listed
-from runtime.machine import Call, Changed, Effect, Emit, Later, Message, Reply
 
 GATHER_S = 300.0
 """A save fails if some rank has not begun it so long after the first."""

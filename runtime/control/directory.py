@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from runtime.control.machine import Call, Changed, Effect, Later, Message, Reply, Waitless
 from runtime.control.messages import Operation, asked, flag, operation, text
 from runtime.errors import MisuseError
-from runtime.machine import Call, Changed, Effect, Later, Message, Reply, Waitless
 
 
 @dataclass(slots=True)

@@ -13,9 +13,9 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from runtime.control.machine import Call, Changed, Effect, Later, Message, Reply
 from runtime.control.messages import Operation, asked, operation, seconds, text, whole
 from runtime.errors import MisuseError, VersionConflict
-from runtime.machine import Call, Changed, Effect, Later, Message, Reply
 
 
 @dataclass(slots=True)

@@ -11,8 +11,8 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
+from runtime.control.machine import Effect, Emit, Message, Send
 from runtime.control.master import Master
-from runtime.machine import Effect, Emit, Message, Send
 
 VOTERS = 3
 BEATS = 12

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from runtime.control.machine import Call, Effect, Message, Reply
 from runtime.control.messages import asked, operation, text
-from runtime.machine import Call, Effect, Message, Reply
 
 
 class Locks:

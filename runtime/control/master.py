@@ -11,10 +11,10 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
+from runtime.control.machine import Call, Changed, Effect, Emit, Fail, Later, Message, Reply
 from runtime.control.messages import asked, mapping, whole
 from runtime.control.plane import Plane
 from runtime.errors import RuntimeFault
-from runtime.machine import Call, Changed, Effect, Emit, Fail, Later, Message, Reply
 
 
 class _Question(NamedTuple):

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from runtime import errors
+from runtime.control.machine import Call, Effect, Message
 from runtime.errors import MisuseError, RuntimeFault
-from runtime.machine import Call, Effect, Message
 
 T = TypeVar("T")
 

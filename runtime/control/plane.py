@@ -21,16 +21,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from runtime.control.actors import Actors
 from runtime.control.barrier import Barrier
 from runtime.control.commits import Commits
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import Kv
-from runtime.control.ledger import Ledger
 from runtime.control.locks import Locks
+from runtime.control.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
+from runtime.control.membership import Actors
 from runtime.control.messages import asked, error_from, error_state, mapping, text, whole
+from runtime.control.shard_leases import Ledger
 from runtime.errors import MisuseError, listed
-from runtime.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
 
 _FENCED_KEPT = 4096
 """So many processes that have exited are remembered; the oldest are forgotten first."""

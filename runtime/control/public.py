@@ -13,11 +13,11 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
-from runtime import waiting
+from runtime.base import futures
+from runtime.calls.context import current
 from runtime.control.client import ControlClient, Member
+from runtime.control.machine import Message
 from runtime.errors import Closed, MisuseError, RuntimeFault
-from runtime.machine import Message
-from runtime.peer.context import current
 from runtime.wire.codec import decode, encode
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ def blocking(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str)
     if asyncio._get_running_loop() is loop:
         raise MisuseError(f"this would block the runtime's own loop: use `await {twin}(...)` here")
     try:
-        return waiting.run(work(_client()), loop)
+        return futures.run(work(_client()), loop)
     except concurrent.futures.CancelledError:
         raise Closed(_CLOSED) from None
 
@@ -60,7 +60,7 @@ async def awaited(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
     if asyncio.get_running_loop() is loop:
         return await work(_client())
     try:
-        return await asyncio.wrap_future(waiting.submit(work(_client()), loop))
+        return await asyncio.wrap_future(futures.submit(work(_client()), loop))
     except asyncio.CancelledError:
         if (task := asyncio.current_task()) is None or task.cancelling():
             raise
@@ -119,7 +119,7 @@ async def lock_async(name: str, timeout: float | None = None) -> AsyncIterator[i
 def _release(claim: Message) -> None:
     """Give up the lock or the wait for it. Nobody waits for the answer, and again it is nothing."""
     with suppress(RuntimeFault):
-        waiting.submit(_client().ask("locks", {"op": "release", **claim}), current().loop)
+        futures.submit(_client().ask("locks", {"op": "release", **claim}), current().loop)
 
 
 def members(timeout: float | None = None) -> list[Member]:

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Any
 
 from runtime.control.leading import BEATS, Leading
+from runtime.control.machine import Call, Effect, Emit, Message, Send
 from runtime.control.master import Master
-from runtime.machine import Call, Effect, Emit, Message, Send
 
 ELECTION_S = 3.0
 _DOUBT = 2 / 3

@@ -21,9 +21,9 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, ClassVar, Self
 
 from runtime.control import placing
+from runtime.control.machine import Call, Fail, Message, Reply
 from runtime.control.roster import Request, Reservation, ReservedNode, Roster, TiedBundles
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, listed
-from runtime.machine import Call, Fail, Message, Reply
 from runtime.plan.devices import take_devices
 
 

@@ -19,10 +19,10 @@ from dataclasses import asdict, replace
 
 from runtime.control import bad_hosts, last_saves, placing, stop_order
 from runtime.control.failures import HOST_LOST, Death, first_of, in_order
+from runtime.control.machine import Changed, Emit, Message
 from runtime.control.roster import Actor, Role, Roster
 from runtime.errors import listed
 from runtime.job import WITNESS
-from runtime.machine import Changed, Emit, Message
 
 _SAME_FAILURES = 3
 _FAILURES_KEPT = 256

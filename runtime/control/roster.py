@@ -11,8 +11,8 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from runtime.control.failures import Death
+from runtime.control.machine import Call, Changed, Effect, Emit
 from runtime.job import Kind, actor_name
-from runtime.machine import Call, Changed, Effect, Emit
 
 _KEPT = 8192
 """So many ended processes, and removed actors, are remembered beyond the size of the job."""

@@ -15,15 +15,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from runtime.aio import Service
+from runtime.base.aio import Service
+from runtime.calls.context import PeerAddress
+from runtime.calls.endpoint import Endpoint, current_call
+from runtime.control.machine import Call, Effect, Emit, Fail, Message, Reply, Send
 from runtime.control.master import Master
 from runtime.control.messages import error_state
 from runtime.control.replica import Replica, is_heartbeat
-from runtime.driver import Driver
+from runtime.control.runner import Driver
 from runtime.errors import Closed, RuntimeFault
-from runtime.machine import Call, Effect, Emit, Fail, Message, Reply, Send
-from runtime.peer.context import PeerAddress
-from runtime.peer.endpoint import Endpoint, current_call
 
 logger = logging.getLogger(__name__)
 

@@ -15,20 +15,21 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from runtime import config, waiting
-from runtime.aio import background
-from runtime.blocking import Aside
+from runtime import config
+from runtime.base import futures
+from runtime.base.aio import background
+from runtime.base.version import UNSTATED, VERSION, describe_mismatch
+from runtime.calls import context
+from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
-from runtime.control.ledger import Ledger
+from runtime.control.machine import Call, Message, Reply
+from runtime.control.shard_leases import Ledger
 from runtime.coordinator import access
 from runtime.errors import Closed, ConfigError, MisuseError, PeerLostError, RuntimeFault
-from runtime.machine import Call, Message, Reply
-from runtime.peer import context
-from runtime.peer.endpoint import Endpoint
 from runtime.transport.address import Address
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
-from runtime.version import UNSTATED, VERSION, describe_mismatch
+from runtime.worker.node_thread import Aside
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +96,7 @@ class JobLink(Link):
 
     def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
         node = context.current()
-        return waiting.submit(node.control.ask(machine, message, timeout), node.loop)
+        return futures.submit(node.control.ask(machine, message, timeout), node.loop)
 
     def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
         roles, role = context.current().directory.roles(), str(worker).rpartition("-")[0]

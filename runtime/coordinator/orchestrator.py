@@ -9,14 +9,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime import config
+from runtime.base.checks import as_json, whole
+from runtime.base.version import VERSION
+from runtime.calls import context
 from runtime.checkpoint.latest import RecoveryInfo, notice, recovery_info
+from runtime.control.machine import Message
 from runtime.coordinator.links import CoordinatorLink, JobLink, share
 from runtime.errors import MisuseError
-from runtime.given import as_json, whole
-from runtime.machine import Message
-from runtime.peer import context
-from runtime.version import VERSION
-from runtime.worker import current_worker
+from runtime.worker.main import current_worker
 
 
 class TrainingOrchestrator:

@@ -6,23 +6,23 @@ import asyncio
 import logging
 from concurrent.futures import Future
 
-from runtime.aio import Service, first_done
-from runtime.blocking import Aside
+from runtime.base.aio import Service, first_done
+from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, read_config
 from runtime.control.barrier import Barrier
 from runtime.control.commits import Commits
-from runtime.control.ledger import Ledger
+from runtime.control.machine import Machine, Message
 from runtime.control.master import Master
 from runtime.control.plane import Plane
 from runtime.control.service import ControlService
+from runtime.control.shard_leases import Ledger
 from runtime.coordinator import access
 from runtime.coordinator.workers import Workers
 from runtime.errors import ConfigError
-from runtime.machine import Machine, Message
-from runtime.peer.endpoint import Endpoint
 from runtime.transport.address import Address, parse
 from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import SocketTransport
+from runtime.worker.node_thread import Aside
 
 logger = logging.getLogger(__name__)
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from runtime.base.version import UNSTATED, VERSION, describe_mismatch
+from runtime.control.machine import Call, Changed, Effect, Emit, Later, Message, Reply, Waitless
 from runtime.control.messages import asked, operation, text, whole
 from runtime.errors import ConfigError, MisuseError, listed
-from runtime.machine import Call, Changed, Effect, Emit, Later, Message, Reply, Waitless
-from runtime.version import UNSTATED, VERSION, describe_mismatch
 
 _LARGEST_WORLD = 65_536
 

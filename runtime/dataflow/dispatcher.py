@@ -18,8 +18,9 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime import alarms, gpu
-from runtime.cluster import session
+from runtime.api import implicit_job
+from runtime.base import alarms, gpu
+from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.dataflow import remote
 from runtime.dataflow.contexts import Wiring
 from runtime.dataflow.factory import make_task
@@ -33,7 +34,6 @@ from runtime.dataflow.service_task import DRAIN, OPEN
 from runtime.dataflow.tasks import DeadLetter, Report, Task
 from runtime.errors import DataflowError, MisuseError, RuntimeFault, Timeout
 from runtime.plan import by_value
-from runtime.waiting import SafeFuture, wait_for_all
 from runtime.wire import codec
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ class Dispatcher:
         return remote.role_name(name, f"{self._mark}{list(self._nodes).index(name)}")
 
     def _run(self) -> Result:
-        job = session.used(self.env.hosts, self.env.launch_options)
+        job = implicit_job.used(self.env.hosts, self.env.launch_options)
         try:
             with job if self._is_remote else nullcontext(), suppress(Aborted):
                 try:
@@ -270,7 +270,7 @@ class Dispatcher:
         if self._has_processes(node):
             self._roles[name] = self._role_of(name)
             request = remote.request(self._roles[name], self._wire(node), self.env.task_factory)
-            session.ask(**request)
+            implicit_job.ask(**request)
         else:
             for task in self._tasks[name]:
                 task.start()
@@ -324,7 +324,7 @@ class Dispatcher:
     def _look_for_deaths(self) -> None:
         """Those after which the master starts no other process."""
         names = {role: name for name, role in self._roles.items()}
-        for member in session.ask("members"):
+        for member in implicit_job.ask("members"):
             if member["role"] in names and member["state"] in ("failed", "exited"):
                 for report in self._reports.get_queue().get_nowait(self._reports.maxsize):
                     self._take(report)

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from runtime.base.checks import whole
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.dispatcher import Dispatcher, Result
 from runtime.dataflow.factory import TaskFactory
@@ -21,7 +22,6 @@ from runtime.dataflow.items import check_collection
 from runtime.dataflow.queues import QueueDescriptor
 from runtime.dataflow.service_calls import Interceptor, ServiceManager
 from runtime.errors import MisuseError
-from runtime.given import whole
 
 
 class LocalEnvironment:

@@ -10,10 +10,10 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from runtime.base.checks import whole
 from runtime.dataflow import callables
 from runtime.dataflow.packets import STRATEGIES
 from runtime.errors import MisuseError, nearest
-from runtime.given import whole
 
 log = logging.getLogger(__name__)
 

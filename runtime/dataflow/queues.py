@@ -10,8 +10,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Self
 
-from runtime.data.queue import DataQueue
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
+from runtime.queues.queue import DataQueue
 
 _LOOK_S, _ASK_AGAIN_S = 0.2, 5.0
 

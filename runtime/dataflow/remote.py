@@ -12,19 +12,19 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from runtime.cluster import session
+from runtime.api import implicit_job
+from runtime.api.roles import addition
+from runtime.calls.actor import RoleActor
+from runtime.calls.group import RoleGroup
+from runtime.calls.method import rpc
 from runtime.dataflow.contexts import Wiring
 from runtime.dataflow.factory import TaskFactory, make_task
 from runtime.dataflow.service_calls import Request
 from runtime.dataflow.service_task import BaseServiceTask
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
-from runtime.peer.actor import RoleActor
-from runtime.peer.group import RoleGroup
-from runtime.peer.method import rpc
 from runtime.plan import by_value, shipping
-from runtime.roles import addition
-from runtime.worker import current_worker
+from runtime.worker.main import current_worker
 
 _GRACE_S = 5.0
 _ANSWER_S = 5.0
@@ -133,4 +133,4 @@ def remove(roles: Sequence[str]) -> None:
     for op in ("remove", "removed"):
         for role in roles:
             with suppress(RuntimeFault):  # it was never added, or the job has ended
-                session.ask(op, role=role, grace_s=_GRACE_S)
+                implicit_job.ask(op, role=role, grace_s=_GRACE_S)

@@ -11,12 +11,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from runtime import gpu
+from runtime.base import gpu
+from runtime.base.checks import seconds
+from runtime.base.threads import ThreadRunner
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
 from runtime.errors import MisuseError, Timeout, nearest
-from runtime.given import seconds
-from runtime.peer.threads import ThreadRunner
 
 _ASYNC_CALLS = 64
 

@@ -18,15 +18,15 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from runtime import gpu, waiting
+from runtime.base import futures, gpu
+from runtime.base.threads import ThreadRunner
+from runtime.calls.user_loop import UserLoop
 from runtime.dataflow.contexts import ServiceContext
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
 from runtime.dataflow.service_calls import NoService, Request, settle
 from runtime.dataflow.tasks import Task
 from runtime.errors import NotExposedError, nearest
-from runtime.peer.threads import ThreadRunner
-from runtime.peer.user_loop import UserLoop
 
 OPEN = "open"
 DRAIN = "drain"
@@ -68,7 +68,7 @@ class BaseServiceTask(Task):
                 "register it before the services that call it in their close()"
             )
         self._is_wanted.set()  # An earlier service may need this one to open itself.
-        return waiting.submit(self._call(method, arguments), self._loop)
+        return futures.submit(self._call(method, arguments), self._loop)
 
     def measure_wait(self, call_id: str) -> float:
         """Return the seconds since the call got its turn or, before that, since the last answer."""
@@ -91,7 +91,7 @@ class BaseServiceTask(Task):
             super()._open()
 
     def _work(self) -> None:
-        self._uses_main_thread = waiting.is_main_thread() and self._node.concurrency == 1
+        self._uses_main_thread = futures.is_main_thread() and self._node.concurrency == 1
         self._move_loop_to_gpu()
         self._loop.post(self._ready.set)
         self._is_serving.set()
@@ -125,7 +125,7 @@ class BaseServiceTask(Task):
         result = super()._hook(name)
         if inspect.iscoroutine(result):
             self._move_loop_to_gpu()
-            waiting.run(_without_exit(result), self._loop)
+            futures.run(_without_exit(result), self._loop)
 
     def _move_loop_to_gpu(self) -> None:
         """Put the service's loop on the GPU that its constructor has left this thread on."""

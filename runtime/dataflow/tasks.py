@@ -18,7 +18,7 @@ from copy import deepcopy
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple
 
-from runtime import gpu
+from runtime.base import gpu
 from runtime.dataflow import callables
 from runtime.dataflow.contexts import BaseRuntimeContext, TaskContext
 from runtime.dataflow.graph import SOURCES

@@ -15,13 +15,13 @@ from numbers import Real
 from typing import Any
 
 from runtime import config
+from runtime.base.checks import whole
 from runtime.datasets.blend_order import WHOLE, BlendOrder
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.registry import announce
 from runtime.datasets.source import Source
 from runtime.errors import MisuseError, listed
-from runtime.given import whole
 
 
 def blend(

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset, get_worker_info
 
+from runtime.base.checks import whole
 from runtime.datasets.cursors import Cursor, Task
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.opening import choose_seed, make_cursor, open_files, open_source
@@ -15,7 +16,6 @@ from runtime.datasets.progress import Progress
 from runtime.datasets.registry import DatasetRegistry, look_up
 from runtime.datasets.source import Source
 from runtime.datasets.stages import Marked, Stage, read_items
-from runtime.given import whole
 
 
 class ShardedDataset(IterableDataset[Any]):

@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime import config
+from runtime.base.checks import whole
+from runtime.calls import context
 from runtime.coordinator.links import Link, OwnLink, link_to
 from runtime.datasets.cursors import Group, Ordered
 from runtime.datasets.ring import stable_hash
 from runtime.errors import MisuseError
-from runtime.given import whole
-from runtime.peer import context
 
 log = logging.getLogger(__name__)
 

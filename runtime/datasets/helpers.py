@@ -29,9 +29,9 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils import pin_memory, worker
 
+from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.base.threads import ThreadRunner
 from runtime.errors import DatasetError, Timeout
-from runtime.peer.threads import ThreadRunner
-from runtime.waiting import SafeFuture, wait_for_all
 
 log = logging.getLogger(__name__)
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Self
 
+from runtime.base.checks import whole
 from runtime.datasets.cursors import Ordered, Task
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.leases import Dynamic
@@ -14,7 +15,6 @@ from runtime.datasets.opening import make_cursor
 from runtime.datasets.registry import DatasetRegistry, ShardAssignment, look_up
 from runtime.datasets.samples import SampleReader
 from runtime.errors import LeaseLost, MisuseError
-from runtime.given import whole
 
 
 class Shard(NamedTuple):

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Sampler
 
+from runtime.base.checks import whole
 from runtime.datasets import groups, trainer
 from runtime.datasets.batches import Batches, Collate, collate_as_torch, keep
 from runtime.datasets.cursors import Cursor, Ordered, Task
@@ -18,7 +19,6 @@ from runtime.datasets.offload import DataLoaderIter, is_dataloader_patched
 from runtime.datasets.progress import Progress
 from runtime.datasets.stages import Marked
 from runtime.errors import MisuseError
-from runtime.given import whole
 
 _DATASET_OPTIONS = ("shuffle", "seed", "drop_last", "rank", "world_size")
 

@@ -8,8 +8,8 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from runtime.base.checks import whole
 from runtime.errors import MisuseError
-from runtime.given import whole
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime import config
+from runtime.base.checks import whole
 from runtime.coordinator.links import link_to
 from runtime.datasets.cursors import Cursor, Ordered
 from runtime.datasets.file_source import FileSource
@@ -16,7 +17,6 @@ from runtime.datasets.map_source import MapSource
 from runtime.datasets.registry import Registered, look_up
 from runtime.datasets.source import Source
 from runtime.errors import MisuseError
-from runtime.given import whole
 
 _OPTIONS = {"ordered": ("rank", "world_size", "drop_last"), "dynamic": ("alone",)}
 

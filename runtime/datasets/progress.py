@@ -12,12 +12,12 @@ from typing import Any
 import torch
 from torch.utils.data import get_worker_info
 
+from runtime.base.checks import whole
 from runtime.datasets import callers, groups
 from runtime.datasets.cursors import Cursor, Ordered, Task
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.stages import Marked
 from runtime.errors import MisuseError
-from runtime.given import whole
 
 log = logging.getLogger(__name__)
 

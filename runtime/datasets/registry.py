@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from runtime import config
+from runtime.base.checks import as_json, whole
 from runtime.coordinator.links import JobLink, Link, link_to
 from runtime.datasets import storage
 from runtime.datasets.cache.parts import read_ends
@@ -24,7 +25,6 @@ from runtime.datasets.order import shuffled
 from runtime.datasets.ring import checked_weight
 from runtime.datasets.shares import Changes, id_of, share_of
 from runtime.errors import MisuseError
-from runtime.given import as_json, whole
 
 log = logging.getLogger(__name__)
 

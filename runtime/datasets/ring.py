@@ -7,8 +7,8 @@ from bisect import bisect
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 
+from runtime.base.checks import whole
 from runtime.errors import MisuseError
-from runtime.given import whole
 
 
 def stable_hash(key: str | bytes | int) -> int:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from runtime.checkpoint.lane import Lane, side_by_side
+from runtime.base.serial import Lane, side_by_side
 from runtime.datasets import formats
 from runtime.datasets.cache import fetching, folders
 from runtime.datasets.cache.entries import DamagedEntry

@@ -11,10 +11,10 @@ import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 
+from runtime.base.checks import whole
 from runtime.datasets.order import shuffled
 from runtime.datasets.ring import checked_weight
 from runtime.errors import MisuseError, listed
-from runtime.given import whole
 
 MOST_SHARDS = 1_000_000
 _TRIES = 16

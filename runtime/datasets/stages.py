@@ -12,7 +12,7 @@ from itertools import islice
 from queue import SimpleQueue
 from typing import Any
 
-from runtime import gpu
+from runtime.base import gpu
 from runtime.datasets.cursors import Task
 from runtime.datasets.source import Source
 

@@ -13,11 +13,11 @@ from functools import cache
 from typing import IO, Any, NamedTuple
 
 from runtime import config
-from runtime.checkpoint.paths import address_of
-from runtime.checkpoint.s3 import Bucket
-from runtime.checkpoint.store import Address
 from runtime.datasets.braces import expand_braces
 from runtime.errors import DatasetError
+from runtime.storage.paths import address_of
+from runtime.storage.s3 import Bucket
+from runtime.storage.store import Address
 
 _FEW_REQUESTS = 8
 """More members of a brace pattern than this are looked up in one listing of their bucket."""

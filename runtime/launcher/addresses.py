@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from runtime.errors import WireError
 from runtime.launcher.link import AgentLink, HostsFailed
-from runtime.launcher.ssh import Failure
+from runtime.plan.hosts import Failure
 from runtime.processes.channel import Kind
 
 MOST_CANDIDATES = 16

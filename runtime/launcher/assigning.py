@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 
 from runtime.config import Config
 from runtime.errors import ConfigError, nearest
-from runtime.launcher import byhand
+from runtime.launcher import per_node
 from runtime.launcher.dial import way_to
 from runtime.launcher.flags import shown_streams
 from runtime.launcher.link import AgentLink
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.ssh import DialSettings, forwarded
 from runtime.plan.assignment import Assignment
-from runtime.plan.hosts import is_local
+from runtime.plan.hosts import KEY, is_local
 from runtime.plan.plan import Facts, Host, Launch, Plan, picked_mask
 from runtime.processes.disks import DEFAULT_LOGS
 from runtime.processes.jobdir import choose_job_dir
@@ -76,8 +76,10 @@ def assign(
             # The job's folder is removed however the job ends.
             own = replace(own, log_dir=os.path.join(own.job_dir, "logs"))
         assignments.append(own)
-    with_key = options.rdzv_endpoint and facts.env.get(byhand.KEY) and is_open(options, plan)
-    endpoint = byhand.endpoint(options) if with_key or byhand.is_meant(options, facts.env) else None
+    with_key = options.rdzv_endpoint and facts.env.get(KEY) and is_open(options, plan)
+    endpoint = (
+        per_node.endpoint(options) if with_key or per_node.is_meant(options, facts.env) else None
+    )
     assignments[0] = replace(assignments[0], entry=plan.begin, endpoint=endpoint)
     return assignments
 

@@ -14,7 +14,7 @@ import threading
 from collections import deque
 from typing import Literal
 
-from runtime import aio
+from runtime.base import aio
 
 _LIMIT = 4 * 1024 * 1024
 

@@ -14,15 +14,17 @@ import secrets
 import sys
 from collections.abc import Callable, Sequence
 
+from runtime.agent import handshake
+from runtime.base.version import VERSION, describe_mismatch
 from runtime.errors import WireError
-from runtime.launcher import greeting, slurm, ssh
+from runtime.launcher import slurm, ssh
 from runtime.launcher.link import AgentLink, HostsFailed
-from runtime.launcher.ssh import DialSettings, Failure
+from runtime.launcher.ssh import DialSettings
+from runtime.plan.hosts import Failure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import Kind
 from runtime.status.records import JobHost, Way
-from runtime.version import VERSION, describe_mismatch
 
 _FDS_PER_HOST, _OTHER_FDS = 4, 512
 _BUSY_S = (1.0, 2.0, 4.0)
@@ -61,7 +63,7 @@ async def dial_all(
 
 async def greet_all(
     hosts: Sequence[Host], settings: DialSettings
-) -> tuple[dict[str, greeting.Hello], list[Failure]]:
+) -> tuple[dict[str, handshake.Hello], list[Failure]]:
     """Ask each host what it is, and leave again.
 
     Return the answers by host name, and why a launch would refuse each host that it would refuse.
@@ -127,13 +129,13 @@ class _Dials:
             for host in self._hosts:
                 group.create_task(self._host(host), name=f"dial {host.name}")
 
-    def hellos(self) -> dict[str, greeting.Hello]:
+    def hellos(self) -> dict[str, handshake.Hello]:
         """Return what each host that has answered says of itself."""
         return {name: link.hello for name, link in self.links.items() if link.hello is not None}
 
     def failures(self) -> list[Failure]:
         """Return why hosts failed or do not fit, in the order of the hosts."""
-        unfit = greeting.check(self.hellos(), greeting.describe({}))
+        unfit = handshake.check(self.hellos(), handshake.describe({}))
         by_name = {failure.host: failure for failure in (*self._failures.values(), *unfit)}
         return [by_name[host.name] for host in self._hosts if host.name in by_name]
 
@@ -206,8 +208,8 @@ class _Attempt:
         version, noise = await link.marker(token)
         if version is None:
             raise await self._ended(noise)
-        here = greeting.minor(sys.version.split()[0])
-        if greeting.minor(version) != here:
+        here = handshake.minor(sys.version.split()[0])
+        if handshake.minor(version) != here:
             reason = f"python {version} there ({self._python}), but {here} here"
             raise HostsFailed.of([Failure(host.name, reason)])
 
@@ -223,13 +225,13 @@ class _Attempt:
         """Ask the agent what it is."""
         assert self.link is not None
         self.stage = "its agent"
-        asked = greeting.now()
+        asked = handshake.now()
         self.link.channel.send_message(Kind.COMMAND, self._settings.greeting)
         frame = await self.link.channel.receive()
         if frame is None:
             raise await self._ended("")
-        hello = self.link.hello = greeting.read_hello(frame)
-        self.link.ahead_s = greeting.ahead_s(hello.clock, asked, greeting.now())
+        hello = self.link.hello = handshake.read_hello(frame)
+        self.link.ahead_s = handshake.ahead_s(hello.clock, asked, handshake.now())
 
     def heard(self) -> str:
         """What may tell why nothing comes: a question that a start-up file asks, what `srun` waits for."""

@@ -15,8 +15,8 @@ from typing import NamedTuple, TypeVar
 from runtime.control.failures import HOST_LOST
 from runtime.control.leading import VOTERS
 from runtime.errors import ConfigError, RuntimeFault, listed
+from runtime.launcher.admin_client import Ask, visit
 from runtime.launcher.dial import way_like
-from runtime.launcher.visit import Ask, visit
 from runtime.processes.disks import on_disk
 from runtime.status import jobs
 from runtime.status.logfiles import Query

@@ -13,30 +13,31 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from runtime.agent import handshake, rendezvous
+from runtime.agent.applicants import Applicant, describe_applicant
+from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
 from runtime.errors import ConfigError, MisuseError, RendezvousError
-from runtime.host.ports import is_free
-from runtime.launcher import byhand, greeting, queries, rendezvous
+from runtime.launcher import per_node, queries
 from runtime.launcher.addresses import Chosen, candidates, choose_addresses
-from runtime.launcher.around import source_towards
+from runtime.launcher.admin_client import visit
 from runtime.launcher.assigning import assign, record
 from runtime.launcher.dial import way_to
 from runtime.launcher.entrance import entrance
 from runtime.launcher.link import AgentLink, HostsFailed
-from runtime.launcher.membership import Applicant, describe_applicant
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import node_of, workers_on
 from runtime.launcher.session import Event, Listener, Session
 from runtime.launcher.ssh import DialSettings, forwarded
-from runtime.launcher.visit import visit
 from runtime.plan.assignment import Assignment
 from runtime.plan.devices import MASK
 from runtime.plan.entries import looked_up
-from runtime.plan.hosts import is_local, parse_hosts
+from runtime.plan.hostinfo import source_towards
+from runtime.plan.hosts import KEY, is_local, parse_hosts
 from runtime.plan.plan import Facts, Plan, rooms_of
+from runtime.processes.ports import is_free
 from runtime.status import jobs
 from runtime.status.records import JobEndpoint, JobHost
-from runtime.version import VERSION, describe_mismatch
 
 _AGAIN_S, _SAY_EVERY_S, _RESOLVE_S = 0.5, 30.0, 5.0
 
@@ -71,9 +72,9 @@ async def find_job(
         raise ConfigError(
             "that job has one host and opens no port; start it with --join-timeout SECONDS to let hosts join"
         )
-    first = greeting.Hello(**told["hello"])
-    if failures := greeting.check(
-        {first.hostname: first._replace(addresses=())}, greeting.describe({})
+    first = handshake.Hello(**told["hello"])
+    if failures := handshake.check(
+        {first.hostname: first._replace(addresses=())}, handshake.describe({})
     ):
         raise HostsFailed.of(failures)
     return Welcome(pickle.loads(told["assignment"]), told["slots"])
@@ -128,14 +129,14 @@ async def _at_endpoint(
     options: LaunchOptions, facts: Facts, me: Applicant, listener: Listener, held: ExitStack
 ) -> dict[str, Any] | None:
     """Nodes come in any order, and the endpoint's name may not resolve before its own node runs."""
-    at, key = byhand.endpoint(options), facts.env.get(byhand.KEY, "")
+    at, key = per_node.endpoint(options), facts.env.get(KEY, "")
     clock = asyncio.get_running_loop().time
-    limit = byhand.seconds(options, "join_timeout")
+    limit = per_node.seconds(options, "join_timeout")
     until, say_at = clock() + limit, clock() + 4 * _AGAIN_S
     while True:
         if options.join is None and await _may_be_first(options, facts) and _claim(at[1], held):
             return None
-        if options.join is None and byhand.node_rank(options) == 0:
+        if options.join is None and per_node.node_rank(options) == 0:
             raise ConfigError(
                 f"port {at[1]} is in use here, where --node-rank 0 is to listen; give all nodes another one"
             )
@@ -158,9 +159,9 @@ async def _at_endpoint(
 async def _may_be_first(options: LaunchOptions, facts: Facts) -> bool:
     if (said := options.rdzv_conf.get("is_host")) is not None:
         return said.lower() in ("1", "true", "t", "yes", "y")
-    if (rank := byhand.node_rank(options)) is not None:
+    if (rank := per_node.node_rank(options)) is not None:
         return rank == 0
-    names = [byhand.endpoint(options)[0]]
+    names = [per_node.endpoint(options)[0]]
     with suppress(OSError, UnicodeError):
         async with asyncio.timeout(_RESOLVE_S):
             found = await asyncio.get_running_loop().getaddrinfo(names[0], None)
@@ -180,7 +181,7 @@ def _claim(port: int, held: ExitStack) -> bool:
 
 async def first_address(link: AgentLink, options: LaunchOptions) -> Chosen:
     """Of the first node: the one that the endpoint stands for, if it has that."""
-    host, name = byhand.endpoint(options)[0], link.host.name
+    host, name = per_node.endpoint(options)[0], link.host.name
     assert link.hello is not None
     if not options.iface and (is_local(host, ()) or not link.hello.addresses):
         return Chosen({name: "127.0.0.1"}, {name: "lo"})
@@ -270,7 +271,7 @@ def _like_the_first(
     scripts = {n: role for n, role in common.job.roles.items() if role.entry.form == "script"}
     # Refused now, since a worker that lacks its script would end the job.
     looked_up(replace(common.job, roles=scripts), common.workdir)
-    if problems := greeting.describe({"workdir": common.workdir}).problems:
+    if problems := handshake.describe({"workdir": common.workdir}).problems:
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
     env = {**facts.env, **forwarded(common.env), **chosen.variables(name)}
     output = replace(common.output, console={}, several_hosts=True, colour=options.colour)

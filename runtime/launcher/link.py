@@ -21,8 +21,9 @@ from runtime.processes.channel import Channel
 from runtime.processes.watch import Watch
 
 if TYPE_CHECKING:  # jobs of one host do without
-    from runtime.launcher.greeting import Hello
-    from runtime.launcher.ssh import Failure, LastWords
+    from runtime.agent.handshake import Hello
+    from runtime.launcher.ssh import LastWords
+    from runtime.plan.hosts import Failure
 
 UNREACHABLE, REFUSED, _LOST = 69, 2, 255
 _NOISE_BYTES = 1 << 20

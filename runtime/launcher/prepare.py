@@ -17,7 +17,7 @@ from runtime.config import Config
 from runtime.errors import ConfigError
 from runtime.job import WITNESS, Entry, JobSpec, Restart, RoleSpec, validate
 from runtime.job_toml import job_from_toml
-from runtime.launcher import byhand, slurm
+from runtime.launcher import per_node, slurm
 from runtime.launcher.envfile import parse_env_file
 from runtime.launcher.options import LaunchOptions
 from runtime.plan.devices import MASK, visible
@@ -51,7 +51,7 @@ def _given(options: LaunchOptions, facts: Facts) -> JobSpec:
 
 def prepare(options: LaunchOptions, facts: Facts) -> Plan:
     """The plan of a launch. Raises `ConfigError`."""
-    byhand.check(options, _given(options, facts) if options.job_file else None, facts)
+    per_node.check(options, _given(options, facts) if options.job_file else None, facts)
     everyone = hosts_from_options(options, facts)
     hosts = tuple(host for host in everyone if not host.spare)
     workers: dict[str, int] = {}  # by host; those of a job file are placed by its roles
@@ -81,8 +81,8 @@ def prepare(options: LaunchOptions, facts: Facts) -> Plan:
         | {"spare": bool(host.spare), "has_launcher": host.local and attached}
         for room, host in zip(rooms, hosts, strict=True)
     ]
-    if byhand.is_meant(options, facts.env):
-        nodes[0]["order"] = byhand.node_rank(options)
+    if per_node.is_meant(options, facts.env):
+        nodes[0]["order"] = per_node.node_rank(options)
     begin = {"settings": settings, "roles": roles, "nodes": nodes, "held": options.driven}
     return replace(plan, hosts=hosts, begin=begin)
 
@@ -100,9 +100,9 @@ def node_of(room: Room, workers: int) -> dict[str, Any]:
 
 def _settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> dict[str, Any]:
     """For `control.roster.Settings`."""
-    by_hand = byhand.is_meant(options, facts.env)
+    by_hand = per_node.is_meant(options, facts.env)
     join_timeout = (
-        byhand.seconds(options, "join_timeout") if by_hand else options.join_timeout or 0.0
+        per_node.seconds(options, "join_timeout") if by_hand else options.join_timeout or 0.0
     )
     if options.job_file is None:
         named = sum(
@@ -122,7 +122,7 @@ def _settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> dict[str, A
         "fewest": fewest,
         "most": most,
         "join_timeout_s": join_timeout,
-        "last_call_s": byhand.seconds(options, "last_call_timeout") if by_hand else 0.0,
+        "last_call_s": per_node.seconds(options, "last_call_timeout") if by_hand else 0.0,
         "node_num": job.node_num,
     }
 
@@ -185,7 +185,7 @@ def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
         hosts = (Host("localhost"),)
     hosts = select_hosts(hosts, options.include, options.exclude)
     hosts = mark_local(hosts, facts.own_names)
-    if byhand.is_meant(options, facts.env) and facts.own_names:
+    if per_node.is_meant(options, facts.env) and facts.own_names:
         hosts = (replace(hosts[0], name=facts.own_names[0]),)
     if options.launcher == "ssh" or (in_slurm and slurm.is_confined(facts.env)):
         hosts = tuple(replace(host, local=False) for host in hosts)
@@ -199,7 +199,7 @@ def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
 def _used(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> tuple[Host, ...]:
     """Of the hosts, those that the one role of a command line uses; their slots filled in."""
     low = options.nnodes[0] if options.nnodes else 1
-    if low > len(hosts) and not (options.join_timeout or byhand.is_meant(options, facts.env)):
+    if low > len(hosts) and not (options.join_timeout or per_node.is_meant(options, facts.env)):
         names = ", ".join(host.name for host in hosts) + ", beside --spares" * bool(options.spares)
         raise ConfigError(
             f"--nnodes {low}: found {len(hosts)} host{'s' if len(hosts) > 1 else ''} ({names}); name "
@@ -262,7 +262,7 @@ def job_from_options(options: LaunchOptions, hosts: tuple[Host, ...], facts: Fac
         assert options.entry is not None  # else refused when the options were parsed
         role = _role_from_options(options, options.entry, hosts, facts)
         job = JobSpec(_name_of(role), {role.name: role})
-    if byhand.is_meant(options, facts.env):  # they say where the nodes meet
+    if per_node.is_meant(options, facts.env):  # they say where the nodes meet
         options = replace(options, master_addr=None, master_port=None)
     elastic = [role.name for role in job.roles.values() if role.kind == "elastic"]
     if options.master_port and len(elastic) > 1:

@@ -15,13 +15,14 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar
 
-from runtime import aio
+from runtime.base import aio
+from runtime.base.version import VERSION
 from runtime.control.failures import STOPPED
 from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault
+from runtime.launcher.admin_client import Ask, visit
 from runtime.launcher.dial import allow_links, way_like, way_to
 from runtime.launcher.entrance import at_entrance, entrance, learn, read_record, recall
 from runtime.launcher.ssh import DialSettings
-from runtime.launcher.visit import Ask, visit
 from runtime.plan.plan import Host
 from runtime.processes.disks import in_a_home, on_disk
 from runtime.status import jobs, logfiles
@@ -30,7 +31,6 @@ from runtime.status.outcome import from_plain
 from runtime.status.overview import job_status
 from runtime.status.records import Ended, JobEndpoint, JobHost, JobStatus, Missing, Way
 from runtime.status.report import Outcome, own_command
-from runtime.version import VERSION
 
 _LOGINS = 8
 _RECORDS_S = 15.0

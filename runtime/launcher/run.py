@@ -1,7 +1,7 @@
 """A launch as an object: options in; events, `stop()` and an outcome out.
 
 It touches no signal, no terminal and no process that it has not started, so it works on any event loop in any thread.
-`terminal.py` puts the command line around it, `runtime/handle.py` the Python API.
+`terminal.py` puts the command line around it, `runtime/api/run.py` the Python API.
 """
 
 from __future__ import annotations
@@ -16,17 +16,18 @@ from functools import partial
 from runtime.config import read_config
 from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.launcher import byhand
-from runtime.launcher.around import interfaces
+from runtime.launcher import per_node
 from runtime.launcher.assigning import assign, is_open, record
 from runtime.launcher.dial import dial_all
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import dial_settings, hosts_from_options, prepare
 from runtime.launcher.session import Event, Listener, Session
-from runtime.launcher.ssh import DialSettings, Failure
+from runtime.launcher.ssh import DialSettings
 from runtime.plan import unused
 from runtime.plan.entries import looked_up
+from runtime.plan.hostinfo import interfaces
+from runtime.plan.hosts import Failure
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import in_a_home, on_disk
@@ -117,7 +118,7 @@ class Run:
 
     async def _connect(self, listener: Listener) -> Session:
         options = self.options
-        by_hand = byhand.is_meant(options, self._facts.env)
+        by_hand = per_node.is_meant(options, self._facts.env)
         if by_hand or options.join is not None:
             from runtime.launcher import joining
 
@@ -157,7 +158,7 @@ class Run:
             self._links = [await AgentLink.of_agent(hosts[0], self._agent())]
         else:
             plan = await self._dial(hosts, settings, listener)
-        if waiting := byhand.waiting(options, plan, self._facts.env):
+        if waiting := per_node.waiting(options, plan, self._facts.env):
             await listener(Event("message", waiting))
         links = self._links
         if by_hand:

@@ -16,7 +16,7 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
-from runtime import aio
+from runtime.base import aio
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.leading import VOTERS
 from runtime.errors import ConfigError, WireError
@@ -253,7 +253,7 @@ class Session(aio.Service):
                     other.tell("control", peer=event["peer"], address=event["address"])
                 await self._register(event)
             # The launcher of a host that has joined knows only that host. When that becomes
-            # master, its agent keeps the record of the whole job (`host/record.py`).
+            # master, its agent keeps the record of the whole job (`agent/record.py`).
             case "hosts" if not self._has_joined:
                 await self._note_hosts(event)
             case "master" if event["view"] > self._master_view:

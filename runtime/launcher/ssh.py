@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+from runtime.plan.hosts import Failure
 from runtime.plan.plan import Host
 
 LOST = 255
@@ -159,14 +160,6 @@ def forwarded(env: Mapping[str, str]) -> dict[str, str]:
 
 
 # Reasons
-
-
-class Failure(NamedTuple):
-    """Why a host cannot be used, in one line. `unreachable`: we did not even get there."""
-
-    host: str
-    reason: str
-    unreachable: bool = False
 
 
 class LastWords(NamedTuple):

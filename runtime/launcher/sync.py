@@ -24,7 +24,8 @@ from runtime.errors import ConfigError
 from runtime.launcher import ssh
 from runtime.launcher.dial import carried
 from runtime.launcher.link import HostsFailed
-from runtime.launcher.ssh import DialSettings, Failure, LastWords
+from runtime.launcher.ssh import DialSettings, LastWords
+from runtime.plan.hosts import Failure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.watch import Watch

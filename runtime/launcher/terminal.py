@@ -10,11 +10,11 @@ import os
 import signal
 import sys
 
-from runtime import aio
+from runtime.base import aio
+from runtime.base.logs import configure_logging
 from runtime.launcher.console import Console
 from runtime.launcher.run import Run
 from runtime.launcher.session import Event
-from runtime.observe.logs import configure_logging
 from runtime.processes import spawn
 from runtime.status import report
 from runtime.status.records import JobEndpoint

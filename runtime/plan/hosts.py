@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from runtime.errors import ConfigError, nearest
 from runtime.plan.plan import Host
@@ -36,6 +36,16 @@ _TITLES = r"(?i)sep=|hosts|nodes|hostname|(host|node)(s| ?name)? (slots|gpus)"
 """The first row of a spreadsheet."""
 _SHOWN = 20
 _ALLOWED = "allowed are HOST, HOST:SLOTS and USER@HOST, with ranges as gpu[01-04,07]"
+KEY = "RUNTIME_JOB_KEY"
+"""The variable that holds the secret with which a host may join a job."""
+
+
+class Failure(NamedTuple):
+    """Why a host cannot be used, in one line. `unreachable`: we did not even get there."""
+
+    host: str
+    reason: str
+    unreachable: bool = False
 
 
 def parse_hosts(text: str, source: str = "--hosts") -> tuple[Host, ...]:

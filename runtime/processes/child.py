@@ -3,7 +3,7 @@
 A worker is born by fork from a zygote or by exec of a fresh interpreter; from here on both are the same:
 a session of its own, its agent as the parent whose death is its death, default signals, its own standard
 streams, environment and directory; then the preloaded modules, fresh random seeds and the thread count
-its environment asks for. The function to run is named by the agent ("runtime.worker:main"), since the
+its environment asks for. The function to run is named by the agent ("runtime.worker.main:main"), since the
 launcher's layer knows nothing of workers.
 
 This module is imported by every worker before anything else: it must stay light.
@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
-from runtime import syscalls
+from runtime.base import syscalls
 from runtime.processes import family, spawn
 
 _ADOPTION_S = 10.0
@@ -230,9 +230,9 @@ def _stream(fd: int) -> io.TextIOWrapper:
 
 def _start_logging() -> str:
     """Our own records, at the levels of RUNTIME_LOG, on stderr; what is wrong with that variable."""
+    from runtime.base.logs import configure_logging
     from runtime.config import parse_log_spec
     from runtime.errors import ConfigError
-    from runtime.observe.logs import configure_logging
 
     try:
         configure_logging(parse_log_spec(os.environ.get("RUNTIME_LOG", "")), sys.stderr)

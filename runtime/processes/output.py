@@ -22,7 +22,7 @@ from datetime import datetime
 from string import Template
 from typing import Literal, NamedTuple
 
-from runtime import aio
+from runtime.base import aio
 from runtime.processes.logfile import LogFile
 
 logger = logging.getLogger(__name__)

@@ -18,8 +18,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from runtime import syscalls
-from runtime.processes import limits
+from runtime.base import limits, syscalls
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 """The folder that the package lies in."""
@@ -174,13 +173,15 @@ def start(
     return process.pid
 
 
-ADOPTING_AGENT = bootstrap("runtime.agent")
+ADOPTING_AGENT = bootstrap("runtime.agent.process")
 """The code that an interpreter runs as an agent of workers that somebody else has started: it needs no fork server."""
 
 
 def guarded_agent(patience_s: int = 0) -> str:
     """The code of any other agent, with its guard and its first fork server. It waits so many seconds for its job (0: for ever)."""
-    return bootstrap("runtime.agent", patience_s, first="runtime.processes.guard:start_guarded")
+    return bootstrap(
+        "runtime.agent.process", patience_s, first="runtime.processes.reaper:start_guarded"
+    )
 
 
 class LocalAgent(NamedTuple):

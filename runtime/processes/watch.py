@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from runtime import syscalls
+from runtime.base import syscalls
 from runtime.processes import spawn
 
 

@@ -32,7 +32,7 @@ from runtime.processes import child, spawn
 from runtime.processes.tunables import tunables
 
 _MESSAGE_BYTES = 64 * 1024
-WARM = ("runtime.worker", "runtime.node", "runtime.transport.sockets")
+WARM = ("runtime.worker.main", "runtime.worker.node", "runtime.transport.sockets")
 """What every worker of ours imports. It reads no variable of a role, so a zygote can begin with it."""
 FDS_PER_WORKER = 4
 WORKERS_AT_ONCE = 63
@@ -41,7 +41,7 @@ WORKERS_AT_ONCE = 63
 
 class Started(NamedTuple):
     """A zygote's process, and the descriptor of the agent's end of its socket. `guard`: where an agent that is
-    guarded leaves its will (`guard.py`)."""
+    guarded leaves its will (`reaper.py`)."""
 
     pid: int
     control_fd: int

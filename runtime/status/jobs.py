@@ -21,13 +21,13 @@ from functools import partial
 from glob import glob
 from typing import IO, Any
 
+from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.errors import ConfigError, MisuseError
 from runtime.processes.disks import homes
 from runtime.status.outcome import FILE as OUTCOME
 from runtime.status.outcome import keep, read_kept
 from runtime.status.records import Ended, JobEndpoint, JobHost, Way
 from runtime.status.report import Outcome
-from runtime.version import UNSTATED, VERSION, describe_mismatch
 
 _FORMAT = 3
 _FILE = "endpoint.json"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.leading import VOTERS
 from runtime.status.report import Outcome
-from runtime.version import VERSION, describe_mismatch
 
 
 class Way(NamedTuple):

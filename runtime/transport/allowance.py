@@ -14,7 +14,7 @@ import socket
 from contextlib import suppress
 from typing import NamedTuple
 
-from runtime import syscalls
+from runtime.base import syscalls
 from runtime.processes import cgroups, descriptors
 from runtime.transport.listener import Listener
 

@@ -4,7 +4,7 @@ A *record* is one message of the protocol: a header (encoded by `wire.messages`)
 beside it. A *link* is one connection, made by one side (`outbound` there) and met by the other; it
 keeps the order of its records. Many that are sent within one pass of the event loop travel together.
 Two peers have one link per direction and *lane*, so that what is small and urgent never waits behind data.
-What records mean is decided by `peer/`; this package moves them, and says when a link is lost.
+What records mean is decided by `calls/`; this package moves them, and says when a link is lost.
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ import logging
 from abc import ABC, abstractmethod
 from collections import Counter
 
+from runtime.base import limits
 from runtime.errors import WireError
-from runtime.processes import limits
 from runtime.transport.base import Receiver, Record
 from runtime.transport.failures import report_failure
 from runtime.transport.link import SocketLink

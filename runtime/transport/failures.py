@@ -10,8 +10,8 @@ import asyncio
 import logging
 from collections.abc import Callable
 
+from runtime.base import limits
 from runtime.errors import WireError
-from runtime.processes import limits
 from runtime.transport.base import Lane, Link, Record
 from runtime.transport.memory import NO_MEMORY
 

@@ -10,8 +10,8 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 
+from runtime.base import limits
 from runtime.errors import ConfigError
-from runtime.processes import limits
 
 logger = logging.getLogger(__name__)
 

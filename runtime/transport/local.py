@@ -16,8 +16,8 @@ import os
 import socket
 from collections.abc import Sequence
 
+from runtime.base import limits
 from runtime.errors import Closed, ConfigError, MisuseError, WireError
-from runtime.processes import limits
 from runtime.transport.address import Address, local_path
 from runtime.transport.base import Buffer, Lane, Link, Receiver, TransportStatistics, own_copies
 from runtime.transport.failures import FailedLink, report_failure

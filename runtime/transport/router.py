@@ -18,8 +18,8 @@ from __future__ import annotations
 import functools
 from abc import abstractmethod
 
+from runtime.base import limits
 from runtime.errors import WireError
-from runtime.processes import limits
 from runtime.transport.address import Address
 from runtime.transport.base import Lane
 from runtime.transport.engine import Engine, Hub

@@ -14,8 +14,8 @@ from typing import Any, Protocol
 import zmq
 from zmq.utils.garbage import gc as zmq_collector
 
+from runtime.base import limits
 from runtime.errors import ConfigError
-from runtime.processes import limits
 from runtime.transport.address import Address, parse
 from runtime.transport.base import Buffer
 from runtime.transport.settings import SocketSettings

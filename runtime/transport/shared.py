@@ -25,9 +25,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 
-from runtime import syscalls
+from runtime.base import limits, syscalls
 from runtime.errors import WireError
-from runtime.processes import limits
 from runtime.transport.allowance import Allowance, AllowanceSpec
 from runtime.transport.memory import allocate, lack_of_memory
 from runtime.wire.frames import Buffer

@@ -2,7 +2,7 @@
 
 A record's header is one msgpack array: the kind, the fields, and last the body, where the kind has one (see `wire.codec`). A body
 of more than `INLINE_BODY` bytes travels as the first buffer instead, so that headers stay short. Each kind is declared once, in
-`_DECLARED`; `encode` and `decode` do what it says. What is done about a message is decided in `peer/`.
+`_DECLARED`; `encode` and `decode` do what it says. What is done about a message is decided in `calls/`.
 """
 
 from __future__ import annotations

@@ -28,8 +28,8 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from runtime.base.imports import get_imported
 from runtime.errors import MisuseError, WireError
-from runtime.imports import get_imported
 from runtime.wire import reducers, tensors
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes, GpuCopy, GpuMode

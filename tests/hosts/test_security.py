@@ -18,7 +18,7 @@ SSH = {"0.0.0.0"}
 _TALK = """
 import os, pathlib, time
 import runtime
-from runtime.peer import context
+from runtime.calls import context
 
 runtime.export_rpc_method("host", lambda: os.uname().nodename)
 runtime.barrier("exported")

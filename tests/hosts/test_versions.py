@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from runtime.version import VERSION
+from runtime.base.version import VERSION
 from tests.support.hosts_job import HostsJob
 from tests.support.job import ROOT
 

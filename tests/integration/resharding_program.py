@@ -37,7 +37,7 @@ from runtime.checkpoint import manifests, tensors
 from runtime.checkpoint.restoring import Restoring
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.checkpoint.store import Folder
+from runtime.storage.store import Folder
 from tests.unit.checkpoint.test_writer import bits, plain, save
 
 THREADS = 6

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from runtime import syscalls
-from runtime.host.adopted import how_it_ended
+from runtime.agent.adopted import how_it_ended
+from runtime.base import syscalls
 from runtime.processes.spawn import Exit
 
 

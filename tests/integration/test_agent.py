@@ -8,11 +8,11 @@ import subprocess
 import sys
 import threading
 
-from runtime.agent import _Agent
+from runtime.agent.process import _Agent
 
 LOADED = """
 import json, sys
-import runtime.agent
+import runtime.agent.process
 rollup = dict(line.split()[:2] for line in open("/proc/self/smaps_rollup") if "kB" in line)
 private = int(rollup["Private_Clean:"]) + int(rollup["Private_Dirty:"])
 print(json.dumps({"modules": sorted(sys.modules), "private_kib": private}))
@@ -24,7 +24,7 @@ def test_the_agent_imports_neither_torch_nor_boto3_nor_numpy_and_stays_small() -
         [sys.executable, "-c", LOADED], capture_output=True, text=True, check=True, timeout=50
     )
     found = json.loads(done.stdout)
-    heavy = {"torch", "boto3", "botocore", "numpy", "runtime.worker"} & set(found["modules"])
+    heavy = {"torch", "boto3", "botocore", "numpy", "runtime.worker.main"} & set(found["modules"])
     assert not heavy
     assert found["private_kib"] < 45 * 1024
 

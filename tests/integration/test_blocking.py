@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 
 import runtime
-from runtime.blocking import BlockingNode
 from runtime.errors import Closed, MisuseError
-from tests.unit.test_blocking import _fail, _process_as_it_was, peer
+from runtime.worker.node_thread import BlockingNode
+from tests.unit.worker.test_node_thread import _fail, _process_as_it_was, peer
 
 __all__ = ["_process_as_it_was", "peer"]  # fixtures
 

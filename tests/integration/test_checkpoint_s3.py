@@ -16,10 +16,10 @@ from runtime import (
     LocalBackend,
     S3Backend,
 )
-from runtime.checkpoint import s3 as module
-from runtime.checkpoint import s3_client
-from runtime.checkpoint.store import Address, put
 from runtime.processes import lease
+from runtime.storage import s3 as module
+from runtime.storage import s3_client
+from runtime.storage.store import Address, put
 
 DATA = random.Random(0).randbytes(3500)
 

@@ -8,8 +8,8 @@ from collections import Counter
 import pytest
 
 from runtime import DatasetRegistry, ShardedDataset, ShardIterator
-from runtime.checkpoint.s3 import Bucket
 from runtime.datasets.cache import parts
+from runtime.storage.s3 import Bucket
 
 ROWS = [{"id": number, "text": "x" * 200} for number in range(1000)]
 LINES = "".join(json.dumps(row) + "\n" for row in ROWS).encode()

@@ -505,7 +505,9 @@ def test_ctrl_c_before_the_agent_has_looked_at_its_job_is_not_lost(
     """The agent is held up, so that job and request to stop reach it in one go."""
     job = launch(*TWO, write("train.py", OBEDIENT))
     job.wait_until(
-        lambda: any(p.parent == job.pid and "runtime.agent" in p.command for p in job.processes()),
+        lambda: any(
+            p.parent == job.pid and "runtime.agent.process" in p.command for p in job.processes()
+        ),
         "the agent was started",
     )
     job.wait_until(lambda: len(job.processes()) > 2, "its guard has forked it")

@@ -55,7 +55,7 @@ def test_the_launcher_plans_without_anything_heavy() -> None:
 
 
 def test_the_agent_never_imports_torch() -> None:
-    assert not imported_by("import runtime.agent") & {"torch", "numpy", "boto3"}
+    assert not imported_by("import runtime.agent.process") & {"torch", "numpy", "boto3"}
 
 
 def test_nothing_is_imported_that_files_alone_do_not_need() -> None:
@@ -68,7 +68,7 @@ def test_nothing_is_imported_that_files_alone_do_not_need() -> None:
     [
         ("import runtime", ("torch", "zmq", "asyncio", "msgpack", "numpy", "boto3")),
         ("from runtime import rpc, current_worker", ("torch", "zmq", "asyncio", "numpy")),
-        ("import runtime.node", ("torch", "zmq", "numpy", "boto3")),
+        ("import runtime.worker.node", ("torch", "zmq", "numpy", "boto3")),
     ],
 )
 def test_importing_stays_cheap(code: str, absent: tuple[str, ...]) -> None:

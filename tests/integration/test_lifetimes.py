@@ -69,14 +69,14 @@ def test_a_program_that_stands_still_keeps_its_groups_and_pipelines(run):
     run("""
     import ctypes, signal, subprocess
     from runtime.dataflow import Environment
-    from runtime.launcher import queries, visit
+    from runtime.launcher import admin_client, queries
     with VirtualCluster([1]) as cluster:
         group = WorkerGroup(cluster, W)
         pipeline = Environment()
         pipeline.from_collection(range(20)).map(lambda n: time.sleep(0.05) or n).sink(str)
         running = pipeline.submit(blocking=False)
         # Shorter than each standstill below, and long enough for an agent on a busy machine.
-        visit.ANSWER_S = 3.0
+        admin_client.ANSWER_S = 3.0
         queries._WAIT_S = 0.1
         time.sleep(2.1)  # the question with the usual limits ends
         ctypes.PyDLL(None).usleep(3_500_000)  # this keeps the interpreter lock

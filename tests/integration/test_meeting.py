@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from runtime.blocking import Aside
 from runtime.errors import RendezvousError
-from runtime.launcher.torchrun import Outer, Place
-from runtime.meeting import Meeting
+from runtime.worker.node_thread import Aside
+from runtime.worker.store_rendezvous import Meeting
+from runtime.worker.torchrun_env import Outer, Place
 
 HOST = "127.0.0.1"
 
@@ -76,7 +76,7 @@ def test_what_an_earlier_round_has_left_in_the_store_is_never_read(served: Serve
 def test_ranks_that_rank_0_does_not_call_say_so(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runtime.meeting._VERDICT_S", 0.2)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.2)
     place = Place((HOST,), (served.port,), served=True)
     (said,) = meet(place, {1: "b"}, timeout=0.3)
     assert said == "rank 0 has not called runtime.init() within 0.3 s"
@@ -97,7 +97,7 @@ def test_a_port_that_another_job_has_is_passed_over(served: Served) -> None:
 def test_where_no_port_is_left_rank_0_names_it(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runtime.meeting._VERDICT_S", 0.2)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.2)
     zero, one = meet(Place((HOST,), (served.port,)), {0: "a", 1: "b"}, timeout=0.3)
     assert "rank 0 cannot serve a store" in zero
     assert str(served.port) in zero
@@ -112,7 +112,7 @@ def test_rank_0_says_when_the_others_look_for_it_on_another_host(
     host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rank 0 sends nothing to that host."""
-    monkeypatch.setattr("runtime.meeting._PROBE_S", 10.0)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._PROBE_S", 10.0)
     (said,) = meet(Place((host,), (0,)), {0: "a"}, timeout=0.1)
     assert f"the others look for it at {host}" in said
     assert (f"not this host: set MASTER_ADDR={socket.gethostname()}" in said) == (host != HOST)
@@ -121,7 +121,7 @@ def test_rank_0_says_when_the_others_look_for_it_on_another_host(
 def test_a_name_server_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     over = threading.Event()
     monkeypatch.setattr("socket.getaddrinfo", lambda *_: over.wait() and [])
-    monkeypatch.setattr("runtime.meeting._LAST_TRY_S", 0.1)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._LAST_TRY_S", 0.1)
     (said,) = meet(Place((HOST,), (1,), served=True), {0: "a"}, timeout=0.1)
     over.set()
     assert "the name server does not answer" in said
@@ -170,7 +170,7 @@ def test_a_store_that_says_nothing_any_more_is_given_up(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a power loss: torch itself would wait for ever."""
-    monkeypatch.setattr("runtime.meeting._VERDICT_S", 0.1)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.1)
     meeting = Meeting(outer(1, Place((HOST,), (served.port,), served=True)), 0.3)
     answers = threading.Event()
 

@@ -18,11 +18,11 @@ from typing import Any
 
 import pytest
 
+from runtime.calls import context
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.group import RoleGroup
+from runtime.calls.proxy import create_rpc_proxy
 from runtime.errors import CallGroupError, MisuseError, PeerLostError, RemoteError, Timeout
-from runtime.peer import context
-from runtime.peer.endpoint import Endpoint
-from runtime.peer.group import RoleGroup
-from runtime.peer.proxy import create_rpc_proxy
 from runtime.transport.sockets import SocketTransport
 from tests.support.rpc_peer import FileDirectory, Server
 
@@ -175,7 +175,7 @@ async def test_a_killed_caller_cancels_what_runs_for_it(peers: Peers, me: Endpoi
     program = (
         "import asyncio, sys\n"
         "from pathlib import Path\n"
-        "from runtime.peer.endpoint import Endpoint\n"
+        "from runtime.calls.endpoint import Endpoint\n"
         "from runtime.transport.sockets import SocketTransport\n"
         "from tests.support.rpc_peer import FileDirectory\n"
         "async def main(folder):\n"

@@ -92,7 +92,7 @@ def test_processes_of_all_hosts_reach_each_other(write: Write, start: Start) -> 
 
 BROADCAST = """
 import json, pathlib, numpy, runtime
-from runtime.peer import context
+from runtime.calls import context
 
 me = runtime.current_worker().actor_info
 kept = {}

@@ -18,7 +18,7 @@ def test_workers_share_memory_within_the_bound_and_get_large_pages(
         "look.py",
         """
         import os
-        from runtime.peer import context
+        from runtime.calls import context
         from runtime.transport.shared import Pool, shown_by
 
         pool = Pool.of(context.held().arena)
@@ -43,7 +43,7 @@ _KILLED = """
 import os, signal, threading, time
 import numpy, runtime
 from runtime.errors import PeerLostError
-from runtime.peer import context
+from runtime.calls import context
 from runtime.transport import shared
 
 shared._IDLE_S = 0.5

@@ -14,7 +14,7 @@ import pytest
 import runtime
 from runtime.errors import MisuseError
 from runtime.job import Entry
-from runtime.worker import Worker
+from runtime.worker.main import Worker
 from tests.support.worker_process import WorkerProcess, run_script, worker_spec, write
 
 # -- scripts and modules ----------------------------------------------------------------------
@@ -82,7 +82,7 @@ def test_a_plain_script_loads_neither_zmq_nor_asyncio(tmp_path: Path) -> None:
         tmp_path,
         """
         import sys, threading
-        print([n for n in ("zmq", "asyncio", "torch", "runtime.node") if n in sys.modules])
+        print([n for n in ("zmq", "asyncio", "torch", "runtime.worker.node") if n in sys.modules])
         print([t.name for t in threading.enumerate() if not t.daemon])
         """,
     )

@@ -10,11 +10,11 @@ import textwrap
 from typing import Any
 
 from runtime.control import admission, bad_hosts, placing, restart, stop_order
-from runtime.control.actors import Actors
 from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import Kv
 from runtime.control.master import Master
+from runtime.control.membership import Actors
 from runtime.control.plane import Plane
 from runtime.control.roster import Roster
 

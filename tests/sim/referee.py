@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from runtime.control.machine import Call, Effect, Fail, Machine, Message, Reply
 from runtime.errors import BarrierBroken, RuntimeFault, VersionConflict
-from runtime.machine import Call, Effect, Fail, Machine, Message, Reply
 
 HEARTBEAT_TIMEOUT = 3.0
 

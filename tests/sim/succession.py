@@ -7,11 +7,11 @@ The network is perfect here; `tests/unit/control/test_replica.py` has its faults
 import random
 from collections import Counter, defaultdict, deque
 
+from runtime.control.machine import Call, Emit, Fail, Reply, Send
 from runtime.control.master import Master
 from runtime.control.plane import Plane, standard_machines
 from runtime.control.replica import Replica
 from runtime.errors import RuntimeFault
-from runtime.machine import Call, Emit, Fail, Reply, Send
 from runtime.status.records import JobHost
 from tests.unit.control.rig import KILLED, role
 

@@ -13,17 +13,17 @@ from itertools import count, pairwise
 
 import pytest
 
+from runtime.calls.caller import Caller
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.fence import Fence
 from runtime.control import answers
 from runtime.control.roster import Roster
 from runtime.errors import RuntimeFault
-from runtime.peer.calls import Caller
-from runtime.peer.endpoint import Endpoint
-from runtime.peer.fence import Fence
 from tests.sim.mutants import mutated
 from tests.sim.network import MemoryNetwork, NetworkSettings
 from tests.sim.referee import Violation, demand
+from tests.unit.calls.support import Directory, InlineRunner
 from tests.unit.control.rig import KILLED, Rig, role
-from tests.unit.peer.support import Directory, InlineRunner
 
 pytestmark = [pytest.mark.looptime, pytest.mark.may_block, pytest.mark.timeout(300)]
 

@@ -5,10 +5,10 @@ from collections import Counter
 
 import pytest
 
-from runtime.control.actors import Actors
 from runtime.control.commits import Commits
 from runtime.control.directory import NameDirectory
-from runtime.control.ledger import Ledger
+from runtime.control.membership import Actors
+from runtime.control.shard_leases import Ledger
 from runtime.job import JobSpec
 from runtime.launcher.session import Session
 from runtime.plan.assignment import Assignment

@@ -14,11 +14,11 @@ from typing import Any
 
 import msgpack
 
+from runtime.control.machine import Call, Effect, Fail, Later, Message, Reply
 from runtime.control.master import Master
 from runtime.control.messages import error_state
 from runtime.control.plane import Entry, Plane, standard_machines
 from runtime.errors import RuntimeFault
-from runtime.machine import Call, Effect, Fail, Later, Message, Reply
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Referee, Watched, demand
 
 Done = Callable[[Any], None]

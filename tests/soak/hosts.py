@@ -112,7 +112,9 @@ class Site:
         parents = {}
         for process, command in self.list_processes(host):
             with suppress(psutil.NoSuchProcess):
-                if "runtime.agent" in command and not command.startswith(("ssh", "/bin/sh")):
+                if "runtime.agent.process" in command and not command.startswith(
+                    ("ssh", "/bin/sh")
+                ):
                     parents[process] = process.ppid()
         pids = {process.pid for process in parents}
         guards = {process.pid for process, parent in parents.items() if parent not in pids}

@@ -13,10 +13,10 @@ import sys
 import time
 from typing import Any
 
-from runtime.launcher.around import own_names
 from runtime.launcher.dial import dial_all
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.ssh import DialSettings
+from runtime.plan.hostinfo import own_names
 from runtime.plan.hosts import mark_local
 from runtime.plan.plan import Host
 from runtime.processes import spawn

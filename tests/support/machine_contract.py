@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
+from runtime.control.machine import Call, Effect, Fail, Machine, Message, Reply
 from runtime.control.messages import error_state
 from runtime.errors import MisuseError, RuntimeFault
-from runtime.machine import Call, Effect, Fail, Machine, Message, Reply
 
 
 class Step(NamedTuple):

@@ -15,12 +15,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from runtime.calls import context
+from runtime.calls.actor import RoleActor
+from runtime.calls.context import PeerAddress
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.method import rpc
 from runtime.job import ActorInfo
-from runtime.peer import context
-from runtime.peer.actor import RoleActor
-from runtime.peer.context import PeerAddress
-from runtime.peer.endpoint import Endpoint
-from runtime.peer.method import rpc
 from runtime.transport.sockets import SocketTransport
 
 

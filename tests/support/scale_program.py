@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Any
 
 from runtime import DataQueue, RoleGroup, barrier, create_rpc_proxy, current_worker, kv, rpc
-from runtime.peer import context
-from runtime.peer.method import peer_loop_rpc
+from runtime.calls import context
+from runtime.calls.method import peer_loop_rpc
 
 LARGE = 200_000
 """Bytes that go through the arena where there is one."""

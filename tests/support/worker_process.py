@@ -72,7 +72,7 @@ class WorkerProcess:
 
     def __enter__(self) -> WorkerProcess:
         order = child.Order(
-            "runtime.worker:main",
+            "runtime.worker.main:main",
             pickle.dumps(self.spec),
             {**self.spec.env, **self.env},
             self.spec.workdir,

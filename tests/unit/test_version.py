@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from runtime.version import VERSION
+from runtime.base.version import VERSION
 from runtime.wire import frames
 
 PACKAGE = Path(__file__).parents[2] / "runtime"
@@ -22,8 +22,8 @@ SENDERS = {"ask", "tell", "order"}
 """These take a message's name, and its fields as keywords."""
 TRAVELLING = {
     "control/roster.py",
-    "launcher/greeting.py",
-    "launcher/membership.py",
+    "agent/handshake.py",
+    "agent/applicants.py",
     "plan/assignment.py",
     "plan/plan.py",
     "job.py",
@@ -98,4 +98,6 @@ def test_the_messages_are_those_of_this_version() -> None:
         return
     rewrite = "run REWRITE=1 pytest tests/unit/test_version.py"
     assert listed_version == VERSION, rewrite
-    assert protocol == listed, f"messages have changed: raise runtime/version.py, then {rewrite}"
+    assert protocol == listed, (
+        f"messages have changed: raise runtime/base/version.py, then {rewrite}"
+    )

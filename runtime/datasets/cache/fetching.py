@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 
-from runtime.checkpoint.lane import side_by_side
+from runtime.base.serial import side_by_side
 from runtime.datasets import storage
 from runtime.datasets.cache import folders
 from runtime.datasets.cache.entries import DamagedEntry, Entry, read_entry

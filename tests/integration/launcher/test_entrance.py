@@ -10,12 +10,12 @@ import sys
 
 import pytest
 
+from runtime.base.version import VERSION
 from runtime.launcher import queries
 from runtime.launcher.entrance import entrance
 from runtime.processes import spawn
 from runtime.status import jobs
 from runtime.status.records import JobEndpoint, JobHost, Way
-from runtime.version import VERSION
 
 LOG_IN = 'export HOME="{}/$1"; [ -d "$HOME" ] || exit 255; exec sh -c "$2"'
 

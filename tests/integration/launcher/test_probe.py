@@ -10,10 +10,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from runtime import aio
-from runtime.launcher import addresses, probe
+from runtime.agent import probe
+from runtime.agent.handshake import Hello
+from runtime.base import aio
+from runtime.launcher import addresses
 from runtime.launcher.addresses import choose_addresses
-from runtime.launcher.greeting import Hello
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.plan.plan import Host
 from runtime.processes.channel import Channel, Frame, Kind

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from runtime.launcher import queries, visit
+from runtime.launcher import admin_client, queries
 from runtime.processes import spawn
-from runtime.status import door
+from runtime.status import admin
 from runtime.status.logfiles import Piece, Query
 from runtime.status.outcome import keep
 from runtime.status.records import Ended, JobEndpoint, JobHost, Missing, Way
@@ -91,7 +91,7 @@ async def test_a_host_without_an_outcome_says_whether_the_agent_lives(tmp_path: 
 async def test_a_host_that_cannot_be_asked_is_said_to_be(
     words: tuple[str, ...], reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(visit, "ANSWER_S", 0.5 if "0.5" in reason else 10)
+    monkeypatch.setattr(admin_client, "ANSWER_S", 0.5 if "0.5" in reason else 10)
     found = await queries.look(job(host("h1", tmp_path, way=Way(sys.executable, words))))
     assert isinstance(found, Missing)
     assert found.stage == "unknown"
@@ -126,7 +126,7 @@ async def test_what_lies_here_is_not_fetched(tmp_path: Path) -> None:
 async def test_an_agent_that_hangs_is_killed_with_what_it_started(
     local: bool, child: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(door, "_DIES_S", 0.1)  # for who cleans up after it: here nobody
+    monkeypatch.setattr(admin, "_DIES_S", 0.1)  # for who cleans up after it: here nobody
     agent = await asyncio.to_thread(stopped, child)
     (below,) = spawn.children(agent.pid)
     made = job(

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import runtime
-from runtime.checkpoint.handing import own_place
+from runtime.checkpoint.staging import own_place
 
 LARGE = np.ones(2 << 20, np.uint8)
 

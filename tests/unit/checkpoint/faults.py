@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from runtime.checkpoint.files import Files
+from runtime.storage.files import Files
 
 
 class Died(BaseException):

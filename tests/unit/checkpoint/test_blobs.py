@@ -12,7 +12,7 @@ import torch
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager
 from runtime.checkpoint import blobs, manifests
 from runtime.checkpoint.blobs import Blobs, Wanted, seal, stored_size
-from runtime.checkpoint.store import Folder
+from runtime.storage.store import Folder
 from tests.unit.checkpoint.test_writer import save
 
 SAMPLES = Path(__file__).parent / "released" / "states"

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime.checkpoint.layout import Piece, digest_text, is_series_name, parse, read_digests
+from runtime.checkpoint.layout import Piece, digest_text, parse, read_digests
+from runtime.storage.paths import is_series_name
 
 PIECES = st.builds(
     Piece,

@@ -8,10 +8,10 @@ import torch.distributed.checkpoint as dcp
 
 from runtime import CheckpointManager, MisuseError
 from runtime.checkpoint import lone_shards
+from runtime.checkpoint.catalog import Shelf
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.shelf import Shelf
-from runtime.checkpoint.store import Folder
 from runtime.checkpoint.tensors import Shard
+from runtime.storage.store import Folder
 from tests.unit.checkpoint.test_writer import save
 
 RANK = 40517  # No temporary folder has this number by chance.

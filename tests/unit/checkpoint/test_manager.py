@@ -18,10 +18,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from runtime.checkpoint.files import Files
+from runtime.calls import context
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError, MisuseError, Timeout
-from runtime.peer import context
+from runtime.storage.files import Files
 from tests.unit.checkpoint.faults import FailingFiles, RecordingFiles
 
 Make = Callable[..., CheckpointManager]

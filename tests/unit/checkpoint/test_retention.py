@@ -16,7 +16,7 @@ from runtime.checkpoint.layout import manifest_name
 from runtime.checkpoint.retention import choose_expired, choose_generation
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.store import Folder
+from runtime.storage.store import Folder
 from tests.unit.checkpoint.test_writer import save, shard
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from runtime import CheckpointError, CheckpointManager, syscalls
+from runtime import CheckpointError, CheckpointManager
+from runtime.base import syscalls
 from runtime.checkpoint import room
 from runtime.processes import cgroups
 

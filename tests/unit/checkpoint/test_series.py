@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from runtime.checkpoint.files import Files
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.store import Folder
 from runtime.errors import CheckpointCorrupt, CheckpointError
+from runtime.storage.files import Files
+from runtime.storage.store import Folder
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
 
 

@@ -7,8 +7,8 @@ from runtime import CheckpointError
 from runtime.checkpoint import manifests
 from runtime.checkpoint.index import opened
 from runtime.checkpoint.restoring import Restoring
-from runtime.checkpoint.store import Folder
 from runtime.checkpoint.tensors import Shard
+from runtime.storage.store import Folder
 from tests.unit.checkpoint.test_writer import save
 
 

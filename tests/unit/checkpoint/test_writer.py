@@ -17,16 +17,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager, MisuseError
-from runtime.checkpoint import blobs, locks, manifests
+from runtime.checkpoint import blobs, manifests
 from runtime.checkpoint.index import opened
 from runtime.checkpoint.restoring import Restoring
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.checkpoint.store import Folder
 from runtime.checkpoint.tensors import Shard
 from runtime.checkpoint.writer import Writing
 from runtime.cli import main
 from runtime.control import commits
-from runtime.machine import Call, Later
+from runtime.control.machine import Call, Later
+from runtime.storage import locks
+from runtime.storage.store import Folder
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
 
 

@@ -7,11 +7,11 @@ import asyncio
 import queue
 from collections import defaultdict
 
-from runtime.blocking import Aside
+from runtime.calls.context import PeerAddress
 from runtime.cluster.calls import Caller, Part
-from runtime.peer.context import PeerAddress
+from runtime.worker.node_thread import Aside
 from tests.sim.network import NetworkSettings
-from tests.unit.peer.support import World
+from tests.unit.calls.support import World
 
 ROLE = "policy"
 PATIENCE_S = 30

@@ -8,7 +8,7 @@ import queue
 import pytest
 
 from runtime import MisuseError, NamedSharding, VirtualCluster, WorkerGroup
-from runtime.cluster import session
+from runtime.api import implicit_job
 from runtime.cluster.balancing import Balancer
 from runtime.cluster.group import _bytes
 from runtime.errors import NotExposedError, WorkerFailureError
@@ -53,7 +53,7 @@ def _no_job(monkeypatch):
     def fail(*args):
         pytest.fail("a job would be started")
 
-    monkeypatch.setattr(session, "join", fail)
+    monkeypatch.setattr(implicit_job, "join", fail)
 
 
 def test_single_data_goes_to_all_with_its_keywords_and_timeout_is_one_of_them(ranks):

@@ -8,13 +8,13 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from runtime.calls.context import PeerAddress
+from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.master import Master
 from runtime.control.plane import Plane, standard_machines
 from runtime.control.service import ControlService
 from runtime.job import ActorInfo
-from runtime.peer.context import PeerAddress
-from runtime.peer.endpoint import Endpoint
 from tests.sim.network import MemoryNetwork, NetworkSettings
 from tests.unit.control.rig import role
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import msgpack
 
-from runtime.control.actors import Actors
-from runtime.machine import Call, Emit, Fail, Reply
+from runtime.control.machine import Call, Emit, Fail, Reply
+from runtime.control.membership import Actors
 
 KILLED = {"code": 0, "signal": 9, "cause": "SIGKILL"}
 STOPPED = {"signal": 15, "cause": "SIGTERM", "stopped": True}

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from runtime.control.barrier import Barrier
+from runtime.control.machine import Call, Effect, Fail, Machine, Reply
 from runtime.errors import BarrierBroken
-from runtime.machine import Call, Effect, Fail, Machine, Reply
 from tests.support.machine_contract import MachineContract, Step, ask, tell
 
 

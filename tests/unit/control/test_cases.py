@@ -15,8 +15,8 @@ import pytest
 from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import Kv
+from runtime.control.machine import Call, Changed, Effect, Emit, Fail, Later, Machine, Reply
 from runtime.errors import RuntimeFault
-from runtime.machine import Call, Changed, Effect, Emit, Fail, Later, Machine, Reply
 
 _CASES = Path(__file__).parent / "cases"
 _MACHINES: dict[str, Callable[[], Machine]] = {

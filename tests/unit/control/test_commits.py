@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.control.commits import GATHER_S, Commits, divide
-from runtime.machine import Call, Later
+from runtime.control.machine import Call, Later
 
 
 class Rig:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from runtime.control.directory import NameDirectory
+from runtime.control.machine import Call, Changed, Machine, Reply
 from runtime.errors import MisuseError
-from runtime.machine import Call, Changed, Machine, Reply
 from tests.support.machine_contract import MachineContract, Step, ask
 
 

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.control.kv import Kv
+from runtime.control.machine import Call, Machine, Reply
 from runtime.errors import VersionConflict
-from runtime.machine import Call, Machine, Reply
 from tests.support.machine_contract import MachineContract, Step, ask
 
 

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from runtime.control.machine import Call, Fail, Reply
 from runtime.control.master import Master
 from runtime.control.plane import Plane, standard_machines
-from runtime.machine import Call, Fail, Reply
 
 
 class Start:

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from runtime.control.machine import Call, Changed, Effect, Emit, Fail, Machine, Reply
 from runtime.control.messages import error_from, error_state
 from runtime.control.plane import Entry, Plane, standard_machines
 from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict
-from runtime.machine import Call, Changed, Effect, Emit, Fail, Machine, Reply
 from tests.support.machine_contract import MachineContract, Step, ask
 from tests.unit.control.cluster import actors, begin
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from runtime.calls import context
 from runtime.control.public import (
     barrier,
     barrier_async,
@@ -19,7 +20,6 @@ from runtime.control.public import (
     members_async,
 )
 from runtime.errors import MisuseError, Timeout, VersionConflict
-from runtime.peer import context
 from tests.unit.control.cluster import Job, Worker, actors, running
 
 

@@ -11,17 +11,17 @@ from itertools import count
 
 import pytest
 
+from runtime.base.version import VERSION
 from runtime.control.barrier import Barrier
 from runtime.control.kv import Kv
 from runtime.control.leading import Leading
 from runtime.control.locks import Locks
+from runtime.control.machine import Call, Emit, Fail, Reply, Send
 from runtime.control.master import Master
 from runtime.control.plane import Plane
 from runtime.control.replica import Replica
 from runtime.coordinator.workers import Workers
 from runtime.errors import VersionConflict
-from runtime.machine import Call, Emit, Fail, Reply, Send
-from runtime.version import VERSION
 from tests.sim.mutants import mutated
 
 CLIENTS, STORM_S = 2, 22.0

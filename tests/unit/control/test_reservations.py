@@ -5,9 +5,9 @@ from collections import Counter
 
 import pytest
 
+from runtime.control.machine import Call, Fail
 from runtime.control.reservations import Assign, Release, Reserve, Vacate
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError
-from runtime.machine import Call, Fail
 from tests.unit.control.rig import KILLED, STOPPED, Rig, role, spread
 
 TWO = {"devices": ["0", "1"]}

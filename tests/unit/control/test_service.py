@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
+from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.service import LogClock
 from runtime.errors import BarrierBroken, Closed, MisuseError, PeerLostError, Timeout
-from runtime.peer.endpoint import Endpoint
 from tests.sim.network import NetworkSettings
 from tests.unit.control.cluster import actors, ask_own, job, running
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from runtime.control.machine import Call, Later
 from runtime.control.plane import Plane, standard_machines
-from runtime.machine import Call, Later
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
 
 SIGTERM = {"op": "stop", "reason": "stopped by SIGTERM", "code": 143, "grace_s": 60.0}

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from runtime.base.version import VERSION
 from runtime.control.barrier import Barrier
+from runtime.control.machine import Call, Fail, Reply
 from runtime.control.master import Master
 from runtime.control.plane import Plane
 from runtime.coordinator.workers import Workers
 from runtime.errors import BarrierBroken, ConfigError, MisuseError
-from runtime.machine import Call, Fail, Reply
-from runtime.version import VERSION
 
 HEARTBEAT_TIMEOUT_S = 30
 

@@ -195,7 +195,10 @@ def test_the_files_that_options_name_are_asked_for() -> None:
     [
         (Entry("script", "t.py", ("--x", "1")), ("py", "t.py", "--x", "1")),
         (Entry("module", "pkg.mod", ("a",)), ("py", "-m", "pkg.mod", "a")),
-        (Entry("object", "pkg.mod:run"), ("py", "-m", "runtime.worker", "--entry", "pkg.mod:run")),
+        (
+            Entry("object", "pkg.mod:run"),
+            ("py", "-m", "runtime.worker", "--entry", "pkg.mod:run"),
+        ),
         (Entry("program", "./a.out", ("1",)), ("./a.out", "1")),
     ],
 )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.builder import JobBuilder
+from runtime.api.builder import JobBuilder
 from runtime.config import load_config
 from runtime.plan import unused
 

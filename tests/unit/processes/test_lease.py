@@ -4,9 +4,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from runtime.checkpoint.paths import store_at
-from runtime.checkpoint.store import Address, put
 from runtime.processes import lease
+from runtime.storage.paths import store_at
+from runtime.storage.store import Address, put
 
 
 @pytest.mark.parametrize("then", ["renewed", "removed with the job"])

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from runtime import syscalls
+from runtime.base import syscalls
 from runtime.errors import WireError
 from runtime.transport import shared
 from runtime.transport.allowance import Allowances

@@ -1,0 +1,86 @@
+"""Decides whether a node that knocks at the endpoint means this job, or has met it by accident.
+
+Two launches that use one port would otherwise become one job. A node says itself who it is, so
+this is no protection against an attacker: `RUNTIME_JOB_KEY` is.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+from collections.abc import Mapping
+from pathlib import PurePath
+from typing import NamedTuple
+
+from runtime.job import Entry, JobSpec
+from runtime.plan.hosts import KEY
+
+
+class Applicant(NamedTuple):
+    """Who runs what on a node."""
+
+    host: str
+    uid: int
+    user: str
+    """Empty where the uid has no name, as in many containers."""
+    programs: Mapping[str, str]
+    """By role. `peer-runtime join` has none: it runs the job's."""
+    job_id: str | None = None
+    """The id or name of the job that it has asked for."""
+
+
+def describe_applicant(host: str, job: JobSpec | None, job_id: str | None = None) -> Applicant:
+    """Describe this process, which is to run `job`."""
+    try:
+        user = pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        user = ""
+    roles = job.roles if job else {}
+    programs = {name: name_program(role.entry) for name, role in roles.items()}
+    return Applicant(host, os.getuid(), user, programs, job_id)
+
+
+def name_program(entry: Entry) -> str:
+    """Return "train" for `/a/train.py`, `-m pkg.train` and the like: paths may differ by node."""
+    if entry.form == "module":
+        return entry.target.rpartition(".")[2]
+    if entry.form == "object":
+        return entry.target.rpartition(":")[2]
+    return PurePath(entry.target).name.removesuffix(".py")
+
+
+def find_refusal(node: Applicant, first: Applicant, *, has_key: bool) -> str:
+    """Return why `node` may not join the job of `first`, and what to do; "" if it may."""
+    if has_key:
+        return ""
+    other_port = "Give each job a port of its own"
+    if not _is_same_user(node, first):
+        return (
+            f"the job on {first.host} is another user's. {other_port}; "
+            f"if it is yours, set the same {KEY} on all nodes"
+        )
+    difference = compare_programs(node, first)
+    if difference and node.job_id is None:
+        return (
+            f"{difference}. {other_port}; if these belong to one job, "
+            f"give all nodes the same --rdzv-id or {KEY}"
+        )
+    return ""
+
+
+def compare_programs(node: Applicant, first: Applicant) -> str:
+    """Return how the programs of two nodes differ; "" if they do not."""
+    for role, program in node.programs.items():
+        if first.programs.get(role, program) != program:
+            return (
+                f"{node.host} runs the program {program!r}, "
+                f"but the job on {first.host} runs {first.programs[role]!r}"
+            )
+    return ""
+
+
+def _is_same_user(node: Applicant, first: Applicant) -> bool:
+    # Machines without a common directory give one user different uids, and different users one.
+    if node.user and first.user:
+        return node.user == first.user
+    return node.uid == first.uid

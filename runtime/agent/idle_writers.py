@@ -1,0 +1,87 @@
+"""Keeps a trainer's checkpoint writer for its next save, which spares the start of a process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+from contextlib import suppress
+from typing import NamedTuple
+
+from runtime.base import aio, syscalls
+from runtime.processes import descriptors
+
+_POLL_S = 0.005
+
+
+class Writer(NamedTuple):
+    """A child process that saves to `path` for the process `trainer`, and the link to it."""
+
+    pid: int
+    link: socket.socket
+    path: str
+    trainer: int
+
+    async def wait(self) -> None:
+        """Wait for the end of a writer that is on its way out."""
+        with suppress(ChildProcessError):
+            while not os.waitpid(self.pid, os.WNOHANG)[0]:  # noqa: ASYNC110, ASYNC222
+                await asyncio.sleep(_POLL_S)
+
+
+class IdleWriters(aio.Service):
+    """At most one writer for each trainer. It holds no state's memory, and ends with its trainer."""
+
+    def __init__(self) -> None:
+        super().__init__("idle writers")
+        self._idle: dict[int, tuple[Writer, int]] = {}
+        """By the trainer's pid: its writer, and a pidfd of the trainer."""
+
+    def keep(self, writer: Writer) -> None:
+        """Take over a writer that waits for another save."""
+        self._dismiss(writer.trainer)
+        try:
+            pidfd = syscalls.pidfd_open(writer.trainer)
+        except OSError:  # the trainer has ended
+            self._end(writer)
+            return
+        # A restore waits for all writers of dead trainers (`has_orphan`), so none may stay.
+        asyncio.get_running_loop().add_reader(pidfd, self._dismiss, writer.trainer)
+        self._idle[writer.trainer] = writer, pidfd
+
+    def take(self, memory: int, path: str, trainer: int) -> Writer | None:
+        """Send `memory` to the trainer's writer for `path`, and return that writer, if any."""
+        if trainer not in self._idle or self._idle[trainer][0].path != path:
+            return None
+        writer = self._remove(trainer)
+        try:
+            descriptors.send(writer.link, memory)
+        except OSError:  # it has died meanwhile, and a new one will do
+            self._end(writer)
+            return None
+        return writer
+
+    async def _on_close(self) -> None:
+        for trainer in list(self._idle):
+            self._dismiss(trainer)
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _dismiss(self, trainer: int) -> None:
+        if trainer in self._idle:
+            self._end(self._remove(trainer))
+
+    def _remove(self, trainer: int) -> Writer:
+        writer, pidfd = self._idle.pop(trainer)
+        asyncio.get_running_loop().remove_reader(pidfd)
+        os.close(pidfd)
+        return writer
+
+    def _end(self, writer: Writer) -> None:
+        writer.link.close()
+        with suppress(ChildProcessError):
+            # Only while the process is our living child is its pid surely not another's.
+            if not os.waitpid(writer.pid, os.WNOHANG)[0]:
+                os.kill(writer.pid, signal.SIGKILL)
+                self.spawn(writer.wait(), "end of a writer")

@@ -1,0 +1,98 @@
+"""End the processes that workers leave behind, before other workers start on this host.
+
+An inference engine keeps its GPUs in child processes, which free them only as they exit. So it is
+not enough to kill them: a start waits until they are gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+
+from runtime.base import aio
+from runtime.job import ActorInfo
+from runtime.processes import spawn
+from runtime.processes.family import Family
+
+LIMIT_S = 30.0
+"""How long a process may take to exit after SIGKILL. One that hangs in a driver never does."""
+_LOOK_S = 0.02
+
+
+class Leftovers:
+    """The families of workers that have ended. `warn` gets a text for the user."""
+
+    def __init__(self, service: aio.Service, warn: Callable[[str], None]) -> None:
+        self._service = service
+        self._warn = warn
+        self._kept: list[tuple[ActorInfo, Family]] = []
+        self._endings: set[asyncio.Task[None]] = set()
+
+    def keep(self, worker: ActorInfo, family: Family) -> None:
+        """Let the family of a worker that has returned live while that worker keeps its place.
+
+        It may be a server that the worker has started for the rest of the job.
+        """
+        self._kept.append((worker, family))
+
+    def end(self, worker: ActorInfo, family: Family) -> asyncio.Task[None] | None:
+        """Kill a family. Return a task that ends when it is gone, or None if it is gone already."""
+        if not family.kill():
+            return None
+        ending = self._service.spawn(self._wait(worker, family), f"leftovers of {worker.name}")
+        self._endings.add(ending)
+        ending.add_done_callback(self._endings.discard)
+        return ending
+
+    async def make_room(
+        self, starting: Collection[str], hosts: Mapping[str, Sequence[str]]
+    ) -> None:
+        """Return when the workers named in `starting` can start.
+
+        `hosts` has the host of each rank, by role.
+        """
+        kept = self._kept
+        self._kept = []
+        for worker, family in kept:
+            ranks = hosts.get(worker.role, ())
+            has_place = worker.rank < len(ranks) and ranks[worker.rank] == worker.host
+            if has_place and worker.name not in starting:
+                self.keep(worker, family)
+            else:
+                self.end(worker, family)
+        if self._endings:
+            await asyncio.wait(self._endings)
+
+    async def _wait(self, worker: ActorInfo, family: Family) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + LIMIT_S
+        trackers_deadline = loop.time() + spawn.TRACKER_S
+        while members := family.kill(spare_trackers=loop.time() < trackers_deadline):
+            if loop.time() > deadline:
+                self._warn(_describe_stuck(worker, members))
+                return
+            # A resource tracker begins its work only when all its users have ended.
+            if any(_is_no_tracker(info) for info in members):
+                trackers_deadline = loop.time() + spawn.TRACKER_S
+            await asyncio.sleep(_LOOK_S)
+            _reap(members)
+
+
+def _reap(members: Sequence[spawn.ProcessInfo]) -> None:
+    for info in members:
+        with suppress(ChildProcessError):  # its parent has not ended yet
+            os.waitpid(info.pid, os.WNOHANG)
+
+
+def _is_no_tracker(info: spawn.ProcessInfo) -> bool:
+    return not spawn.is_tracker(info.pid)
+
+
+def _describe_stuck(worker: ActorInfo, members: Sequence[spawn.ProcessInfo]) -> str:
+    listed = ", ".join(f"{info.name} (pid {info.pid})" for info in members)
+    return (
+        f"processes that {worker.name} started are still there {LIMIT_S:g} s after SIGKILL "
+        f"and may hold its GPUs: {listed}"
+    )

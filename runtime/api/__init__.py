@@ -1,0 +1,4 @@
+"""Build, start and follow jobs from Python.
+
+Begin with `builder.py`, which describes a job, and `run.py`, which is the handle on it.
+"""

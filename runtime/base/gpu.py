@@ -1,0 +1,109 @@
+"""Keeps the threads of a process on the GPU of its rank.
+
+CUDA's current device belongs to a thread, and is 0 in every new one. A thread that is left there
+puts "cuda" tensors on the GPU of another rank. So the process selects its GPU once, and each thread
+that runs user code follows that choice.
+
+Devices are numbered as torch numbers them, within `CUDA_VISIBLE_DEVICES`. Only `select` imports
+torch or starts CUDA.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from glob import glob
+from typing import ParamSpec, TypeVar
+
+from runtime.base.imports import get_imported
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _Process:
+    selected: int | None = None
+
+
+class _Thread(threading.local):
+    followed: int | None = None
+
+
+_process = _Process()
+_thread = _Thread()
+
+
+def count_installed() -> int:
+    """Count the GPUs that this process may open, whatever its mask is, without asking CUDA."""
+    # In a container or a Slurm job, /proc lists all GPUs of the host. `access` asks the device
+    # cgroup as `open` does, but does not wake the GPU.
+    nodes = [path for path in glob("/dev/nvidia[0-9]*") if os.access(path, os.R_OK | os.W_OK)]
+    return min(len(nodes), len(glob("/proc/driver/nvidia/gpus/*") or nodes))
+
+
+def is_cuda_started() -> bool:
+    """Tell whether torch has initialised CUDA in this process."""
+    torch = get_imported("torch")
+    return torch is not None and bool(torch.cuda.is_initialized())
+
+
+def get_current() -> int | None:
+    """Return the calling thread's GPU, or None if CUDA has not been started."""
+    if not is_cuda_started():
+        return None
+    index: int = sys.modules["torch"].cuda.current_device()
+    return index
+
+
+def get_selected() -> int | None:
+    """Return the GPU of this process, or None if it has selected none."""
+    return _process.selected
+
+
+def select(index: int) -> None:
+    """Make `index` the GPU of this process and of the calling thread. This starts CUDA."""
+    import torch
+
+    torch.cuda.set_device(index)
+    _process.selected = index
+    _thread.followed = index
+
+
+def adopt_main_threads_choice() -> None:
+    """Make the GPU that user code has set on the main thread the GPU of this process."""
+    if threading.current_thread() is not threading.main_thread():
+        return
+    index = get_current()
+    # Device 0 is also what a thread has that has not chosen yet.
+    if index or (index == 0 and _process.selected is not None):
+        _process.selected = index
+
+
+def apply_to_thread() -> None:
+    """Put the calling thread on the GPU of this process, if one is selected.
+
+    A thread is moved once for each selection, so user code that moves it again is respected. The
+    main thread is where selections come from, and is never moved.
+    """
+    index = _process.selected
+    if index is None or index == _thread.followed:
+        return
+    if threading.current_thread() is not threading.main_thread():
+        sys.modules["torch"].cuda.set_device(index)
+    _thread.followed = index
+
+
+def bind_to_current(target: Callable[P, T]) -> Callable[P, T]:
+    """Wrap the target of a new thread so that it runs on the GPU of the calling thread."""
+    index = get_current()
+    if not index:
+        # The new thread is on device 0 already. Setting that would create a context there.
+        return target
+
+    def run_on_gpu(*args: P.args, **kwargs: P.kwargs) -> T:
+        sys.modules["torch"].cuda.set_device(index)
+        return target(*args, **kwargs)
+
+    return run_on_gpu

@@ -1,0 +1,209 @@
+"""The user's program, as seen from inside: its name, what it does with a result, and how it ends.
+
+Python tells exit handlers neither the exit code, nor lets them change it. This module does both.
+"""
+
+from __future__ import annotations
+
+import atexit
+import dis
+import functools
+import inspect
+import logging
+import os
+import sys
+import threading
+import traceback
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import PurePath
+from types import FrameType
+from typing import Any, NamedTuple, NoReturn
+
+from runtime.errors import RuntimeFault
+
+logger = logging.getLogger(__name__)
+
+_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+_SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+
+def find_name() -> str:
+    """Return the name of the script, or of the package that `python -m` runs."""
+    path = PurePath(sys.argv[0] if sys.argv else "")
+    name = path.parent.name if path.name == "__main__.py" else path.name.removesuffix(".py")
+    if not name or name.startswith("-"):  # the REPL, or `python -c`
+        return "python"
+    return name
+
+
+# -- what the program does with a result -------------------------------------------------------
+
+
+class Variable(NamedTuple):
+    """A variable at the top level of a script or of a notebook's cell."""
+
+    namespace: dict[str, Any]
+    name: str
+
+
+def discards_result() -> bool:
+    """Return whether the program's call into this package is a statement of its own."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE_FOLDER):
+        frame = frame.f_back
+    following = _find_next_instruction(frame)
+    return following is not None and following.opname == "POP_TOP"
+
+
+def find_assigned_variable() -> Variable | None:
+    """Return `x` if the top-level statement that this thread runs is `x = call(...)`."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:  # a function's
+        frame = frame.f_back
+    following = _find_next_instruction(frame)
+    if frame is None or following is None or following.opname != "STORE_NAME":
+        return None
+    return Variable(frame.f_locals, following.argval)
+
+
+def clear_last_traceback() -> None:
+    """Free the local variables that a notebook or the REPL keeps of its last uncaught error."""
+    errors = [getattr(sys, "last_value", None)]
+    seen: set[int] = set()
+    while errors:
+        error = errors.pop()
+        if error is None or id(error) in seen:
+            continue
+        seen.add(id(error))
+        errors += [error.__cause__, error.__context__]
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            _clear_if_finished(frame)
+
+
+def _clear_if_finished(frame: FrameType) -> None:
+    # Clearing the frame of a generator or coroutine that is only suspended would close it.
+    if frame.f_code.co_flags & _SUSPENDABLE:
+        return
+    with suppress(RuntimeError):  # it still runs
+        frame.clear()
+        _ = frame.f_locals  # before Python 3.13 a copy, which only reading brings up to date
+
+
+def _find_next_instruction(frame: FrameType | None) -> dis.Instruction | None:
+    if frame is None:
+        return None
+    for instruction in dis.get_instructions(frame.f_code):
+        if instruction.offset > frame.f_lasti and instruction.opname != "EXTENDED_ARG":
+            return instruction
+    return None
+
+
+# -- how the program ends ----------------------------------------------------------------------
+
+
+@dataclass
+class _Exit:
+    """What is known about the end of this process."""
+
+    is_watched: bool = False
+    outermost_frame: FrameType | None = None
+    """The main thread's. Afterwards it shows whether it has returned or raised."""
+    requested_code: int | None = None
+    """What `sys.exit` was last called with."""
+    code: int | None = None
+    """What `set_exit_code` was told."""
+    failures: list[str] = field(default_factory=list)
+
+
+_exit = _Exit()
+# In a forked child the parent's failures are not its own.
+os.register_at_fork(after_in_child=lambda: _exit.failures.clear())
+
+
+def watch_exit() -> None:
+    """Prepare `find_exit_code` and `fail_at_exit`. Call it before registering handlers that use them."""
+    if _exit.is_watched:
+        return
+    _exit.is_watched = True
+    _note_outermost_frame()
+    atexit.register(_exit_with_failure)
+    plain_exit = sys.exit
+
+    @functools.wraps(plain_exit)
+    def exit_and_note(status: Any = None, /) -> NoReturn:
+        if threading.current_thread() is threading.main_thread():
+            _exit.requested_code = _to_exit_code(status)
+            _note_outermost_frame()  # in the REPL each statement has its own
+        plain_exit(status)
+
+    sys.exit = exit_and_note
+
+
+def set_exit_code(code: int) -> None:
+    """Say how the program has ended, in a process that runs it and then its exit handlers."""
+    _exit.code = code
+
+
+def find_exit_code() -> int | None:
+    """Return, in an exit handler, the program's exit code.
+
+    It is None after a `SystemExit` that did not come from `sys.exit`, which leaves no trace.
+    """
+    if _exit.code is not None:
+        return _exit.code
+    frame = _exit.outermost_frame
+    if frame is not None:
+        last_instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+        if last_instruction.startswith("RETURN"):
+            return 0
+    # This is the last exception whose traceback was printed. It says nothing of a program that has
+    # returned, since a console or a notebook goes on after an error.
+    if hasattr(sys, "last_value"):
+        return 1
+    return _exit.requested_code
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Return whether a block that is left with `error` has failed. `sys.exit(0)` has not."""
+    if isinstance(error, SystemExit):
+        return _to_exit_code(error.code) != 0
+    return error is not None
+
+
+def fail_at_exit(reason: str) -> None:
+    """Let the program exit with 1 instead of 0, for a failure that no caller could be told of."""
+    _exit.failures.append(reason)
+
+
+def get_failure() -> RuntimeFault | None:
+    """Return all that `fail_at_exit` was told, as one error."""
+    return RuntimeFault("; ".join(_exit.failures)) if _exit.failures else None
+
+
+def _to_exit_code(status: object) -> int:
+    if status is None:
+        return 0
+    return status if isinstance(status, int) else 1
+
+
+def _note_outermost_frame() -> None:
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None and frame.f_back is not None:
+        frame = frame.f_back
+    _exit.outermost_frame = frame
+
+
+def _exit_with_failure() -> None:
+    # Whoever has set the exit code asks for the failure, too.
+    if not _exit.failures or _exit.code is not None or find_exit_code():
+        return
+    import ctypes
+
+    logger.error("this program exits with 1: %s", get_failure())
+    # `os._exit` would skip the other exit handlers and leave files unflushed. The C library's
+    # handlers run after all of that, the last registered first.
+    libc = ctypes.CDLL(None)
+    at_c_exit = libc["__cxa_atexit"]
+    at_c_exit(libc._exit, ctypes.c_void_p(1), None)
+    at_c_exit(libc.fflush, None, None)

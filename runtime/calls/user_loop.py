@@ -1,0 +1,499 @@
+"""The event loop of the user's async code: one for the process, apart from the peer loop.
+
+The loop mostly runs on a thread of its own, which starts with the first work. The main thread
+borrows it for an `async def` entry, `setup`, `run` or `teardown`, and for `run_until_complete`.
+These need the main thread for signals, and for what they leave in thread-local state.
+
+Plain code on other threads may schedule work here, which asyncio's own loops do not allow.
+`asyncio_patches` has the parts of this that lie outside of the loop's class.
+
+Each service of a pipeline makes a loop of this class for itself, since several may share a process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+import threading
+import traceback
+import weakref
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from contextvars import Context
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from runtime.base import futures, gpu, limits
+from runtime.base.threads import ElasticThreads
+from runtime.calls import asyncio_patches
+from runtime.calls.executors import DaemonExecutor
+from runtime.calls.mailbox import Mailbox
+from runtime.calls.running import current_handler
+from runtime.errors import MisuseError
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+THREAD_NAME = "runtime-user-loop"
+_EXECUTOR_THREADS = 32
+_UNASKED_S = 1.0
+"""How long the error of a task may wait for somebody to ask for it before it is logged."""
+_Base = asyncio.SelectorEventLoop
+
+
+class UserLoop(_Base):
+    """An event loop that any thread may schedule work on, and that the main thread can borrow."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_inherited = False
+        """Whether this process was forked from the one that made the loop."""
+        self._runner_id: int | None = None
+        """The thread whose turn it is to run the loop."""
+        self._turn = threading.Lock()
+        self.is_lent = False
+        """Whether another thread has borrowed the loop, or is about to."""
+        self._given_back = threading.Event()
+        self._given_back.set()
+        self._has_given_way = False
+        self._start_once = threading.Lock()
+        self._own_thread: threading.Thread | None = None
+        self._was_borrowed = False
+        self._is_shut_down = False
+        self._stop_waiters: list[threading.Event] = []
+
+        self._is_creating_task = False
+        self._held_starts: list[Callable[[], object]] = []
+        self._program_tasks = weakref.WeakSet[asyncio.Task[Any]]()
+        """The tasks that do not stem from a handler."""
+        self._stages = asyncio.Runner(loop_factory=lambda: self)
+
+        self._mailbox = Mailbox(self)
+        self._executor = _Executor()
+        self.set_default_executor(self._executor)
+        # These are set on the instance, since nest_asyncio replaces the methods of the class.
+        vars(self).update(
+            run_forever=self._run_forever, run_until_complete=self._run_until_complete
+        )
+        asyncio_patches.install()
+        asyncio_patches.shared_loops.append(self)
+
+    # -- for the runtime ----------------------------------------------------------------------
+
+    def post(self, work: Callable[..., None], *args: Any) -> None:
+        """Run `work(*args)` on the loop, after all that was posted before. Any thread may post."""
+        if self._own_thread is None:
+            self._start_thread()
+        self._mailbox.post(work, *args)
+
+    def is_current(self) -> bool:
+        """Tell whether the calling thread is the one that runs the loop."""
+        return threading.get_ident() == self._runner_id
+
+    def is_shared(self) -> bool:
+        """Tell whether the loop may be running on a thread other than the calling one."""
+        is_in_use = self._own_thread is not None or self._runner_id is not None
+        return is_in_use and not self.is_current() and not self.is_inherited
+
+    @contextmanager
+    def adopt_thread(self) -> Iterator[None]:
+        """Let plain code in the block, on any one thread, create tasks here. They begin after it."""
+        adopted_before = asyncio_patches.this_thread.loop
+        could_create_tasks = asyncio_patches.this_thread.may_create_tasks
+        try:
+            loop_before = asyncio.get_event_loop() if adopted_before else None
+        except RuntimeError:  # `asyncio.run` leaves its thread without a loop.
+            loop_before = None
+        asyncio.set_event_loop(self)
+        asyncio_patches.this_thread.loop = self
+        asyncio_patches.this_thread.may_create_tasks = True
+        try:
+            yield
+        finally:
+            asyncio_patches.this_thread.loop = adopted_before
+            asyncio_patches.this_thread.may_create_tasks = could_create_tasks
+            asyncio.set_event_loop(loop_before)
+            self.start_tasks()
+
+    def shut_down(self) -> None:
+        """Cancel all tasks, wait for them, and end the loop. Only a service's loop is ended."""
+        with self.borrow():
+            self._cancel_and_wait(list(asyncio.all_tasks(self)))
+            self.run_until_complete(self.shutdown_asyncgens())
+            self._is_shut_down = True
+            asyncio_patches.shared_loops.remove(self)
+            _Base.close(self)
+
+    def run_stage(self, stage: Coroutine[Any, Any, T]) -> T:
+        """Run `stage` to its end on the main thread. All stages share one context."""
+        asyncio.set_event_loop(self)  # An earlier `asyncio.run` may have removed it.
+        with self.borrow():
+            try:
+                return self._stages.run(stage)
+            except BaseException:
+                # A signal handler may have raised anywhere, also half way through the mailbox.
+                self.call_soon(self._mailbox._deliver)
+                # The stage must not go on beside `teardown`.
+                tasks = asyncio.all_tasks(self)
+                self._cancel_and_wait([task for task in tasks if task.get_coro() is stage])
+                raise
+            finally:
+                gpu.adopt_main_threads_choice()
+
+    def start_tasks(self) -> None:
+        """Let the tasks run that plain code on the main thread has created or left behind."""
+        if self._held_starts or self._was_borrowed:
+            self._was_borrowed = False
+            self._release_held_starts()
+            self._start_thread()
+
+    def follow_gpu(self) -> None:
+        """Move the tasks that run already to the GPU that the process has selected."""
+        if self._own_thread is not None:
+            self.post(gpu.apply_to_thread)
+
+    def end_program(self) -> None:
+        """Do what `asyncio.run` does at its end, but for handlers: these may still be called."""
+        if self.is_inherited:
+            return
+        # A handler may be blocking the loop, so it is borrowed only if there is a reason.
+        if self._was_borrowed or any(not task.done() for task in self._list_program_tasks()):
+            with self.borrow():
+                self._cancel_and_wait(self._list_program_tasks())
+                if not asyncio.all_tasks(self):
+                    self.run_until_complete(self.shutdown_asyncgens())
+        self._executor.wait_for_program()
+
+    def cancel_handler_tasks(self) -> Future[None]:
+        """Cancel the tasks that stem from handlers. The future is done when they have ended."""
+
+        async def cancel() -> None:
+            spared = {asyncio.current_task(), *self._list_program_tasks()}
+            tasks = asyncio.all_tasks() - spared
+            for task in tasks:
+                task.cancel()
+            if tasks:
+                await asyncio.wait(tasks)
+
+        return asyncio.run_coroutine_threadsafe(cancel(), self)
+
+    def format_stack(self) -> str:
+        """Say which line the loop's thread is in."""
+        frame = sys._current_frames().get(self._runner_id or 0)
+        return "".join(traceback.format_stack(frame, limit=6)) if frame else ""
+
+    def _is_adopted_thread(self) -> bool:
+        return asyncio_patches.this_thread.loop is self
+
+    def _list_program_tasks(self) -> list[asyncio.Task[Any]]:
+        while True:
+            try:
+                return list(self._program_tasks)
+            except RuntimeError:
+                continue  # Another thread has just created one.
+
+    def _cancel_and_wait(self, tasks: list[asyncio.Task[Any]]) -> None:
+        cancelled = [task for task in tasks if task.cancel()]
+        if cancelled:
+            self.run_until_complete(asyncio.wait(cancelled))
+
+    # -- taking turns -------------------------------------------------------------------------
+
+    @contextmanager
+    def borrow(self) -> Iterator[None]:
+        """Keep the loop's own thread from running it. Only one thread may borrow it."""
+        if self.is_inherited:
+            raise MisuseError(
+                "this event loop belongs to the process that this one was forked from: "
+                "use asyncio.run() here"
+            )
+        if self.is_current():
+            yield
+            return
+        try:
+            self._given_back.clear()
+            self.is_lent = True
+            _Base.call_soon_threadsafe(self, self._give_way)
+            with self._take_turn():
+                yield
+        finally:
+            self._was_borrowed = True
+            self.is_lent = False
+            self._given_back.set()
+
+    @contextmanager
+    def _take_turn(self) -> Iterator[None]:
+        with self._turn:
+            try:
+                self._runner_id = threading.get_ident()
+                yield
+            finally:
+                self._runner_id = None
+
+    def _give_way(self) -> None:
+        if self.is_lent and threading.current_thread() is self._own_thread:
+            self._has_given_way = True
+            self.stop()
+
+    def _start_thread(self) -> None:
+        # The lock is kept once the thread runs: only the first thread that comes here gets it.
+        if self.is_inherited or not self._start_once.acquire(blocking=False):
+            return
+        self._own_thread = threading.Thread(target=self._serve, name=THREAD_NAME, daemon=True)
+        try:
+            limits.start_thread(self._own_thread)
+        except limits.ThreadLimitError:
+            self._own_thread = None
+            self._start_once.release()
+            raise
+
+    def _serve(self) -> None:
+        asyncio.set_event_loop(self)
+        while not self._is_shut_down:
+            self._given_back.wait()
+            with self._take_turn():
+                if not self.is_lent and not self._is_shut_down:
+                    self._run_one_turn()
+
+    def _run_one_turn(self) -> None:
+        self._has_given_way = False
+        try:
+            gpu.apply_to_thread()
+            type(self).run_forever(self)
+        except BaseException as error:  # noqa: BLE001 - `sys.exit()` in a task ends only that task
+            logger.error("a task raised %r; the other tasks go on", error)
+            return
+        if not self._has_given_way:  # The user has called `stop`.
+            while self._stop_waiters:
+                self._stop_waiters.pop().set()
+
+    # -- asyncio's interface ------------------------------------------------------------------
+
+    def _run_until_complete(self, future: Any) -> Any:
+        if self.is_current() or self._is_adopted_thread():
+            with self.borrow():
+                self._release_held_starts()
+                return type(self).run_until_complete(self, future)
+
+        async def finish() -> Any:
+            return await future
+
+        self._release_held_starts()
+        return futures.run(finish(), self)
+
+    def _run_forever(self) -> None:
+        if self.is_current() or self._is_adopted_thread():
+            with self.borrow():
+                self._release_held_starts()
+                type(self).run_forever(self)
+            return
+        stopped = threading.Event()
+        self._stop_waiters.append(stopped)
+        self._release_held_starts()
+        self._start_thread()
+        stopped.wait()
+
+    def close(self) -> None:
+        """Do nothing: the loop serves the process to its end."""
+
+    def __del__(self) -> None:
+        """Do not warn that the loop was never closed."""
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        """Create a task. One that plain code on the main thread creates is held for now.
+
+        As on any other loop, it begins only when that code has returned or runs the loop. A
+        constructor may so set attributes after it has created the task that reads them.
+        """
+        is_held = not self.is_current() and self._is_adopted_thread()
+        if not is_held:
+            task = super().create_task(coro, **options)
+        else:
+            self._is_creating_task = True
+            try:
+                task = super().create_task(coro, **options)
+            finally:
+                self._is_creating_task = False
+            task.add_done_callback(_watch_for_unasked_error)
+        # A group's constructor runs in a handler.
+        if is_held or current_handler.get() is None:
+            self._program_tasks.add(task)
+        return task
+
+    def _release_held_starts(self) -> None:
+        starts = self._held_starts
+        while starts:
+            try:
+                start = starts.pop(0)
+            except IndexError:  # Another thread has taken the last one.
+                return
+            start()
+
+    def call_soon(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Schedule a callback from any thread, as a future does when plain code resolves it."""
+        if threading.get_ident() == self._runner_id:
+            return _Base.call_soon(self, callback, *args, context=context)
+        schedule = partial(_Base.call_soon_threadsafe, self, callback, *args, context=context)
+        if self._is_creating_task and self._is_adopted_thread():
+            self._held_starts.append(schedule)
+            return asyncio.Handle(callback, args, self, context)  # A task does not use its handle.
+        handle = schedule()
+        self._start_thread()
+        return handle
+
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Schedule a callback from any thread, and see to it that the loop runs."""
+        if self._held_starts and self._is_adopted_thread():
+            self._release_held_starts()  # The caller may be about to wait for these tasks.
+        if self._is_shut_down:
+            raise RuntimeError("Event loop is closed")
+        # asyncio would make a system call for each. The mailbox makes one for a whole burst.
+        handle = asyncio.Handle(callback, args, self, context)
+        self._mailbox.post(_run_unless_cancelled, handle)
+        if self._own_thread is None and not self.is_lent:
+            self._start_thread()
+        return handle
+
+    def call_at(  # type: ignore[override]
+        self,
+        when: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
+        """Set a timer from any thread."""
+        if threading.get_ident() == self._runner_id:
+            return _Base.call_at(self, when, callback, *args, context=context)
+        # Only the loop's thread may touch the heap of timers, so the caller gets a stand-in.
+        timer = asyncio.TimerHandle(when, callback, args, self, context)
+
+        def fire() -> None:
+            if not timer.cancelled():
+                callback(*args)
+
+        self.call_soon(self.call_at, when, fire, context=context)
+        return timer
+
+
+def _watch_for_unasked_error(task: asyncio.Task[Any]) -> None:
+    """Have the error of a task that has ended logged soon, unless somebody asks for it.
+
+    asyncio logs it only when the task is collected. A serving loop is kept in an attribute, so
+    the calls that depend on it would hang without a word.
+    """
+    if _has_unasked_error(task):
+        task.get_loop().call_later(_UNASKED_S, _log_unasked_error, weakref.ref(task))
+
+
+def _has_unasked_error(task: asyncio.Task[Any]) -> bool:
+    # asyncio has no public way to tell whether an error has been retrieved.
+    return task._log_traceback
+
+
+def _log_unasked_error(reference: weakref.ref[asyncio.Task[Any]]) -> None:
+    task = reference()
+    if task is not None and _has_unasked_error(task):
+        name = getattr(task.get_coro(), "__qualname__", task.get_name())
+        logger.warning(
+            "the task %s has failed, and nobody has asked for its error",
+            name,
+            exc_info=task.exception(),
+        )
+
+
+def _run_unless_cancelled(handle: asyncio.Handle) -> None:
+    if not handle.cancelled():
+        handle._run()
+
+
+class _Executor(DaemonExecutor):
+    """The executor of a user loop. It knows which work the program's end has to wait for."""
+
+    def __init__(self) -> None:
+        super().__init__(ElasticThreads("asyncio", limit=_EXECUTOR_THREADS).submit)
+        self._program_work: set[Future[Any]] = set()
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        future = super().submit(fn, *args, **kwargs)
+        if current_handler.get() is None:
+            self._program_work.add(future)
+            future.add_done_callback(self._program_work.discard)
+        return future
+
+    def wait_for_program(self) -> None:
+        """Wait for the work that does not stem from a handler."""
+        wait(self._program_work.copy())
+
+
+class _Process:
+    loop: UserLoop | None = None
+    lock = threading.Lock()
+
+
+_process = _Process()
+
+
+def get() -> UserLoop:
+    """Return the user loop of this process, which is made at the first use."""
+    with _process.lock:
+        if _process.loop is None:
+            _process.loop = UserLoop()
+        return _process.loop
+
+
+def restore_on_main_thread() -> None:
+    """Give the main thread its loop again, if the user's code has left it without a usable one."""
+    try:
+        is_usable = not asyncio.get_event_loop().is_closed()
+    except RuntimeError:  # `asyncio.run` or a new policy has removed it.
+        is_usable = False
+    if not is_usable:
+        asyncio.set_event_loop(get())
+
+
+def is_running_here() -> bool:
+    """Tell whether the caller is async code on a user loop."""
+    return isinstance(asyncio._get_running_loop(), UserLoop)
+
+
+def adopt_main_thread() -> UserLoop:
+    """Make the user loop the one that asyncio gives to plain code on the main thread."""
+    loop = get()
+    asyncio.set_event_loop(loop)
+    asyncio_patches.this_thread.loop = loop
+    return loop
+
+
+@contextmanager
+def refusing_tasks() -> Iterator[None]:
+    """Let `asyncio.create_task` raise in plain code that lasts, where the task would never begin."""
+    asyncio_patches.this_thread.may_create_tasks = False
+    try:
+        yield
+    finally:
+        asyncio_patches.this_thread.may_create_tasks = True
+
+
+def _after_fork() -> None:
+    _process.lock = threading.Lock()
+    _process.loop = None
+    # The parent's loops stay listed, so that no destructor touches the parent's selector.
+    for loop in asyncio_patches.shared_loops:
+        cast(UserLoop, loop).is_inherited = True
+    if asyncio_patches.this_thread.loop is None:
+        return
+    asyncio_patches.this_thread.loop = None
+    if sys.version_info < (3, 12):  # Later versions forget the parent's loop by themselves.
+        policy = asyncio.get_event_loop_policy()
+        asyncio.set_event_loop_policy(type(policy)())
+
+
+os.register_at_fork(after_in_child=_after_fork)

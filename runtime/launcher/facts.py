@@ -1,0 +1,48 @@
+"""What the launcher finds around it: the machine, its names and devices, the files that options name."""
+
+from __future__ import annotations
+
+import os
+import sys
+from datetime import datetime
+
+from runtime.base.textfile import read_text
+from runtime.errors import ConfigError
+from runtime.launcher.options import LaunchOptions
+from runtime.launcher.prepare import needed_files
+from runtime.plan.hostinfo import gpu_count, own_names
+from runtime.plan.plan import Facts
+from runtime.processes import spawn
+
+
+def look_around(options: LaunchOptions) -> Facts:
+    """What this machine and its environment are."""
+    if unfit := spawn.why_unsupported():
+        raise ConfigError(unfit)
+    try:
+        cwd = os.getcwd()
+    except FileNotFoundError:
+        raise ConfigError(
+            'the working directory has been removed; enter it again: cd "$PWD"'
+        ) from None
+    stamp = datetime.now().strftime("%Y%m%d-%H%M%S")
+    files = {path: _read(path, path == options.hostfile) for path in needed_files(options)}
+    named = " ".join((options.hosts or "", files.get(options.hostfile or "", "")))
+    return Facts(
+        job_id=f"{stamp}-{os.urandom(2).hex()}",
+        cwd=cwd,
+        python=sys.executable,
+        own_names=own_names(named),
+        cpu_count=len(os.sched_getaffinity(0)),
+        gpu_count=gpu_count(),
+        env=dict(os.environ),
+        files=files,
+    )
+
+
+def _read(path: str, of_hosts: bool) -> str:
+    try:
+        return read_text(path)
+    except OSError as error:
+        hint = "; hosts themselves go after --hosts" if of_hosts and {",", ":"} & set(path) else ""
+        raise ConfigError(f"cannot read {path}: {error.strerror}{hint}") from error

@@ -1,0 +1,61 @@
+"""The system calls that change a checkpoint folder: one small object, so that tests can make any fail.
+
+Nothing here decides anything; `store.py` does.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import suppress
+from ctypes import c_int64
+
+from runtime.base import syscalls
+
+_SYNC_FILE_RANGE_WRITE = 2
+_NO_DIRECTORY_SYNC = {errno.EINVAL, errno.ENOTSUP}
+"""What file systems answer that have no such thing as syncing a directory."""
+
+
+class Files:
+    """All raise `OSError`. Large reads and writes leave the interpreter to other threads."""
+
+    def create(self, path: str) -> int:
+        """A new file, open for writing; `FileExistsError` if there is one."""
+        return os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC, 0o666)
+
+    def pwrite(self, fd: int, data: bytes | memoryview, offset: int) -> int:
+        """Gives how many bytes were written, which may be fewer than all."""
+        return os.pwrite(fd, data, offset)
+
+    def start_writeback(self, fd: int, offset: int, size: int) -> None:
+        """Ask the kernel to begin writing a range to the disk. Only `fsync` makes it durable."""
+        # A file system may refuse the advice. An error of the disk stays for fsync to report.
+        with suppress(OSError):
+            syscalls.libc(
+                "sync_file_range", fd, c_int64(offset), c_int64(size), _SYNC_FILE_RANGE_WRITE
+            )
+
+    def fsync(self, fd: int) -> None:
+        os.fsync(fd)
+
+    def rename(self, source: str, target: str) -> None:
+        os.rename(source, target)
+
+    def unlink(self, path: str) -> None:
+        os.unlink(path)
+
+    def sync_directory(self, path: str) -> None:
+        """Make the names in `path` durable."""
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(fd)
+        except OSError as error:
+            if error.errno not in _NO_DIRECTORY_SYNC:
+                raise
+        finally:
+            os.close(fd)
+
+    def read(self, path: str) -> bytes:
+        with open(path, "rb") as file:
+            return file.read()

@@ -1,0 +1,266 @@
+"""A `Store` on S3: the objects below one prefix.
+
+An object appears whole by itself. A large one is staged as a multipart upload, and published by
+completing that. There are no locks.
+"""
+
+from __future__ import annotations
+
+import errno
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, islice
+from typing import Any
+
+from runtime.base.serial import side_by_side
+from runtime.storage.s3_client import Client
+from runtime.storage.store import Address, Staged, Stat
+
+PART_BYTES = 16 << 20
+_PLANNED_PARTS = 9000
+"""S3 takes 10,000 parts at most. The rest is room for a size that was only estimated."""
+_AT_ONCE = 8
+
+
+@dataclass
+class _Upload:
+    """Bytes that are staged. `finish` is the request that gives them their name.
+
+    `mark` goes into the object's metadata, which tells it from another writer's.
+    """
+
+    mark: str
+    finish: Callable[..., object]
+    is_finished: bool = False
+
+
+class Bucket:
+    """See `Store`. `address.path` is "s3://bucket" or "s3://bucket/prefix"."""
+
+    def __init__(self, address: Address, client: Client | None = None) -> None:
+        self.path = address.path
+        self._address = address
+        bucket, _, self._prefix = f"{self.path}/".removeprefix("s3://").partition("/")
+        self._client = client or Client(address, bucket)
+
+    def below(self, name: str) -> Bucket:
+        return Bucket(self._address._replace(path=f"{self.path}/{name}"), self._client)
+
+    def exists(self) -> bool:
+        page = self._client.request("list_objects_v2", Prefix=self._prefix, MaxKeys=1)
+        return bool(page.get("Contents"))
+
+    def names(self) -> list[str]:
+        return sorted(self._listed("Contents", "Key", "", Delimiter="/"))
+
+    def all_names(self, prefix: str) -> list[str]:
+        return sorted(self.sizes(prefix))
+
+    def sizes(self, prefix: str) -> dict[str, int]:
+        try:
+            found = self._listed("Contents", "Key", prefix)
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+            # Some stores, such as Amazon's directory buckets, list only whole folders.
+            folder = prefix[: prefix.rfind("/") + 1]
+            found = self._listed("Contents", "Key", folder)
+        return {
+            name: size
+            for name, size in found.items()
+            if name.startswith(prefix) and not name.endswith("/")
+        }
+
+    def folders(self) -> list[str]:
+        inside = chain(
+            self._listed("CommonPrefixes", "Prefix", "", Delimiter="/"), self._uploads().values()
+        )
+        return sorted({name.partition("/")[0] for name in inside if "/" in name})
+
+    def stat(self, name: str) -> Stat:
+        found = self._head(name)
+        return Stat(found["ContentLength"], found["LastModified"].timestamp())
+
+    def read_stamp(self, name: str) -> tuple[int, str]:
+        """Return an object's size and its ETag, which changes with its content."""
+        found = self._head(name)
+        return found["ContentLength"], found.get("ETag") or str(found["LastModified"])
+
+    def _head(self, name: str) -> Any:
+        try:
+            return self._client.request("head_object", Key=self._prefix + name)
+        except (FileNotFoundError, PermissionError) as error:
+            # The answer to HEAD has no text. A listing tells of a missing bucket or a wrong key.
+            self.exists()
+            raise OSError(error.errno, error.strerror, f"{self.path}/{name}") from None
+
+    def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
+        """Ranges of a large object come side by side, all of the same version."""
+        at_first = 2 * PART_BYTES if size is None else min(size, 2 * PART_BYTES)
+        try:
+            first, about = self._get(name, start, start + max(1, at_first))  # no range is empty
+        except OSError as error:
+            if error.errno == errno.ERANGE:
+                return b""
+            raise
+        end = int(about.get("ContentRange", "/0").rpartition("/")[2])
+        end = end if size is None else min(end, start + size)
+
+        def more(at: int) -> bytes:
+            return self._get(name, at, min(end, at + PART_BYTES), IfMatch=about["ETag"])[0]
+
+        rest = side_by_side(more, range(start + len(first), end, PART_BYTES), _AT_ONCE)
+        return b"".join([first[:size], *rest])
+
+    def read_into(self, name: str, start: int, into: memoryview) -> int:
+        data = self.read(name, start, len(into))
+        into[: len(data)] = data
+        return len(data)
+
+    def _get(self, name: str, start: int, end: int, **condition: str) -> tuple[bytes, Any]:
+        return self._client.download(
+            Key=self._prefix + name, Range=f"bytes={start}-{end - 1}", **condition
+        )
+
+    @contextmanager
+    def staged(
+        self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
+    ) -> Iterator[Staged]:
+        if isinstance(parts, Sequence):
+            size_hint = sum(map(len, parts))
+        bodies = cut_into_parts(parts, choose_part_size(size_hint))
+        mark = secrets.token_hex(8)
+        metadata = {"upload": mark}
+
+        first_bodies = list(islice(bodies, 2))
+        if len(first_bodies) < 2:
+            body = b"".join(first_bodies)
+            put_object = partial(self._client.upload, "put_object", body, Metadata=metadata)
+            yield Staged(_Upload(mark, put_object), len(body))
+            return
+
+        key = self._prefix + name
+        created = self._client.request("create_multipart_upload", Key=key, Metadata=metadata)
+        upload_id = created["UploadId"]
+        sent: list[dict[str, Any]] = []
+        complete = partial(
+            self._client.request,
+            "complete_multipart_upload",
+            UploadId=upload_id,
+            MultipartUpload={"Parts": sent},
+        )
+        upload = _Upload(mark, complete)
+        try:
+            size = 0
+            send = partial(self._send_part, key, upload_id)
+            numbered = enumerate(chain(first_bodies, bodies), 1)
+            for part, part_size in side_by_side(send, numbered, _AT_ONCE):
+                sent.append(part)
+                size += part_size
+            yield Staged(upload, size)
+        finally:
+            if not upload.is_finished:
+                with suppress(OSError):  # It is left to a later sweep then.
+                    self._client.request("abort_multipart_upload", Key=key, UploadId=upload_id)
+
+    def _send_part(
+        self, key: str, upload_id: str, numbered: tuple[int, bytes]
+    ) -> tuple[dict[str, Any], int]:
+        number, body = numbered
+        answer = self._client.upload(
+            "upload_part", body, Key=key, UploadId=upload_id, PartNumber=number
+        )
+        return {"PartNumber": number, "ETag": answer["ETag"]}, len(body)
+
+    def publish(self, staged: Staged, name: str, *, replace: bool = True) -> None:
+        upload: _Upload = staged.handle
+        key = self._prefix + name
+        condition = {} if replace else {"IfNoneMatch": "*"}
+        try:
+            upload.finish(Key=key, **condition)
+        except (FileExistsError, FileNotFoundError, BlockingIOError) as error:
+            # Either we have lost a race, or the request was repeated after its answer was lost.
+            metadata = self._client.request("head_object", Key=key)["Metadata"]
+            if upload.mark not in metadata.values():
+                raise OSError(errno.EIO if replace else errno.EEXIST, error.strerror) from None
+        upload.is_finished = True
+
+    def remove(self, name: str) -> None:
+        with suppress(FileNotFoundError):
+            self._client.request("delete_object", Key=self._prefix + name)
+
+    def remove_all(self) -> None:
+        self.sweep(lambda name: True)
+        list(side_by_side(self.remove, self.all_names(""), _AT_ONCE))
+
+    def sweep(self, is_own: Callable[[str], bool]) -> None:
+        for upload, name in self._uploads().items():
+            if is_own(name):
+                with suppress(FileNotFoundError):
+                    self._client.request(
+                        "abort_multipart_upload", Key=self._prefix + name, UploadId=upload
+                    )
+
+    def create(self) -> None:
+        """A prefix need not be made."""
+
+    def sync(self) -> None:
+        """What S3 has answered is durable."""
+
+    def locked(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def _listed(self, kind: str, field: str, prefix: str, **more: str) -> dict[str, int]:
+        sizes: dict[str, int] = {}
+        while True:
+            page = self._client.request("list_objects_v2", Prefix=self._prefix + prefix, **more)
+            sizes |= {
+                one[field].removeprefix(self._prefix): one.get("Size", 0)
+                for one in page.get(kind, ())
+                if one[field] != self._prefix
+            }
+            if not page.get("IsTruncated"):
+                return sizes
+            more["ContinuationToken"] = page["NextContinuationToken"]
+
+    def _uploads(self) -> dict[str, str]:
+        """Return the names of up to 1,000 unfinished uploads by id; none if we cannot list them."""
+        try:
+            page = self._client.request("list_multipart_uploads", Prefix=self._prefix)
+        except OSError as error:
+            if error.errno in (errno.EACCES, errno.ENOENT, errno.ENOTSUP):
+                return {}
+            raise
+        return {
+            upload["UploadId"]: upload["Key"].removeprefix(self._prefix)
+            for upload in page.get("Uploads", ())
+            if upload["Key"].startswith(self._prefix)
+        }
+
+
+def choose_part_size(total: int) -> int:
+    """Return one size for all parts of an upload. Cloudflare R2 refuses parts of several sizes."""
+    multiple = -(-total // (_PLANNED_PARTS * PART_BYTES))
+    return max(1, multiple) * PART_BYTES
+
+
+def cut_into_parts(pieces: Iterable[bytes | memoryview], part_size: int) -> Iterator[bytes]:
+    """Yield the same bytes in parts of `part_size`. Only the last may be smaller."""
+    held: list[memoryview] = []
+    room = part_size
+    for piece in pieces:
+        rest = memoryview(piece)
+        while rest:
+            taken = rest[:room]
+            rest = rest[room:]
+            held.append(taken)
+            room -= len(taken)
+            if not room:
+                yield b"".join(held)
+                held = []
+                room = part_size
+    if held:
+        yield b"".join(held)

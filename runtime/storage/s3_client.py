@@ -1,0 +1,192 @@
+"""Make requests to one S3 bucket. This is the only module that imports boto3, at the first request.
+
+boto3 finds the credentials and repeats a failed request a few times, within seconds. A server that
+throttles may do so for minutes, so those requests are repeated here, by time.
+"""
+
+from __future__ import annotations
+
+import base64
+import errno
+import hashlib
+import logging
+import os
+import random
+import threading
+import time
+from functools import cache, partial
+from typing import Any
+
+from runtime.processes import lease
+from runtime.storage.store import Address
+
+log = logging.getLogger(__name__)
+
+THROTTLE_LIMIT_S = 600.0
+"""How long a request is repeated while the server asks to slow down."""
+
+_ATTEMPTS = 5
+_CONNECTIONS = 32
+_LONGEST_PAUSE_S = 20.0
+_WARN_EVERY_S = 30.0
+_THROTTLING_STATUSES = (429, 503)
+_ERRNO = {
+    **dict.fromkeys(("NoSuchKey", "NoSuchUpload", "404"), errno.ENOENT),
+    **dict.fromkeys(("AccessDenied", "403"), errno.EACCES),
+    # These are what servers answer to a request that uses a feature which they lack.
+    **dict.fromkeys(("InvalidRequest", "InvalidArgument", "NotImplemented"), errno.ENOTSUP),
+    "PreconditionFailed": errno.EEXIST,
+    "ConditionalRequestConflict": errno.EAGAIN,
+    "InvalidRange": errno.ERANGE,
+}
+
+_jitter = random.SystemRandom()
+"""Ranks that seed `random` alike must not all come back at once, and their draws must not change."""
+
+
+class Client:
+    """Turn what boto3 raises into an `OSError`. Threads may share a client, and so may forks."""
+
+    def __init__(self, address: Address, bucket: str) -> None:
+        self._address = address
+        self._bucket = bucket
+        self._by_process: dict[int, Any] = {}
+        self._locks: dict[int, threading.Lock] = {}
+        self._next_warning = 0.0
+        # Amazon's directory buckets know no Content-MD5.
+        self._sends_md5 = not bucket.endswith("--x-s3")
+
+    def request(self, operation: str, **arguments: Any) -> Any:
+        """Call a method of boto3's client for this bucket."""
+        from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
+
+        try:
+            return self._request_patiently(operation, arguments)
+        except ClientError as error:
+            said = error.response.get("Error", {})
+            code = said.get("Code")
+            number = _ERRNO.get(code, errno.EIO)
+            failure = OSError(number, f"{code}: {said.get('Message')} ({operation})")
+        except NoCredentialsError:
+            failure = OSError(
+                errno.EIO,
+                "no AWS credentials are found here; "
+                "`launch -x NAME` passes a variable to other hosts",
+            )
+        except (BotoCoreError, ValueError) as error:
+            failure = OSError(errno.EIO, str(error))
+        if failure.errno in (errno.EIO, errno.EACCES):
+            self._by_process.clear()  # Keys that have expired may have been renewed.
+        raise failure
+
+    def upload(self, operation: str, body: bytes, **arguments: Any) -> Any:
+        """Send a body with a checksum, so that the server refuses bytes that changed on the way.
+
+        Most servers know Content-MD5. Without it, boto3 puts the body's SHA-256 into the signature.
+        """
+        if self._sends_md5:
+            md5 = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+            try:
+                return self.request(operation, Body=body, ContentMD5=md5, **arguments)
+            except OSError as error:
+                if error.errno != errno.ENOTSUP:
+                    raise
+        answer = self.request(operation, Body=body, **arguments)
+        self._sends_md5 = False
+        return answer
+
+    def download(self, **arguments: Any) -> tuple[bytes, Any]:
+        """Return the body of a `get_object`, and the rest of the answer."""
+        from botocore.exceptions import BotoCoreError
+
+        # boto3 does not repeat a request whose body breaks off.
+        for _ in range(_ATTEMPTS):
+            answer = self.request("get_object", **arguments)
+            try:
+                return answer["Body"].read(), answer
+            except BotoCoreError as error:
+                reason = str(error)
+        raise OSError(errno.EIO, reason)
+
+    def _request_patiently(self, operation: str, arguments: dict[str, Any]) -> Any:
+        from botocore.exceptions import ClientError
+
+        # Whoever sets the number of attempts gets that number.
+        limit_s = 0.0 if "AWS_MAX_ATTEMPTS" in os.environ else THROTTLE_LIMIT_S
+        deadline = time.monotonic() + limit_s
+        pause_s = 1.0
+        while True:
+            try:
+                return getattr(self._connect(), operation)(Bucket=self._bucket, **arguments)
+            except ClientError as error:
+                status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+                if status not in _THROTTLING_STATUSES or time.monotonic() >= deadline:
+                    raise
+            self._warn_of_throttling(status, deadline)
+            time.sleep(_jitter.uniform(pause_s / 2, pause_s))
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+
+    def _warn_of_throttling(self, status: int, deadline: float) -> None:
+        now = time.monotonic()
+        if now >= self._next_warning:
+            self._next_warning = now + _WARN_EVERY_S
+            log.warning(
+                "%s: the server is busy (HTTP %d); trying again for up to %.0f s",
+                self._address.path,
+                status,
+                deadline - now,
+            )
+
+    def _connect(self) -> Any:
+        """Return boto3's client. The child of a fork must not use its parent's connections."""
+        pid = os.getpid()
+        with self._locks.setdefault(pid, threading.Lock()):
+            client = self._by_process.get(pid)
+            if client is None:
+                client = _make_boto_client(self._address)
+                self._by_process[pid] = client
+        return client
+
+
+def _make_boto_client(address: Address) -> Any:
+    import boto3
+    import botocore.session
+    from botocore.config import Config
+
+    retries: dict[str, Any] = {"mode": "standard"}
+    if "AWS_MAX_ATTEMPTS" not in os.environ:
+        retries["total_max_attempts"] = _ATTEMPTS
+    config = Config(
+        connect_timeout=min(10, address.timeout_s),
+        read_timeout=address.timeout_s,
+        retries=retries,
+        max_pool_connections=_CONNECTIONS,
+        # Many servers that are not Amazon's know none of boto3's newer checksums.
+        request_checksum_calculation="when_required",
+        response_checksum_validation="when_required",
+    )
+    # A new session reads the credentials anew. The description of S3 need not be parsed again.
+    core = botocore.session.get_session()
+    session = boto3.Session(botocore_session=core)
+    core.register_component("data_loader", _make_loader())
+    client = session.client(
+        "s3",
+        region_name=address.region or os.environ.get("AWS_REGION") or None,
+        endpoint_url=address.endpoint_url or None,
+        config=config,
+    )
+    # boto3 emits this before each attempt, so also when it repeats a request that a freeze broke.
+    client.meta.events.register("before-send.s3", partial(_wait_for_lease, address.lease_path))
+    return client
+
+
+def _wait_for_lease(lease_path: str, request: Any, **_: Any) -> None:
+    if request.method not in ("GET", "HEAD"):
+        lease.wait_until_held(lease_path)
+
+
+@cache
+def _make_loader() -> Any:
+    import botocore.session
+
+    return botocore.session.get_session().get_component("data_loader")

@@ -1,0 +1,602 @@
+"""What a worker process does: identity, stop requests, running the entry, leaving with the right code.
+
+`main(spec)` is called once in a process that was forked or started for one worker, on its main
+thread, with streams, environment and directory in place; it returns the exit code. What a normal
+interpreter exit does for a program (threads joined, exit handlers run, files flushed) has happened by
+then, so the caller may end the process at once.
+
+How entries are found, called and told about is `worker/entrypoint.py`'s; GPU and process group `worker/rank_setup.py`'s;
+the node `worker/node.py`'s and, on its own thread, `worker/node_thread.py`'s.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import logging
+import os
+import pickle
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from runtime.base import alarms, gpu
+from runtime.base.checks import whole
+from runtime.base.program import get_failure, set_exit_code
+from runtime.calls import context, method
+from runtime.errors import Closed, MisuseError
+from runtime.job import ActorInfo, JobInfo
+from runtime.processes import spawn
+from runtime.processes.jobdir import deadline_link
+from runtime.worker import debugging, entrypoint, rank_setup
+from runtime.worker.signals import StopRequest
+
+if TYPE_CHECKING:
+    from runtime.base.threads import ThreadRunner
+    from runtime.calls.user_loop import UserLoop
+    from runtime.plan.plan import WorkerSpec
+    from runtime.status.progress import ProgressFile
+    from runtime.worker.node_thread import BlockingNode
+
+logger = logging.getLogger(__name__)
+
+_USAGE = 2
+_STOPPED = 128 + signal.SIGTERM
+_NODE_CLOSE_S = 3.0
+_OUTLIVE_S = 60.0
+"""How long a rank under torchrun, srun or mpirun stays for the items of its queues: nobody can tell it to go."""
+_ALL_DECLARED_S = 5.0
+_STOP_FOLLOWS_S = 2.0
+"""How long after the end of a driver's queue a helper may hear that the job ends."""
+
+
+# -- identity ---------------------------------------------------------------------------------
+
+
+class Progress(NamedTuple):
+    """What `Worker.report` was last told. `at`: `time.monotonic()` of that moment."""
+
+    step: int | None
+    metrics: dict[str, Any]
+    at: float
+
+
+class Worker:
+    """This process's place in its job. `current_worker()` gives it."""
+
+    def __init__(self, spec: WorkerSpec) -> None:
+        self._spec = spec
+        self._stop = StopRequest(spec.shutdown_timeout_s, deadline_link(spec.address))
+        self._job_info: JobInfo | None = None
+        self._progress: Progress | None = None
+        self._progress_file: ProgressFile | None = None
+
+    @property
+    def job_info(self) -> JobInfo:
+        """`name`, `job_id`, `user_config`, `accelerator_type` ("CPU" or "GPU")."""
+        if self._job_info is None:
+            job = self._spec.job
+            # A config may hold objects of the user's own classes: nobody but the worker opens it.
+            config: Any = job.config
+            if isinstance(config, bytes):
+                config = pickle.loads(config)
+            kind = rank_setup.find_device_type(job)
+            self._job_info = JobInfo(job.name, self._spec.job_id, config, kind)
+        return self._job_info
+
+    @property
+    def actor_info(self) -> ActorInfo:
+        """`name`, `role`, `rank`, `node_rank`, `local_rank`, `world_size`, `local_world_size`, `host`,
+        `restart_count`, `spec`."""
+        return self._spec.info
+
+    @property
+    def should_stop(self) -> bool:
+        """Whether this worker was asked to stop (SIGTERM, SIGUSR1). A worker that looks at this, or
+        at `stop_event`, ends by itself; one that never does gets `SystemExit(143)`."""
+        self._stop.watch()
+        return self._stop.requested
+
+    @property
+    def stop_event(self) -> threading.Event:
+        """Set when `should_stop` becomes true."""
+        self._stop.watch()
+        return self._stop.event
+
+    @property
+    def stop_deadline(self) -> float | None:
+        """`time.monotonic()` at which this process is killed, once it was asked to stop."""
+        return self._stop.deadline
+
+    @property
+    def progress(self) -> Progress | None:
+        """What was last reported here."""
+        return self._progress
+
+    def report(self, step: int | None = None, **metrics: Any) -> None:
+        """Say how far this worker is: `step` (not negative) and any numbers. Cheap: call it each step.
+
+        `peer-runtime status` shows the step and up to 64 metrics, `members()` the step. Reading a tensor waits for its GPU. Raises
+        `MisuseError` for a step that is no whole number, or negative.
+        """
+        if step is not None:
+            step = whole("step", step, 0)
+        elif self._progress is not None:
+            step = self._progress.step
+        self._show(step, metrics)
+        self._progress = Progress(step, metrics, time.monotonic())
+
+    def _show(self, step: int | None, metrics: dict[str, Any]) -> None:
+        if self._progress is None:
+            from runtime.status.progress import ProgressFile  # a script need not report
+
+            try:
+                self._progress_file = ProgressFile(self._spec)
+            except OSError as error:
+                logger.warning("nobody else sees what this worker reports: %s", error)
+        if self._progress_file is not None:
+            self._progress_file.write(step, metrics)
+
+    def __str__(self) -> str:
+        me = self._spec.info
+        return (
+            f"{me.name} (rank {me.rank} of {me.world_size}, local rank {me.local_rank} of "
+            f"{me.local_world_size} on {me.host}, restart {me.restart_count}) "
+            f"of job {self._spec.job.name!r} ({self._spec.job_id})"
+        )
+
+    def __repr__(self) -> str:
+        return f"<Worker {self}>"
+
+
+class _Slot:
+    worker: Worker | None = None
+
+
+_slot = _Slot()
+
+
+def current_worker() -> Worker:
+    """This process's worker. Raises `MisuseError` outside of a job."""
+    if _slot.worker is None:
+        raise MisuseError(
+            "this process is not a worker of a job: start it with "
+            "`python -m runtime.launch script.py`"
+        )
+    return _slot.worker
+
+
+def become(spec: WorkerSpec | None) -> None:
+    """Say who a program is while it is a peer of a job; None: nobody."""
+    _slot.worker = Worker(spec) if spec else None
+    context.identify(spec)
+
+
+# -- the run ----------------------------------------------------------------------------------
+
+
+def main(spec: WorkerSpec) -> int:
+    """Do what `spec` says and give the exit code. Once in a process, on its main thread."""
+    become(spec)
+    # In `spec.path`, "" stands for Python's own folders, which this host has in `sys.path`.
+    installed = (*spec.path, "").index("")
+    sys.path[:] = [*spec.path[:installed], *sys.path, *filter(None, spec.path[installed:])]
+    # What multiprocessing's tracker removes after a worker that was killed is no news of its own.
+    sys.warnoptions.append("ignore:resource_tracker:UserWarning")
+    return _Run(current_worker()).to_the_end()
+
+
+class _HandlerRunner:
+    """Runs plain RPC handlers: on the main thread where that serves, else on a thread of its own.
+
+    Which of the two is known when the entry has been loaded; calls that come before that wait.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._thread: ThreadRunner | None = None
+
+    def submit(self, work: Callable[[], None]) -> None:
+        with self._lock:
+            if self._thread is not None:
+                self._thread.submit(work)
+            else:
+                self._queue.put(work)
+
+    def use_thread(self) -> None:
+        """Run handlers beside the main thread, those that wait already first."""
+        from runtime.base.threads import ThreadRunner
+
+        with self._lock:
+            if self._thread is None:
+                self._thread = ThreadRunner("runtime-handlers")
+                while not self._queue.empty():
+                    if (work := self._queue.get()) is not None:
+                        self._thread.submit(work)
+
+    def serve(self, after_each: Callable[[], None]) -> None:
+        """Run handlers on this thread until `stop`; those that wait then are run first."""
+        after_each()
+        while (work := self._queue.get()) is not None:
+            try:
+                work()
+            except SystemExit as error:
+                logger.error("a handler asked to exit (%s): its caller was told so", error.code)
+            except Exception:
+                logger.exception("a handler failed after it was answered")
+            del work  # It holds the arguments, and the next call may be long in coming.
+            after_each()
+
+    def stop(self) -> None:
+        """End `serve`. Safe in a signal handler."""
+        self._queue.put(None)
+
+
+class _Stages:
+    """Runs the parts of a function or class entry on the main thread, all with one event loop."""
+
+    def __init__(self) -> None:
+        self._loop: UserLoop | None = None
+
+    def prepare(self) -> None:
+        """Give the main thread the user loop. The entry's module may ask for it when imported."""
+        from runtime.calls import user_loop  # A script may never need asyncio.
+
+        self._loop = user_loop.adopt_main_thread()
+
+    def construct(self, cls: Callable[[], Any]) -> Any:
+        """Make the instance of a class entry."""
+        from runtime.calls import user_loop
+
+        user_loop.restore_on_main_thread()
+        return cls()
+
+    def run(self, stage: Callable[..., Any], *args: Any) -> None:
+        """Run a plain or async stage to its end."""
+        assert self._loop is not None
+        result = stage(*args)
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise MisuseError(
+                f"{result.__name__}() is a generator that nobody reads: put its items into a "
+                "DataQueue, or yield them from an @rpc method"
+            )
+        if inspect.iscoroutine(result):
+            self._loop.run_stage(result)
+
+    def run_main(self, stage: Callable[..., Any], *args: Any) -> None:
+        """Run the entry's function, or its `run` method."""
+        from runtime.calls import user_loop
+
+        with user_loop.refusing_tasks():
+            self.run(stage, *args)
+
+    def go_on(self) -> None:
+        """Let the tasks run that the main thread has created, on the GPU that it has chosen."""
+        assert self._loop is not None
+        gpu.adopt_main_threads_choice()
+        self._loop.follow_gpu()
+        self.start_tasks()
+
+    def start_tasks(self) -> None:
+        """Let the tasks run that plain code on the main thread has created."""
+        from runtime.calls import user_loop
+
+        if self._loop is not None:
+            # The next plain code needs the loop, even if this has called `asyncio.run`.
+            user_loop.restore_on_main_thread()
+            self._loop.start_tasks()
+
+    def close(self) -> None:
+        """Cancel the tasks that the stages have left, and wait for them."""
+        if self._loop is not None:
+            self._loop.end_program()
+
+
+class _Run:
+    """One worker's way from its entry to its exit code."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker, self._spec, self._stop = worker, worker._spec, worker._stop
+        self._pid = os.getpid()
+        self._loaded = False
+        """The entry has been found, imported and checked. What fails before that is never restarted."""
+        self._reported: BaseException | None = None
+        self._handlers = _HandlerRunner()
+        self._peer: BlockingNode | None = None
+        self._to_declare: set[str] = set()
+        self._stages = _Stages()
+        self._starting = threading.RLock()
+
+    @property
+    def _grace(self) -> float:
+        return max(
+            self._spec.shutdown_timeout_s, round((self._stop.deadline or 0.0) - time.monotonic())
+        )
+
+    def to_the_end(self) -> int:
+        error: BaseException | None = None
+        try:
+            self._stop.serves = not self._spec.job.roles[self._spec.info.role].driver
+            self._stop.install()
+            alarms.warn_off_main_thread()
+            if not os.environ.get("PYTHONBREAKPOINT"):
+                sys.breakpointhook = partial(debugging.on_breakpoint, self._spec.info.name)
+            for number in spawn.WARNING_SIGNALS:  # the agent gets them, too, and sends SIGTERM
+                signal.signal(number, signal.SIG_IGN)
+            if self._spec.entry.form == "object":
+                self._run_object()
+            else:
+                self._run_program()
+        except BaseException as raised:  # noqa: BLE001 - the user's program ends here, however it does
+            error = raised
+        return self._leave(error)
+
+    # -- scripts and modules ------------------------------------------------------------------
+
+    def _run_program(self) -> None:
+        entry = self._spec.entry
+        prepare = entrypoint.prepare_script if entry.form == "script" else entrypoint.prepare_module
+        self._handlers.use_thread()
+        program = prepare(entry)
+        self._loaded = True
+        self._to_declare = set(program.rpc_names)
+        context.hold(self._spec)
+        context.on_first_use(self._start_for_program)
+        if not program.own_node:
+            method.listen(self._declared)
+        with rank_setup.prepare_rank(self._spec), self._ending_with_job():
+            entrypoint.run_program(program)
+
+    def join_from_program(self, rpc_names: frozenset[str]) -> None:
+        """Of a program that runs already: connect, and let others know when it is fit to be called."""
+        self._to_declare = set(rpc_names)
+        alarms.warn_off_main_thread()
+        self._handlers.use_thread()
+        on_main = threading.current_thread() is threading.main_thread()
+        if on_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+            self._stop.install()
+        self._start_for_program()
+
+    def quit_from_program(self, *, leave: bool) -> None:
+        """End what `join_from_program` began. Not `leave`: others hear of the process's end from the agent."""
+        if self._peer is None or os.getpid() != self._pid:
+            return
+        if not leave and not hasattr(sys, "last_value"):  # of an exception that ended the program
+            self._see_through(self._peer, _OUTLIVE_S)
+        self._stop.give_back()
+        if leave and self._peer.running:
+            self._peer.run(self._peer.node.control.leave(final=True))
+        self._peer.stop(_NODE_CLOSE_S, leave=False)
+
+    def _start_for_program(self) -> None:
+        with self._starting:
+            if context.installed() is not None:
+                return
+            gpu.adopt_main_threads_choice()
+            peer = self._begin_node()
+            peer.start(self._spec.start_timeout_s)
+            method.listen(self._declared)
+            self._join_when_declared()
+            if not peer.node.joined:
+                # A decorator around @rpc may hide a function from us: others must not wait for ever.
+                peer.call_soon(peer.node.join_later, _ALL_DECLARED_S)
+
+    def _declared(self, function: Callable[..., Any]) -> None:
+        """The program has defined an `@rpc` function of its own; with the last one it can be found."""
+        if self._peer is None or not self._peer.running:
+            self._start_for_program()  # which comes back here, for each function defined so far
+            return
+        gpu.adopt_main_threads_choice()
+        self._peer.node.endpoint.export_function(function)
+        self._to_declare.discard(function.__name__)
+        self._join_when_declared()
+
+    def _join_when_declared(self) -> None:
+        if not self._to_declare and self._peer is not None:
+            self._peer.run(self._peer.node.join())
+
+    def _begin_node(self) -> BlockingNode:
+        if self._peer is None:
+            from runtime.worker.node import Node
+            from runtime.worker.node_thread import BlockingNode
+
+            prepare = rank_setup.HandlerGpu(self._spec).enter
+            make = partial(Node.from_spec, self._spec, runner=self._handlers, prepare=prepare)
+            self._peer = BlockingNode(make, on_failure=self._handlers.stop)
+        self._peer.begin()
+        return self._peer
+
+    # -- objects ------------------------------------------------------------------------------
+
+    def _run_object(self) -> None:
+        spec, target = self._spec, self._spec.entry.target
+        peer = self._begin_node()
+        context.on_first_use(lambda: peer.start(spec.start_timeout_s))
+        self._stages.prepare()
+        loaded = entrypoint.load_target(spec.entry)
+        is_class = inspect.isclass(loaded.callable)
+        if is_class:
+            entrypoint.check_constructor(loaded.callable, target)
+        else:
+            arguments = entrypoint.arguments_for(loaded.callable, self._config, target)
+        self._loaded = True
+        peer.start(spec.start_timeout_s)
+        endpoint = peer.node.endpoint
+        if (
+            is_class
+            and not entrypoint.has_stage(loaded.callable, "run")
+            and spec.job.roles[spec.info.role].driver
+        ):
+            peer.run(peer.node.control.ask("actors", {"op": "serves"}))
+            self._stop.serves = True
+        for function in method.rpc_functions(loaded.module):
+            endpoint.export_function(function)
+        with rank_setup.prepare_rank(spec):
+            if is_class:
+                self._run_instance(self._stages.construct(loaded.callable), peer)
+                return
+            self._handlers.use_thread()
+            peer.run(peer.node.join())
+            with self._ending_with_job():
+                self._stages.run_main(loaded.callable, *arguments)
+            self._serve_on(peer)
+
+    def _run_instance(self, instance: Any, peer: BlockingNode) -> None:
+        serves, endpoint = not entrypoint.has_stage(instance, "run"), peer.node.endpoint
+        if method.rpc_methods(type(instance)):
+            endpoint.export_instance(None, instance)
+        if not serves:
+            self._handlers.use_thread()
+        try:
+            # Both the constructor and `setup` may choose the GPU that handlers are to use.
+            self._stages.go_on()
+            self._call_if_there(instance, "setup")
+            self._stages.go_on()
+            if serves and not endpoint.exported() and not peer.run(peer.node.control.owned_names()):
+                raise MisuseError(
+                    f"entry {self._spec.entry.target!r} has neither run() nor an @rpc method, and owns no "
+                    "queue: nothing to do"
+                )
+            # Known to others only now: calls that come before the set-up is done wait at the caller.
+            peer.run(peer.node.join())
+            if serves:
+                self._serve(peer)
+            else:
+                with self._ending_with_job():
+                    self._stages.run_main(instance.run)
+                self._serve_on(peer)
+        except BaseException as error:
+            self._report(error)  # before a teardown that may hang
+            with entrypoint.bounded("teardown()", self._grace, entrypoint.exit_code(error)):
+                self._tear_down_after(instance)
+            raise
+        limit = self._grace if self._stop.requested else self._spec.start_timeout_s
+        with entrypoint.bounded("teardown()", limit, 1):
+            self._call_if_there(instance, "teardown")
+
+    def _serve(self, peer: BlockingNode) -> None:
+        self._stop.leave_to(self._handlers.stop)
+        self._handlers.serve(after_each=self._stages.start_tasks)
+        if not self._stop.requested:
+            raise Closed("this worker cannot serve calls any more: its node failed") from peer.error
+
+    def _serve_on(self, peer: BlockingNode) -> None:
+        """The entry has returned. A role that is no driver answers calls until the job ends."""
+        if not self._spec.job.roles[self._spec.info.role].driver and peer.node.endpoint.exported():
+            self._serve(peer)
+
+    def _call_if_there(self, instance: Any, name: str) -> None:
+        if entrypoint.has_stage(instance, name):
+            self._stages.run(getattr(instance, name))
+
+    def _tear_down_after(self, instance: Any) -> None:
+        try:
+            self._call_if_there(instance, "teardown")
+        except (Exception, SystemExit):
+            logger.exception("teardown() failed as well")
+
+    def _config(self) -> Any:
+        return self._worker.job_info.user_config
+
+    # -- leaving ------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _ending_with_job(self) -> Iterator[None]:
+        """A driver's queues close just before the helpers are asked to stop. One that meets that has not failed."""
+        try:
+            yield
+        except Closed:
+            helper = not self._spec.job.roles[self._spec.info.role].driver
+            if helper and self._worker.stop_event.wait(_STOP_FOLLOWS_S):
+                raise SystemExit(_STOPPED) from None
+            raise
+
+    def _report(self, error: BaseException | None) -> None:
+        if error is None or error is self._reported or not entrypoint.is_failure(error):
+            return
+        self._reported = error
+        progress = self._worker.progress
+        # In a child that the program forked, the error file is not ours to write.
+        path = self._spec.error_file if os.getpid() == self._pid else ""
+        is_final = not self._loaded or isinstance(error, rank_setup.TooFewGpusError)
+        entrypoint.report_error(error, path, progress.step if progress else None, final=is_final)
+
+    def _leave(self, error: BaseException | None) -> int:
+        """What a normal interpreter exit does, then the end of the node."""
+        self._stop.leave_to(lambda: None)
+        wrong_entry = not self._loaded and isinstance(error, MisuseError)
+        code = _USAGE if wrong_entry else entrypoint.exit_code(error)
+        self._report(error)
+        set_exit_code(code)
+        limit = self._grace if code or self._stop.requested else None
+        with entrypoint.bounded("what the program left running", limit, code):
+            entrypoint.finish_program(self._stages.close)
+        failure = self._find_late_failure(code)
+        if failure is not None:
+            code = 1
+            self._report(failure)
+        if self._peer is not None and os.getpid() == self._pid:
+            if code == 0:
+                self._see_through(self._peer)
+            self._peer.stop(_NODE_CLOSE_S, leave=code == 0)
+        return code
+
+    def _find_late_failure(self, code: int) -> Exception | None:
+        """Return what has gone wrong behind the back of a program that has not failed itself."""
+        if code == 0:
+            return _failed_save() or get_failure()
+        # After somebody else's SIGTERM the exit code has to stay, for the worker to be restarted.
+        if code == _STOPPED and self._stop.is_from_agent:
+            return _failed_save()
+        return None
+
+    def _see_through(self, peer: BlockingNode, limit: float | None = None) -> None:
+        """Stay for what others want of this process, until all drivers have returned, or for `limit` seconds."""
+        installed = context.installed()
+        if installed is None or not installed.before_leaving or not peer.running:
+            return
+        over: SimpleQueue[None] = SimpleQueue()  # its `put` is safe in a signal handler
+        if not self._stop.requested:
+            self._stop.serves = limit is None  # Only our own agents stop a job in order.
+            self._stop.leave_to(partial(over.put, None))
+        elif not self._stop.ends_job():
+            return
+        peer.call_soon(peer.node.see_through, partial(over.put, None))
+        with contextlib.suppress(Empty):
+            over.get(timeout=limit)
+
+
+def _failed_save() -> Exception | None:
+    """What went wrong with a checkpoint in the background, if the program has not asked. They are all
+    written by now: the end of a program waits for their threads."""
+    unseen = sys.modules.get("runtime.checkpoint.unseen")
+    failure: Exception | None = None if unseen is None else unseen.unseen_failure()
+    return failure
+
+
+# -- in somebody else's job -------------------------------------------------------------------
+
+
+class Guest:
+    """The worker that a program has become which torchrun, srun or mpirun has started (`worker/embedded.py`).
+
+    The program's end stays its own: nothing is said to the job then, its agent sees how it ends.
+    """
+
+    def __init__(self, spec: WorkerSpec, rpc_names: frozenset[str]) -> None:
+        """Join the job; others find this process once all `rpc_names` are declared. SIGTERM becomes a stop request
+        where nobody handles it."""
+        become(spec)
+        self.worker = current_worker()
+        self._run = _Run(self.worker)
+        self._run.join_from_program(rpc_names)
+
+    def close(self, *, leave: bool) -> None:
+        """End the connections. `leave`: the process goes on without the job, which others are told."""
+        self._run.quit_from_program(leave=leave)

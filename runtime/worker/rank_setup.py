@@ -1,0 +1,202 @@
+"""Prepares a rank for its entry: selects its GPU, checks the node, and forms its process group.
+
+torchrun leaves all this to each script. Here it is done before a function or class of an elastic
+role runs, unless the role says no. torch is imported only when one of the steps is asked for.
+
+The worker itself finds out what it computes on, since the launcher's machine may have other
+devices, or none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Literal
+
+from runtime.base import gpu
+from runtime.base.imports import get_imported
+from runtime.errors import RendezvousError, RuntimeFault
+from runtime.plan.devices import MASK, visible
+from runtime.worker import process_group
+
+if TYPE_CHECKING:
+    from runtime.job import ActorInfo, JobSpec
+    from runtime.plan.plan import WorkerSpec
+
+logger = logging.getLogger(__name__)
+
+_CHECK_S = 60.0
+_MATMUL_SIZE = 256
+_ALL_REDUCE_SIZE = 1024
+
+
+class TooFewGpusError(RendezvousError):
+    """A host has more ranks of a role than GPUs for them. No restart helps."""
+
+
+@contextlib.contextmanager
+def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
+    """Set up what `spec` asks for around a block.
+
+    Raises `RendezvousError` when the ranks do not come together, and `RuntimeFault` when the node
+    check fails.
+    """
+    _warn_of_absent_gpus(spec)
+    if not (spec.init_process_group or spec.node_check):
+        if spec.job.roles[spec.info.role].rank_based_gpu_selection:
+            select_gpu(spec)
+        yield
+        return
+    _set_up(spec)
+    # The group is destroyed only after a good end. When this rank fails, others may be inside a
+    # collective, and waiting for them would hide the failure.
+    try:
+        yield
+    except SystemExit as end:
+        if not end.code:
+            process_group.destroy()
+        raise
+    process_group.destroy()
+
+
+def find_device_type(job: JobSpec) -> Literal["CPU", "GPU"]:
+    """Return what this process computes on: what the job says, else GPUs where there are some."""
+    if job.device_type is not None:
+        return job.device_type
+    torch = get_imported("torch")
+    if torch is not None:
+        has_gpus = bool(torch.cuda.is_available())
+    else:
+        # This question is not worth an import of torch.
+        from runtime.plan.hostinfo import gpu_count
+
+        has_gpus = gpu_count() > 0
+    return "GPU" if has_gpus else "CPU"
+
+
+def describe_rank(info: ActorInfo) -> str:
+    """Name a rank and its host, for messages."""
+    return f"{info.name} on {info.host}"
+
+
+class HandlerGpu:
+    """Puts each thread that runs a handler on the rank's GPU.
+
+    A script sets its device itself, on its main thread. Its handlers get the GPU of `LOCAL_RANK`
+    unless it is known to use another. That is decided at the first call after torch was imported,
+    since the script may set variables for CUDA until then.
+    """
+
+    def __init__(self, spec: WorkerSpec) -> None:
+        self._spec = spec
+        role = spec.job.roles[spec.info.role]
+        # The workers of other roles see their own GPU as device 0, where each thread begins.
+        self._is_undecided = role.kind == "elastic" or role.rank_based_gpu_selection
+
+    def enter(self) -> None:
+        """Prepare the calling thread for a handler."""
+        if threading.current_thread() is threading.main_thread():
+            return  # It is on the device that the constructor has left it on.
+        if self._is_undecided and get_imported("torch") is not None:
+            if gpu.get_selected() is None:
+                select_gpu(self._spec)
+            self._is_undecided = False
+        gpu.apply_to_thread()
+
+
+def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
+    """Warn if this worker's mask names GPUs that its host, which has some, does not have."""
+    mask = spec.env.get(MASK)
+    if not mask:
+        return
+    # The ranks of an elastic role have one mask on a host, so one warning is enough.
+    if spec.job.roles[spec.info.role].kind == "elastic" and spec.info.local_rank != 0:
+        return
+    installed = gpu.count_installed()
+    if installed and visible(mask, installed) != visible(mask):
+        logger.warning(
+            "%s=%s names GPUs that %s does not have: it has %d, numbered from 0. Workers that "
+            "are given those see no GPU",
+            MASK,
+            mask,
+            spec.info.host,
+            installed,
+        )
+
+
+def _set_up(spec: WorkerSpec) -> None:
+    who = describe_rank(spec.info)
+    device = select_gpu(spec)
+    if device == "cpu" and spec.job.device_type == "GPU":
+        logger.warning('%s computes on the CPU: device_type = "GPU", but torch finds none', who)
+    if spec.node_check:
+        multiply = partial(check_matmul, who, device)
+        _run_node_check(f"a matmul on {device}", who, multiply, RuntimeFault)
+    if not spec.init_process_group:
+        return
+    if device != "cpu":
+        _refuse_shared_gpus(spec)
+    process_group.create(who, on_gpu=device != "cpu")
+    if spec.node_check:
+        reduce = partial(process_group.check_all_reduce, who, device, _ALL_REDUCE_SIZE)
+        what = f"the all-reduce of {spec.info.world_size} ranks"
+        _run_node_check(what, who, reduce, RendezvousError)
+
+
+def select_gpu(spec: WorkerSpec) -> str:
+    """Select the GPU of this rank if it has one, and return the name of its device."""
+    import torch
+
+    if spec.job.device_type == "CPU" or not torch.cuda.is_available():
+        return "cpu"
+    # With fewer visible devices than ranks, each rank may have been given its own, as number 0.
+    index = spec.info.local_rank % torch.cuda.device_count()
+    gpu.select(index)
+    return f"cuda:{index}"
+
+
+def _refuse_shared_gpus(spec: WorkerSpec) -> None:
+    """Say in plain words what NCCL would report as "Duplicate GPU detected"."""
+    import torch
+
+    if os.environ.get(MASK) != spec.env.get(MASK):
+        return  # The entry's module has chosen this rank's devices itself.
+    ranks = spec.info.local_world_size
+    gpus = torch.cuda.device_count()
+    if ranks > gpus:
+        raise TooFewGpusError(
+            f"role {spec.info.role} has {ranks} ranks on {spec.info.host}, but only {gpus} "
+            f"GPU{'s' * (gpus > 1)} there, and NCCL needs a different GPU for each rank. Start "
+            'fewer ranks on a host, or compute on the CPU with device_type = "CPU"'
+        )
+
+
+def _run_node_check(
+    what: str, who: str, check: Callable[[], None], error_type: type[RuntimeFault]
+) -> None:
+    """Run `check` within a limit. Raises `error_type` if it hangs, or if torch raises in it."""
+    try:
+        process_group.run_on_thread("runtime-node-check", check).result(_CHECK_S)
+    except TimeoutError:
+        raise error_type(f"node check: {what} took longer than {_CHECK_S:g} s in {who}") from None
+    except RuntimeFault:
+        raise
+    except RuntimeError as error:
+        raise error_type(f"node check: {what} failed in {who}: {error}") from error
+
+
+def check_matmul(who: str, device: str) -> None:
+    """Multiply by a permutation, whose result is exact whatever the hardware's rounding."""
+    import torch
+
+    # The entry's module may have chosen a low precision, so the numbers fit into bfloat16.
+    size = _MATMUL_SIZE
+    numbers = torch.arange(size * size, dtype=torch.float32, device=device)
+    values = numbers.reshape(size, size) % 251
+    swap = torch.eye(size, dtype=torch.float32, device=device).flip(0)
+    if not torch.equal(swap @ values, values.flip(0)):
+        raise RuntimeFault(f"node check: a matmul on {device} gave a wrong result in {who}")

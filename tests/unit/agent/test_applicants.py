@@ -1,0 +1,51 @@
+"""Which nodes the first node lets into its job."""
+
+import pytest
+
+from runtime.agent.applicants import Applicant, find_refusal, name_program
+from runtime.job import Entry
+
+FIRST = Applicant("node1", 1000, "ada", {"default": "train"})
+NODE = FIRST._replace(host="node2")
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        Entry("script", "train.py"),
+        Entry("script", "/mnt/other/train.py", ("--shard", "2")),
+        Entry("module", "project.train"),
+        Entry("object", "project.main:train"),
+        Entry("program", "./bin/train"),
+    ],
+)
+def test_a_program_is_the_same_whatever_its_path_and_arguments(entry):
+    assert name_program(entry) == "train"
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        NODE,
+        NODE._replace(uid=1001),
+        NODE._replace(user=""),
+        NODE._replace(programs={}),
+        NODE._replace(programs={"default": "serve"}, job_id="j"),
+    ],
+)
+def test_a_node_of_the_same_user_that_means_the_job_is_let_in(node):
+    assert find_refusal(node, FIRST, has_key=False) == ""
+
+
+@pytest.mark.parametrize(
+    ("node", "words"),
+    [
+        (NODE._replace(user="bob"), "another user's"),
+        (NODE._replace(user="bob", job_id="123"), "another user's"),
+        (NODE._replace(user="", uid=1001), "another user's"),
+        (NODE._replace(programs={"default": "serve"}), "node2 runs the program 'serve'"),
+    ],
+)
+def test_another_user_or_program_needs_the_key(node, words):
+    assert words in find_refusal(node, FIRST, has_key=False)
+    assert find_refusal(node, FIRST, has_key=True) == ""

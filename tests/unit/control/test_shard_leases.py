@@ -1,0 +1,165 @@
+"""Seeded schedules of kills, resizes and rollbacks, with the real cursors on the real ledger. SIM_RUNS=n for more."""
+
+import os
+import random
+from collections import defaultdict, deque
+from itertools import count, islice
+
+import msgpack
+import pytest
+
+from runtime.control.machine import Call, Later
+from runtime.control.shard_leases import Ledger
+from runtime.coordinator.links import Link
+from runtime.datasets import registry
+from runtime.datasets.cursors import Group, Ordered
+from runtime.datasets.file_source import FileSource
+from runtime.datasets.index import Index
+from runtime.datasets.leases import Dynamic
+from runtime.datasets.registry import Registered
+from runtime.errors import MisuseError
+
+PEERS = count()
+
+
+class Rank:
+    """A process, which is its own link. It takes tasks ahead, as a loader does."""
+
+    def __init__(self, run, rank, world):
+        self.run, self.rank, self.world, self.peer = run, rank, world, f"t-{rank}.{next(PEERS)}"
+        self.dataset = Registered("d", self, 1, 0, run.index)
+        source = FileSource("d", run.index, 1)
+        self.cursor = (
+            Dynamic(source, self.dataset, 0, True)
+            if run.dynamic
+            else Ordered(source, 0, Group(rank, world), False)
+        )
+        self.tasks, self.ahead = None, deque()
+
+    def ask(self, machine, message):
+        answer = self.run.ledger.handle(message, Call(self.peer, 0), 0)[0]
+        return isinstance(answer, Later) or answer.value  # it comes back instead of waiting
+
+    def step(self):
+        self.cursor.acknowledge()
+        self.tasks = self.tasks or self.cursor.tasks(self.run.size)
+        self.ahead += islice(self.tasks, self.run.dice.randint(1, 3))
+        if not self.ahead:
+            self.tasks = None
+            self.cursor.finish()
+            return []
+        task = self.ahead.popleft()
+        self.cursor.mark, order = (task, task.end), self.run.index.order(task.epoch)
+        runs = order.runs(task.start, task.end)
+        return [
+            (task.epoch, order.shards[place] * self.run.index.shard_size + n)
+            for place, *ends in runs
+            for n in range(*ends)
+        ]
+
+
+class Run:
+    def __init__(self, seed):
+        dice = self.dice = random.Random(seed)
+        self.dynamic, self.ledger = seed % 2, Ledger()
+        self.index = Index(
+            "text",
+            [],
+            [],
+            "",
+            {},
+            "",
+            dice.randint(1, 9),
+            dice.choice([None, seed]),
+            dice.randint(1, 50),
+        )
+        first = Rank(self, 0, 1)
+        first.dataset.ask("register", facts="", index=b"", shards=self.index.shards)
+        self.ranks, self.saved = [], [(first.cursor.state(), [])]
+        self.restart()
+
+    def restart(self):
+        """From any checkpoint. Some of the old processes are not missed yet, and acknowledge afterwards."""
+        dice, old = self.dice, self.ranks
+        world, (state, used) = dice.randint(1, 4), dice.choice(self.saved[-2:])
+        self.size, self.used = dice.randint(world, 9), list(used)
+        self.ranks = [
+            dice.choice([*old[rank : rank + self.dynamic], Rank(self, rank, world)])
+            for rank in range(world)
+        ]
+        for rank in self.ranks:
+            rank.cursor.load(state)
+            rank.tasks, rank.ahead = None, deque()
+        self.step()
+        for rank in (rank for rank in old if rank not in self.ranks):
+            rank.cursor.release() if dice.random() < 0.5 else self.ledger.lost(
+                rank.peer, "SIGKILL", 0
+            )
+
+    def step(self):
+        for rank in self.dice.choices(self.ranks, k=3) if self.dynamic else self.ranks:
+            self.used += rank.step() if rank.cursor.epoch < 2 else []
+
+    def save(self):
+        states = [rank.cursor.state() for rank in self.ranks * 2][
+            len(self.ranks) :
+        ]  # twice: the barrier
+        assert self.dynamic or states.count(states[0]) == len(states)
+        self.saved.append((self.dice.choice(states), list(self.used)))
+        dump, self.ledger = msgpack.packb(self.ledger.dump()), Ledger()
+        self.ledger.load(msgpack.unpackb(dump, strict_map_key=False))
+        if self.dynamic and self.dice.random() < 0.3:  # one dies, and nobody rolls back
+            self.ledger.lost(self.ranks[0].peer, "SIGKILL", 0)
+            self.ranks[0] = Rank(self, 0, len(self.ranks))
+
+    def play(self):
+        for turn in range(2000):
+            if all(rank.cursor.epoch == 2 for rank in self.ranks):
+                break
+            self.dice.choices([self.step, self.save, self.restart], [12, 3, turn < 100])[0]()
+        assert sorted(self.used) == [
+            (epoch, n) for epoch in range(2) for n in range(self.index.total)
+        ]
+
+
+@pytest.mark.timeout(600)
+def test_what_is_committed_has_each_sample_once_in_each_epoch():
+    for seed in range(int(os.environ.get("SIM_RUNS", "500"))):
+        Run(seed).play()
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [(Ledger, "_restore"), (Ledger, "lost"), (Dynamic, "acknowledge"), (Ordered, "load")],
+)
+def test_the_schedules_miss_each_mechanism(monkeypatch, owner, name):
+    def nothing(*args, **more):
+        return None
+
+    nothing.__name__ = name
+    monkeypatch.setattr(owner, name, nothing)
+    with pytest.raises(AssertionError):
+        test_what_is_committed_has_each_sample_once_in_each_epoch()
+
+
+def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path, monkeypatch):
+    (tmp_path / "a.txt").write_text("a\nb\n")
+    ledger, memories = Ledger(), defaultdict(dict)
+
+    def register(peer, seed):
+        link = Link()
+        link.rank, link.world = int(peer[2]), 2
+        link.ask = lambda _, message: ledger.handle(message, Call(peer, 0), 0)[0].value
+        monkeypatch.setattr(registry, "link_to", lambda _: link)
+        monkeypatch.setattr(registry, "_said", memories[peer], raising=False)
+        registry.DatasetRegistry().register("d", tmp_path, "text", shuffle=True, seed=seed)
+        return registry.DatasetRegistry().statistics("d").version
+
+    assert [register(peer, seed) for seed in (1, 2) for peer in ("t-0.a", "t-1.a")] == [1, 1, 2, 2]
+    register("t-0.a", 3)
+    with pytest.raises(MisuseError, match=r"ranks 0 and 1 .* the same seed"):
+        register("t-1.a", 4)
+
+    register("t-0.b", 5)
+    ledger.lost("t-0.b", "SIGKILL", 0)
+    assert register("t-1.c", 6) == register("t-0.c", 6) == 5

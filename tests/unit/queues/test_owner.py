@@ -1,0 +1,206 @@
+"""What the owner of a queue decides: who gets which items, who waits, what comes back. In fake time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+import pytest
+
+from runtime.errors import Closed, LeaseLost, MisuseError
+from runtime.queues.owner import QueueOwner
+from runtime.wire.codec import Encoded
+
+pytestmark = pytest.mark.looptime
+
+
+def items(*numbers: int, size: int = 1) -> list[Encoded]:
+    return [Encoded(bytes([number]) * size, []) for number in numbers]
+
+
+class Queue:
+    """An owner, with the defaults of most tests."""
+
+    def __init__(self, size: int = 100, max_bytes: int | None = None, lease_s: float | None = None):
+        self.owner = QueueOwner("q", size, max_bytes, lease_s)
+        self.calls = 0
+
+    async def put(
+        self,
+        *numbers: int,
+        timeout: float | None = None,
+        version: int | None = None,
+        whole: bool = False,
+        size: int = 1,
+    ) -> int:
+        taken, _ = await self.owner.put(items(*numbers, size=size), version, whole, timeout)
+        return int(taken)
+
+    async def get(
+        self,
+        most: int = 100,
+        least: int = 1,
+        timeout: float | None = 0,
+        *,
+        peer: str = "c",
+        version: int | None = None,
+        lease: bool = False,
+        took: bool = True,
+    ) -> list[int]:
+        self.calls += 1
+        id = self.calls
+        _, found = await self.owner.get((peer, id), least, most, version, lease, timeout)
+        if took and not lease:
+            self.owner.took(peer, id)
+        return [item.body[0] for item in found]
+
+
+async def started(work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    task = asyncio.get_running_loop().create_task(work)
+    await asyncio.sleep(0.001)
+    return task
+
+
+async def test_a_put_of_many_goes_in_item_by_item_and_a_timeout_says_how_many_did() -> None:
+    queue = Queue(size=3)
+    waiting = await started(queue.put(1, 2, 3, 4, 5, timeout=5))
+    assert await queue.get(1) == [1]
+    await asyncio.sleep(6)
+    assert waiting.result() == 4
+    assert await queue.get() == [2, 3, 4]
+    assert await queue.put(1, 2, 3, 4, timeout=0) == 3
+
+
+async def test_puts_go_in_in_the_order_in_which_they_came() -> None:
+    queue = Queue(size=2)
+    puts = [await started(queue.put(*numbers)) for numbers in ([1, 2], [3, 4], [5])]
+    assert [await queue.get(1) for _ in range(5)] == [[1], [2], [3], [4], [5]]
+    await asyncio.gather(*puts)
+
+
+async def test_bytes_are_bounded_and_what_never_fits_is_refused_at_once() -> None:
+    queue = Queue(size=3, max_bytes=10)
+    assert await queue.put(1, 2, 3, size=4, timeout=0) == 2
+    with pytest.raises(MisuseError, match="an item of 11 bytes never fits"):
+        await queue.put(1, size=11)
+    with pytest.raises(MisuseError, match="a group of 4 items never fits"):
+        await queue.put(1, 2, 3, 4, whole=True)
+    with pytest.raises(MisuseError, match="never has more than 3"):
+        await queue.get(9, 4)
+
+
+async def test_a_group_goes_in_whole_and_comes_out_whole() -> None:
+    queue = Queue(size=5)
+    await queue.put(1, 2, 3)
+    waiting = await started(queue.put(4, 5, 6, whole=True))
+    assert await queue.put(7, timeout=0) == 0, "it came later"
+    assert await queue.get(1) == [1]
+    await waiting
+    assert await queue.get(4) == [2, 3], "the group is left: it does not fit"
+    assert await queue.get(1) == [4, 5, 6], "rather too many than a part of it"
+    assert await queue.put(1, 2, 3, 4, 5, timeout=0) == 5
+    assert await queue.put(6, 7, whole=True, timeout=1) == 0
+
+
+async def test_a_get_waits_for_as_many_as_it_wants_and_lets_others_pass() -> None:
+    queue = Queue()
+    many, one = await started(queue.get(5, 3, None)), await started(queue.get(1, 1, None))
+    await queue.put(1, 2)
+    await asyncio.sleep(1)
+    assert (one.result(), many.done()) == ([1], False)
+    await queue.put(3, 4)
+    assert await many == [2, 3, 4]
+
+
+async def test_a_get_that_was_cancelled_or_timed_out_leaves_everything_in_order() -> None:
+    queue = Queue()
+    waiting = await started(queue.get(5, 3, 1.0))
+    await queue.put(1, 2)
+    assert await waiting == []
+    waiting = await started(queue.get(5, 5, None))
+    waiting.cancel()
+    await queue.put(3, 4, 5)
+    assert await queue.get() == [1, 2, 3, 4, 5]
+
+
+async def test_what_a_consumer_has_not_taken_comes_back_first_and_in_order() -> None:
+    queue = Queue()
+    await queue.put(1, 2, 3, 4, 5)
+    assert await queue.get(2, peer="a", took=False) == [1, 2]
+    assert await queue.get(1, peer="b") == [3]
+    queue.owner.lost("a", "SIGKILL")
+    queue.owner.lost("b", "SIGKILL")
+    assert await queue.get() == [1, 2, 4, 5]
+    with pytest.raises(Closed, match="a is dead"):
+        await queue.get(peer="a")
+
+
+async def test_a_lease_that_is_late_comes_back_and_its_ack_is_refused() -> None:
+    queue = Queue(lease_s=2.0)
+    await queue.put(1, 2, 3)
+    assert await queue.get(2, lease=True) == [1, 2]
+    queue.owner.settle("c", 1, 0, True)
+    queue.owner.settle("c", 1, 0, True)  # the answer to the first was lost
+    with pytest.raises(LeaseLost):
+        queue.owner.settle("other", 1, 1, True)
+    await asyncio.sleep(3)
+    with pytest.raises(LeaseLost):
+        queue.owner.settle("c", 1, 1, True)
+    assert await queue.get() == [2, 3]
+    assert queue.owner.statistics()["came_back"] == 1
+
+
+async def test_older_versions_are_dropped_and_make_room_for_those_who_wait() -> None:
+    queue = Queue(size=3)
+    await queue.put(1, version=1)
+    await queue.put(2, version=2)
+    await queue.put(3)
+    waiting = await started(queue.put(4, version=2))
+    assert await queue.get(1, version=2) == [2]
+    await waiting
+    assert await queue.get(version=2) == [3, 4]
+    assert queue.owner.statistics()["dropped"] == 1
+
+
+async def test_a_closed_queue_refuses_puts_and_gives_out_the_rest() -> None:
+    queue = Queue(size=2)
+    await queue.put(1)
+    waiting = await started(queue.put(2, 3))
+    queue.owner.close()
+    with pytest.raises(Closed, match="1 of 2 items went in"):
+        await waiting
+    with pytest.raises(Closed):
+        await queue.put(4)
+    assert await queue.get(5, 2) == [1, 2], "less than wanted must do"
+    with pytest.raises(Closed, match="closed and empty"):
+        await queue.get(timeout=None)
+
+
+async def test_consumers_of_a_closed_queue_wait_for_what_others_hold() -> None:
+    queue = Queue()
+    await queue.put(1)
+    await queue.get(peer="a", lease=True)
+    queue.owner.close()
+    own, other = (
+        await started(queue.get(timeout=None, peer="a")),
+        await started(queue.get(timeout=None, peer="b")),
+    )
+    with pytest.raises(Closed):
+        await own
+    assert not other.done()
+    queue.owner.settle("a", 1, 0, False)
+    assert await other == [1]
+
+
+async def test_rates_are_of_the_last_seconds() -> None:
+    queue = Queue()
+    for _ in range(20):
+        await queue.put(1, 2)
+        await queue.get(1)
+        await asyncio.sleep(0.5)
+    found = queue.owner.statistics()
+    assert found["put_rate"] == pytest.approx(4, rel=0.2)
+    assert found["get_rate"] == pytest.approx(2, rel=0.2)
+    await asyncio.sleep(20)
+    assert queue.owner.statistics()["put_rate"] == 0

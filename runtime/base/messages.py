@@ -1,0 +1,90 @@
+"""Declare the messages that processes exchange, and check them where they arrive.
+
+A message is declared once, as a class in the `messages` module of the package that receives it:
+
+    class GetKey(Request[StoredValue], tag="get"):
+        key: str
+        wait: bool = False
+
+It travels as a plain dict, here `{"op": "get", "key": "lr"}`. The sender calls `encode`. The
+receiver calls `decode` with the union of the messages that it understands, and then uses `match`.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, Generic, TypeVar, cast, get_args, get_origin, overload
+
+import msgspec
+
+from runtime.errors import WireError
+
+T = TypeVar("T")
+AnswerT = TypeVar("AnswerT")
+
+# msgpack carries these as they are. Without this list msgspec would turn them into base64.
+_BINARY_TYPES = (bytes, bytearray, memoryview)
+
+
+class Payload(msgspec.Struct, omit_defaults=True):
+    """Typed data that needs no tag, because the receiver knows what to expect.
+
+    Answers to requests are payloads, and so are the parts of a message.
+    """
+
+
+class Message(Payload, tag_field="op"):
+    """Typed data whose tag tells the receiver which of several messages it is."""
+
+
+class Request(Message, Generic[AnswerT]):
+    """A message that is answered with an `AnswerT`."""
+
+
+def encode(value: object) -> Any:
+    """Convert a message or an answer to the dicts, lists and scalars that travel."""
+    return msgspec.to_builtins(value, builtin_types=_BINARY_TYPES)
+
+
+@overload
+def decode(data: object, expected: type[T]) -> T: ...
+@overload
+def decode(data: object, expected: object) -> Any: ...
+def decode(data: object, expected: object) -> Any:
+    """Convert data that has arrived to `expected`: a type, or a union of messages.
+
+    Unknown fields are ignored. Raise `WireError` for an unknown tag, a missing field, or a value
+    of the wrong type.
+    """
+    try:
+        return msgspec.convert(data, expected, builtin_types=_BINARY_TYPES)
+    except msgspec.ValidationError as error:
+        raise WireError(f"{_name_message(data)} is malformed: {error}") from None
+
+
+def decode_answer(request: Request[AnswerT], data: object) -> AnswerT:
+    """Convert data that has arrived to the answer that the class of `request` declares."""
+    request_class: type = type(request)
+    return cast(AnswerT, decode(data, find_answer_type(request_class)))
+
+
+def get_tag(message: Message | type[Message]) -> str:
+    """Return the name under which a message travels."""
+    return str(message.__struct_config__.tag)
+
+
+@functools.cache
+def find_answer_type(request_class: type) -> object:
+    """Return the `X` of the `Request[X]`, or of the generic subclass of it, that a class extends."""
+    for ancestor in request_class.__mro__:
+        for base in vars(ancestor).get("__orig_bases__", ()):
+            origin = get_origin(base)
+            if isinstance(origin, type) and issubclass(origin, Request):
+                return get_args(base)[0]
+    raise TypeError(f"{request_class.__name__} declares no answer: extend Request[...]")
+
+
+def _name_message(data: object) -> str:
+    if isinstance(data, dict) and "op" in data:
+        return f"the message {data['op']!r}"
+    return "a message"

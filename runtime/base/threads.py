@@ -1,6 +1,11 @@
-"""Where plain handlers run: a `PlainRunner`, by default one thread that takes them in order.
+"""Run functions on daemon threads, which never keep a process from ending.
 
-A worker whose main thread has nothing else to do gives a runner of its own, that runs them there.
+For one function there are `start_daemon` (no result), `run_on_thread` (a future) and
+`run_with_timeout` (the result, within a limit). For a stream of work there are `ThreadRunner` (a
+fixed number of threads) and `ElasticThreads` (as many as are needed).
+
+Work that must finish before the process ends belongs in `serial.py`, and a coroutine in
+`loop_thread.py`. Every worker imports this module, so it must not import asyncio.
 """
 
 from __future__ import annotations
@@ -10,21 +15,69 @@ import math
 import queue
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
-from typing import Protocol
+from typing import Protocol, TypeVar, TypeVarTuple
 
 from runtime.base import limits
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+Args = TypeVarTuple("Args")
+
 _IDLE_S = 10.0
+"""How long a thread of an `ElasticThreads` waits for more work before it ends."""
+
+
+def start_daemon(name: str, function: Callable[[*Args], object], *args: *Args) -> threading.Thread:
+    """Start `function(*args)` on a new daemon thread, and return the thread.
+
+    The thread begins on GPU 0: wrap `function` in `gpu.bind_to_current` if it uses CUDA. Raises
+    `limits.ThreadLimitError`, a `RuntimeError`, if the process may start no more threads.
+    """
+    thread = threading.Thread(target=function, args=args, name=name, daemon=True)
+    limits.start_thread(thread)
+    return thread
+
+
+def run_on_thread(name: str, function: Callable[[*Args], T], *args: *Args) -> Future[T]:
+    """Start `function(*args)` as `start_daemon` does, and return the future of its result.
+
+    The future cannot be cancelled. Await it with `asyncio.wrap_future`.
+    """
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+    start_daemon(name, _settle_future, future, function, args)
+    return future
+
+
+def run_with_timeout(name: str, timeout: float, function: Callable[[*Args], T], *args: *Args) -> T:
+    """Return the result of `function(*args)`, which may hang in C code or in a system call.
+
+    Raises `TimeoutError` after `timeout` seconds. The function then goes on, on its daemon thread.
+    """
+    return run_on_thread(name, function, *args).result(timeout)
+
+
+def _settle_future(future: Future[T], function: Callable[[*Args], T], args: tuple[*Args]) -> None:
+    """Call `function(*args)`, and put its result or its error into `future`."""
+    try:
+        result = function(*args)
+    except BaseException as error:  # noqa: BLE001 - whoever waits for the future raises it
+        future.set_exception(error)
+        # The error's traceback holds this frame. A cycle through it would keep the arguments, and
+        # the frames of whoever raises the error, alive until the next garbage collection.
+        del future
+    else:
+        future.set_result(result)
 
 
 class PlainRunner(Protocol):
-    """Runs what is submitted one at a time, in order, on a thread that is not the loop's."""
+    """Runs sync functions one at a time, in order, on a thread that is not the event loop's."""
 
     def submit(self, work: Callable[[], None]) -> None:
-        """Run `work` soon. Called on the loop's thread; must not block.
+        """Run `work` soon. This is called on the loop's thread, and must not block.
 
         Raises `RuntimeError`, and drops `work`, if no thread can be started for it.
         """
@@ -32,10 +85,10 @@ class PlainRunner(Protocol):
 
 
 class ThreadRunner:
-    """A `PlainRunner` of `threads` daemon threads, started with the first work.
+    """Runs work on at most `threads` daemon threads. With one thread it is a `PlainRunner`.
 
-    `prepare` is called first in each thread (to set its GPU, for example). The threads are daemons: a
-    handler that hangs must not keep a process alive that is to end.
+    The threads start when work is submitted. Each calls `prepare` first, for example to set its
+    GPU. They are daemons, because a handler that hangs must not keep its process alive.
     """
 
     def __init__(
@@ -43,30 +96,20 @@ class ThreadRunner:
     ) -> None:
         self._name = name
         self._prepare = prepare
-        self._wanted = threads
+        self._max_threads = threads
         self._threads: list[threading.Thread] = []
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        """The work that waits for a thread. A None ends the thread that takes it."""
 
     def submit(self, work: Callable[[], None]) -> None:
-        self._work.put(work)  # first, so that a new thread begins with it at once
-        if len(self._threads) < self._wanted:
+        """Queue `work`. Raises `RuntimeError` if there is no thread and none can be started."""
+        # The work is queued first, so that a new thread begins with it at once.
+        self._work.put(work)
+        if len(self._threads) < self._max_threads:
             self._add_thread()
 
-    def _add_thread(self) -> None:
-        name = f"{self._name}-{len(self._threads)}"
-        thread = threading.Thread(target=self._run, name=name, daemon=True)
-        try:
-            limits.start_thread(thread)
-        except limits.ThreadLimitError:
-            if not self._threads:  # or else those will do the work
-                with suppress(queue.Empty):
-                    self._work.get_nowait()
-                raise
-        else:
-            self._threads.append(thread)
-
     def stop(self) -> None:
-        """End the threads after what they do now; what is still queued is not run."""
+        """End the threads after their current work, and drop the work that is still queued."""
         while True:
             try:
                 self._work.get_nowait()
@@ -75,34 +118,49 @@ class ThreadRunner:
         self.finish()
 
     def finish(self) -> None:
-        """End the threads when they have done what is queued."""
+        """End the threads when they have done all the work that is queued."""
         for _ in self._threads:
             self._work.put(None)
 
-    def _run(self) -> None:
+    def _add_thread(self) -> None:
+        try:
+            thread = start_daemon(f"{self._name}-{len(self._threads)}", self._serve)
+        except limits.ThreadLimitError:
+            if self._threads:
+                return  # The threads that exist will do the work.
+            with suppress(queue.Empty):
+                self._work.get_nowait()
+            raise
+        self._threads.append(thread)
+
+    def _serve(self) -> None:
+        """Prepare this thread, and then run work until the runner is stopped."""
         try:
             if self._prepare is not None:
                 self._prepare()
-        except Exception:  # user-visible set-up (a device): handlers can still say what they miss
+        except Exception:
+            # The thread goes on, so that each handler can tell its caller what is missing.
             logger.exception("%s: preparing the thread failed", self._name)
         while (work := self._work.get()) is not None:
             try:
                 work()
-            except BaseException:  # sys.exit() in a handler: answered; the thread goes on
+            except BaseException:
+                # A handler has called `sys.exit()`. Its caller has been answered already.
                 logger.exception("%s: a handler asked the thread to end", self._name)
-            del work  # it may hold gigabytes, and the next may be long in coming
+            del work  # It may hold gigabytes, and the next work may be long in coming.
 
 
 class ElasticThreads:
-    """Runs work on daemon threads. One is added when all are busy, and ends when it has been idle."""
+    """Runs work on daemon threads. It adds a thread when all are busy, and ends idle ones."""
 
     def __init__(self, name: str, *, limit: float = math.inf) -> None:
         self._name = name
         self._limit = limit
         self._work: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._threads = 0
-        self._unfinished = 0
+        self._thread_count = 0
+        self._unfinished_count = 0
+        """How much of the submitted work is queued or running."""
 
     def submit(self, work: Callable[[], None]) -> None:
         """Run `work` at once, or when a thread is free if there are `limit` of them.
@@ -110,43 +168,44 @@ class ElasticThreads:
         Raises `RuntimeError`, and drops `work`, if it needs a thread and none can be started.
         """
         with self._lock:
-            self._unfinished += 1
-            needs_thread = self._threads < min(self._unfinished, self._limit)
+            self._unfinished_count += 1
+            needs_thread = self._thread_count < min(self._unfinished_count, self._limit)
             if needs_thread:
-                self._threads += 1
+                self._thread_count += 1
         if needs_thread:
-            self._start_thread()
+            self._add_thread()
         self._work.put(work)
 
-    def _start_thread(self) -> None:
+    def _add_thread(self) -> None:
         try:
-            limits.start_thread(threading.Thread(target=self._run, name=self._name, daemon=True))
+            start_daemon(self._name, self._serve)
         except RuntimeError:
             with self._lock:
-                self._threads -= 1
-                self._unfinished -= 1
+                self._thread_count -= 1
+                self._unfinished_count -= 1
             raise
 
-    def _run(self) -> None:
+    def _serve(self) -> None:
+        """Run work until this thread has been idle for a while."""
         while True:
             try:
                 work = self._work.get(timeout=_IDLE_S)
             except queue.Empty:
-                if self._retire():
+                if self._try_to_retire():
                     return
                 continue
             try:
                 work()
             except Exception:
                 logger.exception("%s: work failed", self._name)
-            del work  # It may hold gigabytes, and the next may be long in coming.
+            del work  # It may hold gigabytes, and the next work may be long in coming.
             with self._lock:
-                self._unfinished -= 1
+                self._unfinished_count -= 1
 
-    def _retire(self) -> bool:
-        """Count the calling thread out, unless work has just come that counts on it."""
+    def _try_to_retire(self) -> bool:
+        """Stop counting the calling thread. Return False if new work relies on it."""
         with self._lock:
-            is_spare = self._threads > self._unfinished
+            is_spare = self._thread_count > self._unfinished_count
             if is_spare:
-                self._threads -= 1
+                self._thread_count -= 1
         return is_spare

@@ -15,7 +15,6 @@ import contextlib
 import inspect
 import logging
 import os
-import pickle
 import signal
 import sys
 import threading
@@ -23,24 +22,20 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from runtime.base import alarms, gpu
-from runtime.base.checks import whole
 from runtime.base.program import get_failure, set_exit_code
 from runtime.calls import context, method
 from runtime.errors import Closed, MisuseError
-from runtime.job import ActorInfo, JobInfo
 from runtime.processes import spawn
-from runtime.processes.jobdir import deadline_link
 from runtime.worker import debugging, entrypoint, rank_setup
-from runtime.worker.signals import StopRequest
+from runtime.worker.identity import Worker, current_worker, set_identity
 
 if TYPE_CHECKING:
     from runtime.base.threads import ThreadRunner
     from runtime.calls.user_loop import UserLoop
     from runtime.plan.plan import WorkerSpec
-    from runtime.status.progress import ProgressFile
     from runtime.worker.node_thread import BlockingNode
 
 logger = logging.getLogger(__name__)
@@ -55,134 +50,12 @@ _STOP_FOLLOWS_S = 2.0
 """How long after the end of a driver's queue a helper may hear that the job ends."""
 
 
-# -- identity ---------------------------------------------------------------------------------
-
-
-class Progress(NamedTuple):
-    """What `Worker.report` was last told. `at`: `time.monotonic()` of that moment."""
-
-    step: int | None
-    metrics: dict[str, Any]
-    at: float
-
-
-class Worker:
-    """This process's place in its job. `current_worker()` gives it."""
-
-    def __init__(self, spec: WorkerSpec) -> None:
-        self._spec = spec
-        self._stop = StopRequest(spec.shutdown_timeout_s, deadline_link(spec.address))
-        self._job_info: JobInfo | None = None
-        self._progress: Progress | None = None
-        self._progress_file: ProgressFile | None = None
-
-    @property
-    def job_info(self) -> JobInfo:
-        """`name`, `job_id`, `user_config`, `accelerator_type` ("CPU" or "GPU")."""
-        if self._job_info is None:
-            job = self._spec.job
-            # A config may hold objects of the user's own classes: nobody but the worker opens it.
-            config: Any = job.config
-            if isinstance(config, bytes):
-                config = pickle.loads(config)
-            kind = rank_setup.find_device_type(job)
-            self._job_info = JobInfo(job.name, self._spec.job_id, config, kind)
-        return self._job_info
-
-    @property
-    def actor_info(self) -> ActorInfo:
-        """`name`, `role`, `rank`, `node_rank`, `local_rank`, `world_size`, `local_world_size`, `host`,
-        `restart_count`, `spec`."""
-        return self._spec.info
-
-    @property
-    def should_stop(self) -> bool:
-        """Whether this worker was asked to stop (SIGTERM, SIGUSR1). A worker that looks at this, or
-        at `stop_event`, ends by itself; one that never does gets `SystemExit(143)`."""
-        self._stop.watch()
-        return self._stop.requested
-
-    @property
-    def stop_event(self) -> threading.Event:
-        """Set when `should_stop` becomes true."""
-        self._stop.watch()
-        return self._stop.event
-
-    @property
-    def stop_deadline(self) -> float | None:
-        """`time.monotonic()` at which this process is killed, once it was asked to stop."""
-        return self._stop.deadline
-
-    @property
-    def progress(self) -> Progress | None:
-        """What was last reported here."""
-        return self._progress
-
-    def report(self, step: int | None = None, **metrics: Any) -> None:
-        """Say how far this worker is: `step` (not negative) and any numbers. Cheap: call it each step.
-
-        `peer-runtime status` shows the step and up to 64 metrics, `members()` the step. Reading a tensor waits for its GPU. Raises
-        `MisuseError` for a step that is no whole number, or negative.
-        """
-        if step is not None:
-            step = whole("step", step, 0)
-        elif self._progress is not None:
-            step = self._progress.step
-        self._show(step, metrics)
-        self._progress = Progress(step, metrics, time.monotonic())
-
-    def _show(self, step: int | None, metrics: dict[str, Any]) -> None:
-        if self._progress is None:
-            from runtime.status.progress import ProgressFile  # a script need not report
-
-            try:
-                self._progress_file = ProgressFile(self._spec)
-            except OSError as error:
-                logger.warning("nobody else sees what this worker reports: %s", error)
-        if self._progress_file is not None:
-            self._progress_file.write(step, metrics)
-
-    def __str__(self) -> str:
-        me = self._spec.info
-        return (
-            f"{me.name} (rank {me.rank} of {me.world_size}, local rank {me.local_rank} of "
-            f"{me.local_world_size} on {me.host}, restart {me.restart_count}) "
-            f"of job {self._spec.job.name!r} ({self._spec.job_id})"
-        )
-
-    def __repr__(self) -> str:
-        return f"<Worker {self}>"
-
-
-class _Slot:
-    worker: Worker | None = None
-
-
-_slot = _Slot()
-
-
-def current_worker() -> Worker:
-    """This process's worker. Raises `MisuseError` outside of a job."""
-    if _slot.worker is None:
-        raise MisuseError(
-            "this process is not a worker of a job: start it with "
-            "`python -m runtime.launch script.py`"
-        )
-    return _slot.worker
-
-
-def become(spec: WorkerSpec | None) -> None:
-    """Say who a program is while it is a peer of a job; None: nobody."""
-    _slot.worker = Worker(spec) if spec else None
-    context.identify(spec)
-
-
 # -- the run ----------------------------------------------------------------------------------
 
 
 def main(spec: WorkerSpec) -> int:
     """Do what `spec` says and give the exit code. Once in a process, on its main thread."""
-    become(spec)
+    set_identity(spec)
     # In `spec.path`, "" stands for Python's own folders, which this host has in `sys.path`.
     installed = (*spec.path, "").index("")
     sys.path[:] = [*spec.path[:installed], *sys.path, *filter(None, spec.path[installed:])]
@@ -302,7 +175,7 @@ class _Run:
     """One worker's way from its entry to its exit code."""
 
     def __init__(self, worker: Worker) -> None:
-        self._worker, self._spec, self._stop = worker, worker._spec, worker._stop
+        self._worker, self._spec, self._stop = worker, worker._spec, worker._stop_request
         self._pid = os.getpid()
         self._loaded = False
         """The entry has been found, imported and checked. What fails before that is never restarted."""
@@ -476,14 +349,14 @@ class _Run:
             with entrypoint.bounded("teardown()", self._grace, entrypoint.exit_code(error)):
                 self._tear_down_after(instance)
             raise
-        limit = self._grace if self._stop.requested else self._spec.start_timeout_s
+        limit = self._grace if self._stop.is_requested else self._spec.start_timeout_s
         with entrypoint.bounded("teardown()", limit, 1):
             self._call_if_there(instance, "teardown")
 
     def _serve(self, peer: BlockingNode) -> None:
         self._stop.leave_to(self._handlers.stop)
         self._handlers.serve(after_each=self._stages.start_tasks)
-        if not self._stop.requested:
+        if not self._stop.is_requested:
             raise Closed("this worker cannot serve calls any more: its node failed") from peer.error
 
     def _serve_on(self, peer: BlockingNode) -> None:
@@ -534,7 +407,7 @@ class _Run:
         code = _USAGE if wrong_entry else entrypoint.exit_code(error)
         self._report(error)
         set_exit_code(code)
-        limit = self._grace if code or self._stop.requested else None
+        limit = self._grace if code or self._stop.is_requested else None
         with entrypoint.bounded("what the program left running", limit, code):
             entrypoint.finish_program(self._stages.close)
         failure = self._find_late_failure(code)
@@ -562,7 +435,7 @@ class _Run:
         if installed is None or not installed.before_leaving or not peer.running:
             return
         over: SimpleQueue[None] = SimpleQueue()  # its `put` is safe in a signal handler
-        if not self._stop.requested:
+        if not self._stop.is_requested:
             self._stop.serves = limit is None  # Only our own agents stop a job in order.
             self._stop.leave_to(partial(over.put, None))
         elif not self._stop.ends_job():
@@ -592,7 +465,7 @@ class Guest:
     def __init__(self, spec: WorkerSpec, rpc_names: frozenset[str]) -> None:
         """Join the job; others find this process once all `rpc_names` are declared. SIGTERM becomes a stop request
         where nobody handles it."""
-        become(spec)
+        set_identity(spec)
         self.worker = current_worker()
         self._run = _Run(self.worker)
         self._run.join_from_program(rpc_names)

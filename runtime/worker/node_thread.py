@@ -1,4 +1,4 @@
-"""Event loops on threads of their own, for synchronous programs and notebooks: the node's, and `Aside`.
+"""Event loops on threads of their own, for synchronous programs and notebooks.
 
 The *peer thread* runs one asyncio loop with one `Node` in it, beside the user's main thread. It is a
 daemon: a program that ends does not wait for it, `stop` ends it in a bounded time. Nothing that user
@@ -17,16 +17,14 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from contextvars import Context
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from runtime.base import futures
 from runtime.base.aio import background
-from runtime.base.threads import ThreadRunner
+from runtime.base.loop_thread import LoopExecutor, cancel_remaining_tasks
 from runtime.calls import context
-from runtime.calls.executors import DaemonExecutor
 from runtime.calls.mailbox import FORKED
-from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
+from runtime.errors import Closed, MisuseError, Timeout
 
 if TYPE_CHECKING:
     from runtime.worker.node import Node
@@ -41,86 +39,7 @@ _USUAL_GC = 2000 if sys.version_info >= (3, 13) else 700
 """Python's own threshold: nobody has chosen another one."""
 _PEER_GC = 10_000
 _STARTED_S = 60.0
-_POOL_THREADS = 16
-_WIND_UP_S = 1.0
 _NOT_RUNNING = "the node of this process is not running"
-
-
-class _DaemonThreads(DaemonExecutor):
-    """The executor of the peer loop and of an `Aside`. Its threads end with the loop."""
-
-    def __init__(self) -> None:
-        self._runner = ThreadRunner("runtime-peer-pool", threads=_POOL_THREADS)
-        super().__init__(self._runner.submit)
-
-    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        self._runner.stop()
-
-
-class Aside(Generic[T]):
-    """Runs one coroutine on a thread and a loop of its own: the caller may be inside a running loop."""
-
-    def __init__(self, work: Coroutine[Any, Any, T], name: str) -> None:
-        self._loop = asyncio.SelectorEventLoop()
-        self._loop.set_default_executor(_DaemonThreads())
-        # Not in the caller's context: a notebook would show all that is printed in the cell that began it.
-        self._task = self._loop.create_task(work, name=name, context=Context())
-        self.future: futures.SafeFuture[T] = futures.SafeFuture()
-        """Done when the loop is closed. Cancelling it does nothing: see `cancel`."""
-        self.future.set_running_or_notify_cancel()
-        threading.Thread(target=self._main, name=name, daemon=True).start()
-
-    def call(self, function: Callable[[], object]) -> None:
-        """Run `function` on the loop, unless the work is over."""
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(function)
-
-    def submit(self, work: Coroutine[Any, Any, Any]) -> futures.SafeFuture[Any]:
-        """Run more work on its loop; that is cancelled when the loop ends."""
-        return futures.submit(work, self._loop)
-
-    def cancel(self) -> None:
-        """Cancel the work, and wait until it has cleaned up."""
-        self.call(self._task.cancel)
-        if asyncio._get_running_loop() is not self._loop:  # a finalizer runs on any thread
-            self.future.exception()
-
-    def result(self) -> T:
-        """What the work gives. What interrupts the caller cancels it."""
-        try:
-            return self.future.result()
-        except RuntimeFault as error:
-            raise error.with_traceback(
-                None
-            ) from error.__cause__  # our frames tell the user nothing
-        finally:
-            self.cancel()
-
-    def _main(self) -> None:
-        with contextlib.closing(self._loop):
-            self._loop.run_until_complete(asyncio.wait({self._task}))
-            _wind_up(self._loop)
-        if self._task.cancelled():
-            self.future.set_exception(Closed(f"{self._task.get_name()} was cancelled"))
-        elif (error := self._task.exception()) is not None:
-            self.future.set_exception(error)
-        else:
-            self.future.set_result(self._task.result())
-
-
-def _wind_up(loop: asyncio.AbstractEventLoop) -> None:
-    """Cancel what was submitted to the loop after its work had ended: somebody waits for it."""
-
-    async def cancel_all() -> None:
-        await asyncio.sleep(0)  # now all of it are tasks
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks, timeout=_WIND_UP_S)
-
-    with contextlib.suppress(SystemExit, KeyboardInterrupt):
-        loop.run_until_complete(cancel_all())
 
 
 class BlockingNode:
@@ -259,7 +178,7 @@ class BlockingNode:
         # the loop. It ends that handler, not the node.
         loop = asyncio.new_event_loop()
         asyncio.set_event_loop(loop)
-        loop.set_default_executor(_DaemonThreads())
+        loop.set_default_executor(LoopExecutor())
         try:
             life = loop.create_task(self._live(loop), name=_NAME)
             while not life.done():
@@ -272,7 +191,7 @@ class BlockingNode:
         finally:
             with self._lock:
                 self._loop = None
-            _wind_up(loop)
+            cancel_remaining_tasks(loop)
             self._ready.settle()
             if self._on_failure is not None and not self._stopped:
                 self._on_failure()

@@ -40,7 +40,7 @@ class StopRequest:
         self._grace_s, self._link = grace_s, deadline_link
         self._seen = self._nudged = False
         self.event = threading.Event()
-        self.requested = False
+        self.is_requested = False
         self._deadline: float | None = None
         self.watched = False
         self.serves = False
@@ -78,7 +78,7 @@ class StopRequest:
     def _by_ctrl_c(self) -> bool:
         return self._agents_note()[1] == 128 + signal.SIGINT
 
-    def watch(self) -> None:
+    def mark_watched(self) -> None:
         """The program looks for the request, so SIGUSR1 is one, too.
 
         Slurm signals every process of a job. There it stays ignored, as the program's children inherit that; the agent
@@ -99,7 +99,7 @@ class StopRequest:
         """From now on `instead` is called, in the signal handler: the main thread serves calls, or is
         leaving already, and must not be interrupted."""
         self._instead = instead
-        if self.requested:
+        if self.is_requested:
             instead()
 
     def install(self) -> None:
@@ -138,7 +138,7 @@ class StopRequest:
             raise (_CtrlC if self._by_ctrl_c() and not in_pdb else SystemExit)(_STOPPED)
 
     def _may_be_too_early(self) -> bool:
-        return self.serves and not self.requested and not self.is_from_agent
+        return self.serves and not self.is_requested and not self.is_from_agent
 
     def _consult_agent(self) -> None:
         """Send the SIGTERM again, to be obeyed, unless the agent says that it will send its own."""
@@ -156,9 +156,9 @@ class StopRequest:
             self._consulting.release()
 
     def _request(self) -> None:
-        if self.requested:
+        if self.is_requested:
             return
-        self.requested = True
+        self.is_requested = True
         self._deadline = time.monotonic() + self._grace_s
         # Not from here: a handler may have interrupted the main thread inside of this very lock.
         start_new_thread(self.event.set, ())

@@ -1,0 +1,148 @@
+"""Tell user code which worker it runs in: `current_worker()` and the `Worker` that it returns."""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import threading
+import time
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from runtime.base.checks import whole
+from runtime.calls import context
+from runtime.errors import MisuseError
+from runtime.job import ActorInfo, JobInfo
+from runtime.processes.jobdir import deadline_link
+from runtime.worker import rank_setup
+from runtime.worker.signals import StopRequest
+
+if TYPE_CHECKING:
+    from runtime.plan.plan import WorkerSpec
+    from runtime.status.progress import ProgressFile
+
+logger = logging.getLogger(__name__)
+
+
+class ReportedProgress(NamedTuple):
+    """The arguments of the last call to `Worker.report`."""
+
+    step: int | None
+    metrics: dict[str, Any]
+    at: float
+    """The `time.monotonic()` of that call."""
+
+
+class Worker:
+    """This process as a member of its job. `current_worker()` returns it."""
+
+    def __init__(self, spec: WorkerSpec) -> None:
+        self._spec = spec
+        self._stop_request = StopRequest(spec.shutdown_timeout_s, deadline_link(spec.address))
+        self._job_info: JobInfo | None = None
+        self._progress: ReportedProgress | None = None
+        self._progress_file: ProgressFile | None = None
+
+    @property
+    def job_info(self) -> JobInfo:
+        """Return the job's `name`, `job_id`, `user_config` and `accelerator_type` (CPU or GPU)."""
+        if self._job_info is None:
+            job = self._spec.job
+            # A config may hold objects of the user's own classes, so only workers unpickle it.
+            config: Any = job.config
+            if isinstance(config, bytes):
+                config = pickle.loads(config)
+            device_type = rank_setup.find_device_type(job)
+            self._job_info = JobInfo(job.name, self._spec.job_id, config, device_type)
+        return self._job_info
+
+    @property
+    def actor_info(self) -> ActorInfo:
+        """Return this worker's place in the job.
+
+        Its fields are `name`, `role`, `rank`, `node_rank`, `local_rank`, `world_size`,
+        `local_world_size`, `host`, `restart_count` and `spec`.
+        """
+        return self._spec.info
+
+    @property
+    def should_stop(self) -> bool:
+        """Return whether this worker has been asked to stop, by SIGTERM or SIGUSR1.
+
+        A worker that reads this, or `stop_event`, is expected to end by itself. A worker that
+        never does gets `SystemExit(143)` instead.
+        """
+        self._stop_request.mark_watched()
+        return self._stop_request.is_requested
+
+    @property
+    def stop_event(self) -> threading.Event:
+        """Return an event that is set when `should_stop` becomes true."""
+        self._stop_request.mark_watched()
+        return self._stop_request.event
+
+    @property
+    def stop_deadline(self) -> float | None:
+        """Return the `time.monotonic()` at which this process is killed; None before a stop."""
+        return self._stop_request.deadline
+
+    @property
+    def progress(self) -> ReportedProgress | None:
+        """Return the `step`, `metrics` and time (`at`) of the last `report`, if there was one."""
+        return self._progress
+
+    def report(self, step: int | None = None, **metrics: Any) -> None:
+        """Report this worker's `step` and any other numbers. It is cheap enough for every step.
+
+        `peer-runtime status` shows the step and up to 64 metrics, and `members()` the step. A
+        metric that is a tensor makes the call wait for its GPU. Raises `MisuseError` for a step
+        that is negative, or not a whole number.
+        """
+        if step is not None:
+            step = whole("step", step, 0)
+        elif self._progress is not None:
+            step = self._progress.step
+        self._publish_progress(step, metrics)
+        self._progress = ReportedProgress(step, metrics, time.monotonic())
+
+    def _publish_progress(self, step: int | None, metrics: dict[str, Any]) -> None:
+        """Write a report to the file that the agent reads. The first report opens the file."""
+        if self._progress is None:
+            from runtime.status.progress import ProgressFile  # Many scripts never report.
+
+            try:
+                self._progress_file = ProgressFile(self._spec)
+            except OSError as error:
+                logger.warning("nobody else sees what this worker reports: %s", error)
+        if self._progress_file is not None:
+            self._progress_file.write(step, metrics)
+
+    def __str__(self) -> str:
+        info = self._spec.info
+        return (
+            f"{info.name} (rank {info.rank} of {info.world_size}, local rank {info.local_rank} of "
+            f"{info.local_world_size} on {info.host}, restart {info.restart_count}) "
+            f"of job {self._spec.job.name!r} ({self._spec.job_id})"
+        )
+
+    def __repr__(self) -> str:
+        return f"<Worker {self}>"
+
+
+_current_worker: Worker | None = None
+
+
+def current_worker() -> Worker:
+    """Return the worker that this process is. Raises `MisuseError` outside of a job."""
+    if _current_worker is None:
+        raise MisuseError(
+            "this process is not a worker of a job: start it with "
+            "`python -m runtime.launch script.py`"
+        )
+    return _current_worker
+
+
+def set_identity(spec: WorkerSpec | None) -> None:
+    """Make this process the worker that `spec` describes. With None it is no worker any more."""
+    global _current_worker
+    _current_worker = Worker(spec) if spec else None
+    context.identify(spec)

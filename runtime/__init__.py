@@ -124,8 +124,8 @@ if TYPE_CHECKING:
     from runtime.storage.backends import StorageBackend as StorageBackend
     from runtime.worker.embedded import init as init
     from runtime.worker.embedded import shutdown as shutdown
-    from runtime.worker.main import Worker as Worker
-    from runtime.worker.main import current_worker as current_worker
+    from runtime.worker.identity import Worker as Worker
+    from runtime.worker.identity import current_worker as current_worker
     from runtime.worker.node import Node as Node
 
 _NAMES_BY_MODULE = {
@@ -230,7 +230,7 @@ _NAMES_BY_MODULE = {
     ),
     "runtime.calls.sequence": ("FutureSequence",),
     "runtime.calls.stub": ("remote",),
-    "runtime.worker.main": ("Worker", "current_worker"),
+    "runtime.worker.identity": ("Worker", "current_worker"),
 }
 _MODULE_OF = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 
 from runtime.base import futures
+from runtime.base.loop_thread import LoopThread
 from runtime.calls import context
 from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.launcher.admin_client import Ask, visit
@@ -28,9 +29,9 @@ from runtime.processes.jobdir import choose_job_dir, make_job_dir, remove_job_di
 from runtime.status import jobs
 from runtime.status.records import JobEndpoint, JobHost
 from runtime.transport.address import parse_all
-from runtime.worker import main
+from runtime.worker.identity import set_identity
 from runtime.worker.node import Node
-from runtime.worker.node_thread import Aside, BlockingNode
+from runtime.worker.node_thread import NodeThread
 
 _REACH_S = 5.0
 _EXPORTS_S = 1.0
@@ -42,8 +43,8 @@ class Attachment:
 
     def __init__(self, job: JobEndpoint, *, owner: bool) -> None:
         self._job, self._owner = job, owner
-        self._peer = futures.SafeFuture[BlockingNode]()
-        self._life = Aside(self._live(), "runtime-attachment")
+        self._peer = futures.SafeFuture[NodeThread]()
+        self._life = LoopThread(self._live(), "runtime-attachment")
 
     @property
     def over(self) -> bool:
@@ -102,20 +103,20 @@ class Attachment:
             return await entrance(self._job)  # it tries this machine first
         return next(filter(jobs.is_here, self._job.hosts), self._job.hosts[0])
 
-    def _start(self, spec: WorkerSpec, stack: ExitStack) -> BlockingNode:
+    def _start(self, spec: WorkerSpec, stack: ExitStack) -> NodeThread:
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())  # a node changes these two
         stack.callback(gc.set_threshold, *gc.get_threshold())
         by_value.use(program=True)
         # As in a worker, `env` holds the variables of the start: later groups get what has changed.
-        main.become(replace(spec, env=dict(os.environ)))
-        stack.callback(main.become, None)
-        peer = BlockingNode(partial(Node.from_spec, spec))
+        set_identity(replace(spec, env=dict(os.environ)))
+        stack.callback(set_identity, None)
+        peer = NodeThread(partial(Node.from_spec, spec))
         stack.callback(peer.stop, leave=False)
         peer.start()
         peer.call_soon(peer.node.join_later, _EXPORTS_S)
         return peer
 
-    def _start_elsewhere(self, spec: WorkerSpec, host: JobHost, stack: ExitStack) -> BlockingNode:
+    def _start_elsewhere(self, spec: WorkerSpec, host: JobHost, stack: ExitStack) -> NodeThread:
         """On a machine that is no host of the job: by TCP alone, if the job lets it in."""
         with suppress(OSError, StopIteration, RuntimeFault):
             first = next(at for at in parse_all(spec.agent_address) if at.scheme == "tcp")

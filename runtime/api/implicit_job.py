@@ -33,16 +33,16 @@ def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
                 "the job of this program's clusters has ended: shut them down before making a new one"
             )
         _started[:] = [run.start(OpenJob(program.find_name(), {}), hosts, **options)]
-    elif spec.entry.target.endswith(":Host") and spec.entry.target.startswith("runtime."):
+    elif spec.entry.target.startswith(("runtime.cluster.", "runtime.dataflow.")):
         raise MisuseError(
             'a worker of a group or pipeline would start one itself; if its module does that, put it under `if __name__ == "__main__":`'
         )
     by_value.use(program=True)
 
 
-def list_crews() -> list[Any]:
-    """Return the `Crew` of each group that has not ended."""
-    return [crew for bundles in list(clusters) for crew in bundles.crews]
+def list_supervisors() -> list[Any]:
+    """Return the `GroupSupervisor` of each group that has not ended."""
+    return [supervisor for bundles in list(clusters) for supervisor in bundles.supervisors]
 
 
 def end_if_unused(error: BaseException | None = None) -> None:

@@ -22,6 +22,7 @@ from typing import Any, Self, TypeVar
 from runtime.api.attach import Attachment
 from runtime.api.start import STOP_REASON, Launching
 from runtime.base import program
+from runtime.base.loop_thread import LoopThread
 from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
@@ -44,7 +45,6 @@ from runtime.status.logfiles import Piece, Query
 from runtime.status.logprint import LogPrinter
 from runtime.status.records import Ended, JobEndpoint, JobStatus, Missing
 from runtime.status.screens import ended_status
-from runtime.worker.node_thread import Aside
 
 logger = logging.getLogger(__name__)
 
@@ -372,7 +372,7 @@ class Run:
         """None: there is no line at the moment."""
         _blocking(self._check_role(role))
         lines: deque[bytes] = deque()
-        reading = Aside(
+        reading = LoopThread(
             _read(self._job, Query(role, rank, lines=None), follow, lines), "runtime-logs"
         )
         try:
@@ -408,7 +408,7 @@ async def _read(job: JobEndpoint, query: Query, follow: bool, lines: deque[bytes
 
 
 def _blocking(work: Coroutine[Any, Any, T]) -> T:
-    return Aside(work, "runtime-question").result()
+    return LoopThread(work, "runtime-question").result()
 
 
 def _at_exit() -> None:

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from runtime.base import futures, program
+from runtime.base.loop_thread import LoopThread
 from runtime.control.failures import STOPPED, USAGE
 from runtime.errors import ConfigError, MisuseError, RuntimeFault, nearest
 from runtime.job import JobSpec, raise_together
@@ -26,7 +27,6 @@ from runtime.launcher.run import Run
 from runtime.launcher.session import Event
 from runtime.plan import shipping
 from runtime.status.report import Outcome, failure_box
-from runtime.worker.node_thread import Aside
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class Launching:
         self.run = Run(replace(options, path=shipping.own_path()), facts)
         self._pid, self._begun, self._waiting = os.getpid(), False, 0
         self._settled = futures.SafeFuture[None]()
-        self._aside = Aside(self._live(), "runtime-launch")
+        self._aside = LoopThread(self._live(), "runtime-launch")
         self.ended = self._aside.future
         """Gives the outcome, or None when the job has been detached."""
         atexit.register(self._at_exit)
@@ -80,7 +80,7 @@ class Launching:
 
     def stop(self, code: int = STOPPED, *, force: bool = False) -> None:
         """From any thread; `ended` follows in a bounded time."""
-        self._aside.call(partial(self.run.stop, STOP_REASON, code, force=force))
+        self._aside.call_soon(partial(self.run.stop, STOP_REASON, code, force=force))
 
     @contextmanager
     def let_end(self) -> Iterator[None]:
@@ -90,11 +90,11 @@ class Launching:
             self._waiting += more
             self.run.hold(self.run.options.driven and not self._waiting)
 
-        self._aside.call(partial(count, 1))
+        self._aside.call_soon(partial(count, 1))
         try:
             yield
         finally:
-            self._aside.call(partial(count, -1))
+            self._aside.call_soon(partial(count, -1))
 
     def _at_exit(self) -> None:
         if os.getpid() != self._pid:

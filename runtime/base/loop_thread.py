@@ -13,8 +13,8 @@ from contextvars import Context
 from typing import Any, Generic, TypeVar
 
 from runtime.base import futures
+from runtime.base.executors import DaemonExecutor
 from runtime.base.threads import ThreadRunner, start_daemon
-from runtime.calls.executors import DaemonExecutor
 from runtime.errors import Closed, RuntimeFault
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Lane:
+class SerialExecutor:
     """`submit` from any thread; the calls run in the order in which they came."""
 
     def __init__(self, name: str) -> None:
@@ -64,9 +64,9 @@ class Lane:
             del future, call  # or an idle moment would keep the saved bytes alive
 
 
-def side_by_side(function: Callable[[Any], T], items: Iterable[Any], threads: int) -> Iterator[T]:
+def map_on_threads(function: Callable[[Any], T], items: Iterable[Any], threads: int) -> Iterator[T]:
     """As `map`, with so many calls under way. Unlike an executor it works while the interpreter exits."""
-    lanes = [Lane("checkpoint") for _ in range(threads)]
+    lanes = [SerialExecutor("checkpoint") for _ in range(threads)]
     running: deque[SafeFuture[T]] = deque()
     try:
         for lane, item in zip(cycle(lanes), items):

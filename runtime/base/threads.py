@@ -2,7 +2,7 @@
 
 For one function there are `start_daemon` (no result), `run_on_thread` (a future) and
 `run_with_timeout` (the result, within a limit). For a stream of work there are `ThreadRunner` (a
-fixed number of threads) and `ElasticThreads` (as many as are needed).
+fixed number of threads) and `ElasticThreadPool` (as many as are needed).
 
 Work that must finish before the process ends belongs in `serial.py`, and a coroutine in
 `loop_thread.py`. Every worker imports this module, so it must not import asyncio.
@@ -27,7 +27,7 @@ T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 _IDLE_S = 10.0
-"""How long a thread of an `ElasticThreads` waits for more work before it ends."""
+"""How long a thread of an `ElasticThreadPool` waits for more work before it ends."""
 
 
 def start_daemon(name: str, function: Callable[[*Args], object], *args: *Args) -> threading.Thread:
@@ -73,7 +73,7 @@ def _settle_future(future: Future[T], function: Callable[[*Args], T], args: tupl
         future.set_result(result)
 
 
-class PlainRunner(Protocol):
+class SyncRunner(Protocol):
     """Runs sync functions one at a time, in order, on a thread that is not the event loop's."""
 
     def submit(self, work: Callable[[], None]) -> None:
@@ -85,7 +85,7 @@ class PlainRunner(Protocol):
 
 
 class ThreadRunner:
-    """Runs work on at most `threads` daemon threads. With one thread it is a `PlainRunner`.
+    """Runs work on at most `threads` daemon threads. With one thread it is a `SyncRunner`.
 
     The threads start when work is submitted. Each calls `prepare` first, for example to set its
     GPU. They are daemons, because a handler that hangs must not keep its process alive.
@@ -150,7 +150,7 @@ class ThreadRunner:
             del work  # It may hold gigabytes, and the next work may be long in coming.
 
 
-class ElasticThreads:
+class ElasticThreadPool:
     """Runs work on daemon threads. It adds a thread when all are busy, and ends idle ones."""
 
     def __init__(self, name: str, *, limit: float = math.inf) -> None:

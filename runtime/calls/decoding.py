@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from runtime.base import gpu
-from runtime.base.threads import ElasticThreads
+from runtime.base.threads import ElasticThreadPool
 from runtime.calls.mailbox import Mailbox
 from runtime.errors import Closed
 
@@ -27,7 +27,7 @@ class Decoder:
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox
-        self._threads = ElasticThreads("runtime-decode")
+        self._threads = ElasticThreadPool("runtime-decode")
         self._waiting: dict[Hashable, deque[tuple[Decode, Deliver]]] = {}
         """For each source that a thread works for, the answers that have come since."""
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from runtime.base.aio import Service
-from runtime.base.threads import PlainRunner, ThreadRunner
+from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import user_loop
 from runtime.calls.admission import wait_for_room
 from runtime.calls.caller import Caller
@@ -86,7 +86,7 @@ class Endpoint(Service):
         directory: Directory | None = None,
         role: str = "",
         rank: int = -1,
-        runner: PlainRunner | None = None,
+        runner: SyncRunner | None = None,
         prepare: Callable[[], None] | None = None,
     ) -> None:
         super().__init__(f"endpoint {transport.peer}")
@@ -99,7 +99,7 @@ class Endpoint(Service):
         self.exported = self._exports.names
         self.export(PING, _ping)
         self._own_runner = None if runner else ThreadRunner("rpc-handlers")
-        self._plain_runner: PlainRunner = runner or self._own_runner  # type: ignore[assignment]
+        self._plain_runner: SyncRunner = runner or self._own_runner  # type: ignore[assignment]
         self._prepare = prepare
         self.verdict_s = 0.0
         """Set it before `start` to how long the job may take to declare a silent host lost. Calls

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from runtime.base import futures, gpu, limits
-from runtime.base.threads import PlainRunner, ThreadRunner
+from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import pending, user_loop
 from runtime.calls.incoming import OVER, QUEUED, RUNNING, Incoming, Lane
 from runtime.calls.mailbox import Mailbox
@@ -42,7 +42,7 @@ _WIND_UP_S = 1.0
 class Venues(NamedTuple):
     """Where handlers run. See `Endpoint` for the fields."""
 
-    runner: PlainRunner
+    runner: SyncRunner
     prepare: Callable[[], None] | None
     has_user_loop: bool
 
@@ -390,7 +390,7 @@ class Execution:
             lane.claim(call)
             self._fail_to_start(call, error)
 
-    def _plain_lane(self, exported: Exported) -> tuple[Lane, PlainRunner]:
+    def _plain_lane(self, exported: Exported) -> tuple[Lane, SyncRunner]:
         name, count = exported.name, exported.concurrency
         if count is None or count == 1:
             return self.plain, self._runner

@@ -27,9 +27,9 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from runtime.base import futures, gpu, limits
-from runtime.base.threads import ElasticThreads
+from runtime.base.executors import DaemonExecutor
+from runtime.base.threads import ElasticThreadPool
 from runtime.calls import asyncio_patches
-from runtime.calls.executors import DaemonExecutor
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.running import current_handler
 from runtime.errors import MisuseError
@@ -418,7 +418,7 @@ class _Executor(DaemonExecutor):
     """The executor of a user loop. It knows which work the program's end has to wait for."""
 
     def __init__(self) -> None:
-        super().__init__(ElasticThreads("asyncio", limit=_EXECUTOR_THREADS).submit)
+        super().__init__(ElasticThreadPool("asyncio", limit=_EXECUTOR_THREADS).submit)
         self._program_work: set[Future[Any]] = set()
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:

@@ -21,7 +21,7 @@ from runtime.errors import RuntimeFault
 from runtime.plan.devices import MASK
 from runtime.plan.hostinfo import gpu_count
 from runtime.worker import rank_setup
-from runtime.worker.main import current_worker
+from runtime.worker.identity import current_worker
 
 _SIDE = 1024
 _QUEUED_MATMULS = 512

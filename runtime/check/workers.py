@@ -21,7 +21,7 @@ from runtime.check import machine
 from runtime.check.records import Result, Step
 from runtime.control.public import barrier
 from runtime.errors import RuntimeFault
-from runtime.worker.main import current_worker
+from runtime.worker.identity import current_worker
 
 _CALLS = 20
 _PAYLOAD_BYTES = 1 << 20

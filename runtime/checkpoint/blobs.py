@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from xxhash import xxh3_128_digest
 
-from runtime.base.serial import side_by_side
+from runtime.base.serial import map_on_threads
 from runtime.checkpoint.layout import part_name
 from runtime.errors import CheckpointCorrupt
 from runtime.storage.store import Folder, Store
@@ -125,7 +125,7 @@ class Blobs:
         # other's buffers out of the processor's cache, which costs half as much time again.
         if isinstance(self._parts, Folder) and len(os.sched_getaffinity(0)) <= _FEW_CORES:
             return map(read, spans)
-        return side_by_side(read, spans, _READERS)
+        return map_on_threads(read, spans, _READERS)
 
     def _read_blocks(self, blob: str, start: int, into: memoryview) -> None:
         """Fill `into` with whole blocks, from byte `start` on, and check them."""

@@ -21,7 +21,7 @@ from runtime import config
 from runtime.base.aio import first_done
 from runtime.base.checks import as_json, whole
 from runtime.base.futures import SafeFuture, wait_for_all
-from runtime.base.serial import Lane
+from runtime.base.serial import SerialExecutor
 from runtime.calls import context
 from runtime.checkpoint import compress, lone_shards, unseen
 from runtime.checkpoint.catalog import Shelf
@@ -115,7 +115,7 @@ class CheckpointManager:
         )
         self._shelf = Shelf(self._series, self._path)
         self._handing = Handing.of(self._path)  # its shared memory lasts while a manager holds it
-        self._lane = Lane(f"checkpoints in {self._path}")
+        self._lane = SerialExecutor(f"checkpoints in {self._path}")
         self._counted = CheckpointStatistics()
         self._saves_lone_shards = False
 

@@ -17,7 +17,7 @@ from functools import cache, partial
 from hashlib import sha256
 from typing import Any
 
-from runtime.base.serial import side_by_side
+from runtime.base.serial import map_on_threads
 from runtime.checkpoint import retention
 from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
 from runtime.checkpoint.layout import MANIFEST, PARTS, manifest_name, part_name
@@ -138,7 +138,7 @@ def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
             "same file system or S3, and no other job may save on this path"
         )
 
-    list(side_by_side(check, sizes, _REQUESTS_AT_ONCE))
+    list(map_on_threads(check, sizes, _REQUESTS_AT_ONCE))
 
 
 def _read_generations(store: Store) -> dict[int, int | None]:

@@ -14,7 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from runtime.base import syscalls
-from runtime.base.serial import Lane
+from runtime.base.serial import SerialExecutor
 from runtime.checkpoint.room import reserve
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class Memory:
         # A CUDA call that fails leaves its error with the calling thread, whose next kernel launch
         # would raise it, and not every torch binds cudaGetLastError. So a thread of its own makes
         # the call. We wait for it: beside the training it could break the capture of a CUDA graph.
-        registering = Lane("pin checkpoint memory").submit(self._register, device)
+        registering = SerialExecutor("pin checkpoint memory").submit(self._register, device)
         try:
             registering.result()
         except RuntimeError as error:

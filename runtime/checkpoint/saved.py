@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from runtime.base.geometry import Box
-from runtime.base.serial import side_by_side
+from runtime.base.serial import map_on_threads
 from runtime.checkpoint import blobs, coverage, positions
 from runtime.checkpoint.blobs import Blobs, Wanted
 from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
@@ -144,7 +144,7 @@ class SavedStep:
         unread = list({self.ranks[rank][INDEX] for rank in ranks} - self._outlines.keys())
         if not unread:
             return
-        texts = side_by_side(self.blobs.whole, unread, min(_INDEX_READERS, len(unread)))
+        texts = map_on_threads(self.blobs.whole, unread, min(_INDEX_READERS, len(unread)))
         for blob, text in zip(unread, texts, strict=True):
             outline = _Outline({}, {}, {})
             for path, node in walk(json.loads(text)):

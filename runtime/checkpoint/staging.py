@@ -227,7 +227,7 @@ class Handing:
                 raise self._failure(step, limits.explain(error)) from error
             link = held.pop_all()
             save = in_background(lambda: self._follow(step, heard, link, memory, durable))
-            assert isinstance(save, SafeFuture)  # as all futures of a `Lane`
+            assert isinstance(save, SafeFuture)  # as all futures of a `SerialExecutor`
             self._last = step, save
         staged.set_result(None)
         committed = Stage(SafeFuture(), save)  # only the end of the save reaches it

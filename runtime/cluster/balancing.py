@@ -9,7 +9,7 @@ from typing import Any
 
 from runtime.base.futures import wait_for_any
 from runtime.calls.future import Future
-from runtime.cluster.calls import Caller, Part
+from runtime.cluster.calls import CallPart, GroupCaller
 
 STRATEGIES = ("round_robin", "least_loaded", "random")
 
@@ -17,10 +17,10 @@ STRATEGIES = ("round_robin", "least_loaded", "random")
 class Balancer:
     """A *target* is the ranks that get an item together. Those that are known to be dead are left out."""
 
-    def __init__(self, caller: Caller, strategy: str) -> None:
+    def __init__(self, caller: GroupCaller, strategy: str) -> None:
         self._caller, self._strategy, self._turn = caller, strategy, itertools.count()
 
-    def spread(self, items: list[Part], targets: list[list[int]]) -> list[Part]:
+    def spread(self, items: list[CallPart], targets: list[list[int]]) -> list[CallPart]:
         """The items with their ranks."""
         targets, parts = self._living(targets), []
         load = Counter({ranks[0]: len(self._caller.open[ranks[0]]) for ranks in targets})
@@ -37,7 +37,7 @@ class Balancer:
         return parts
 
     def send(
-        self, method: str, items: list[Part], targets: list[list[int]], *, waits: bool
+        self, method: str, items: list[CallPart], targets: list[list[int]], *, waits: bool
     ) -> list[tuple[int, Future[Any]]]:
         """If it `waits`, "least_loaded" gives each item to the next that is free, until one dies."""
         sent = []

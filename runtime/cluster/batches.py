@@ -189,9 +189,9 @@ class BatchedDataDict(dict[str, Any]):
     ) -> tuple[list[Self], list[int]]:
         lengths, budget, in_order = _limits(self, settings, packs)
         plans = [
-            packing.packed(rows, lengths, shards, budget, in_order=in_order)
+            packing.plan_packed(rows, lengths, shards, budget, in_order=in_order)
             if packs
-            else packing.padded(rows, lengths, shards, budget)
+            else packing.plan_padded(rows, lengths, shards, budget)
             for rows in batches
         ]
         found, order = [], list[int]()

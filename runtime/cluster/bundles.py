@@ -1,4 +1,4 @@
-"""The bundles that the master has reserved for one cluster, and the crews that run on them.
+"""The bundles that the master has reserved for one cluster, and the supervisors that run on them.
 
 This is the part of a `VirtualCluster` that the session keeps. It refers to the user's cluster and
 groups only weakly, so that they can be collected.
@@ -18,7 +18,7 @@ from runtime.control.roster import ReservedNode
 from runtime.errors import Closed, RuntimeFault
 
 if TYPE_CHECKING:
-    from runtime.cluster.supervisor import Crew
+    from runtime.cluster.supervisor import GroupSupervisor
 
 
 class PlacementGroup(NamedTuple):
@@ -41,7 +41,7 @@ class Bundles:
         """By node of the cluster. Empty until the master has granted the bundles."""
         self.job_nodes: list[dict[str, Any]] = []
         """The job's nodes, as the master's status has them."""
-        self.crews: list[Crew] = []
+        self.supervisors: list[GroupSupervisor] = []
         self._cluster = weakref.ref(cluster)
         self._ports = ports
 
@@ -66,13 +66,13 @@ class Bundles:
         port = implicit_job.ask_agent(implicit_job.agent_of(host), "reserve", *self._ports)
         return host["ip"] or "127.0.0.1", port
 
-    def vacate(self, crew: Crew) -> None:
-        """Take back the bundles of a crew whose workers have ended."""
+    def vacate(self, supervisor: GroupSupervisor) -> None:
+        """Take back the bundles of a supervisor whose workers have ended."""
         with implicit_job.lock:
-            if crew in self.crews:
-                self.crews.remove(crew)
-                holds.unpin(crew.name)
-                _give_back(Vacate(self.key, crew.name))
+            if supervisor in self.supervisors:
+                self.supervisors.remove(supervisor)
+                holds.unpin(supervisor.name)
+                _give_back(Vacate(self.key, supervisor.name))
 
     def release(self) -> None:
         """Give the bundles back to the master, or withdraw the request for them."""

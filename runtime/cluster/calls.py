@@ -16,8 +16,8 @@ from runtime.calls import context, gather
 from runtime.calls.future import Future
 from runtime.calls.outgoing import DEFAULT, CallOptions, Outgoing
 from runtime.cluster import lockstep
-from runtime.cluster.guard import TICKET
-from runtime.cluster.lockstep import Lockstep, Step
+from runtime.cluster.lockstep import GroupStep, Lockstep
+from runtime.cluster.step_gate import TICKET
 from runtime.errors import Failure, PeerLostError, RemoteError, Timeout, WorkerFailureError
 from runtime.job import actor_name
 
@@ -31,7 +31,7 @@ _STEPS_OF_THE_START = {
 }
 
 
-class Part(NamedTuple):
+class CallPart(NamedTuple):
     """Arguments, and the ranks that get them."""
 
     ranks: Sequence[int]
@@ -43,12 +43,12 @@ class _Call(NamedTuple):
     """The call of one rank. `step` is None for the runtime's own methods."""
 
     rank: int
-    step: Step | None
+    step: GroupStep | None
     future: Future[Any]
     outgoing: list[Outgoing]
 
 
-class Caller:
+class GroupCaller:
     """Calls the ranks of one role; `agents` are theirs. `open`: by rank, when each unanswered call was sent. `lost`: the
     ranks that a call has found dead."""
 
@@ -62,7 +62,7 @@ class Caller:
         self.lockstep = Lockstep(role, self._endpoint, self.open)
 
     def send(
-        self, method: str, parts: Sequence[Part], options: CallOptions = DEFAULT
+        self, method: str, parts: Sequence[CallPart], options: CallOptions = DEFAULT
     ) -> list[tuple[int, Future[Any]]]:
         """Call the ranks of `parts`. Nothing leaves unless all can be serialized."""
         steps = self._divide_into_steps(method, parts)
@@ -90,7 +90,7 @@ class Caller:
             self.lockstep.note_sent(step)
         return sent
 
-    def _divide_into_steps(self, method: str, parts: Sequence[Part]) -> list[Step | None]:
+    def _divide_into_steps(self, method: str, parts: Sequence[CallPart]) -> list[GroupStep | None]:
         """Return the step of each part. A rank that gets several parts has each in another step."""
         if len(parts) == 1:
             return [self.lockstep.begin(method, parts[0].ranks)]
@@ -106,7 +106,7 @@ class Caller:
         steps = {turn: self.lockstep.begin(method, ranks) for turn, ranks in ranks_by_turn.items()}
         return [steps[turn] for turn in turns]
 
-    def _prepare_call(self, method: str, rank: int, step: Step | None) -> _Call:
+    def _prepare_call(self, method: str, rank: int, step: GroupStep | None) -> _Call:
         caller = self._endpoint.caller
         outgoing: list[Outgoing] = []
         describe = partial(gather.waits_for, caller, method, self._names[rank], outgoing)
@@ -156,7 +156,7 @@ class Caller:
 
         def fail(cause: str, lines: Sequence[str] = ()) -> None:
             failure = Failure(self._role, rank, agent.host, cause, tuple(lines), error)
-            future.settle(error=failed(method, [failure]))
+            future.settle(error=build_group_error(method, [failure]))
 
         def fail_with_lines(asked: asyncio.Future[Any]) -> None:
             lines = () if asked.cancelled() or asked.exception() else asked.result()
@@ -188,7 +188,7 @@ def is_death(error: Exception | None) -> bool:
     return isinstance(error, PeerLostError) and not isinstance(error, RemoteError)
 
 
-def failed(method: str, failures: list[Failure], more: str = "") -> WorkerFailureError:
+def build_group_error(method: str, failures: list[Failure], more: str = "") -> WorkerFailureError:
     """Its cause is the first failure, and a death comes before what others have raised."""
     failures = sorted(failures, key=lambda failure: not is_death(failure.error))
     what = _STEPS_OF_THE_START.get(method, f"{method}()")
@@ -314,7 +314,7 @@ class MultiWorkerFuture(list[Future[Any]]):
             return refusals[0]
         silent = self._silent()
         more = f"; rank {silent} is still in the call" if silent else ""
-        error = failed(self._method, failures, more)
+        error = build_group_error(self._method, failures, more)
         if refusals:
             error.args = (f"{error}\n{refusals[0]}",)
         for key, future in enumerate(self) if self._by_item else self._sent:

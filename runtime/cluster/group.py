@@ -17,14 +17,14 @@ from runtime.base.checks import whole
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
-from runtime.cluster import ending, spreading
+from runtime.cluster import lifetimes, spreading
 from runtime.cluster.balancing import STRATEGIES, Balancer
-from runtime.cluster.calls import MultiWorkerFuture, Part
+from runtime.cluster.calls import CallPart, MultiWorkerFuture
+from runtime.cluster.role_group import LockstepRoleGroup
 from runtime.cluster.sharding import NamedSharding
 from runtime.cluster.spreading import Axes
-from runtime.cluster.supervisor import Crew, WorkerBuilder
+from runtime.cluster.supervisor import GroupSupervisor, WorkerBuilder
 from runtime.cluster.virtual import VirtualCluster
-from runtime.cluster.workers import WorkersInStep
 from runtime.control.roster import TiedBundles
 from runtime.errors import (
     MisuseError,
@@ -113,9 +113,11 @@ class WorkerGroup:
         with implicit_job.lock:
             self.name = _free_name(name_prefix or re.split(r"[.:]", builder.entry.target)[-1])
             bundles, tied = cluster._assign(self.name, workers_per_node, bundle_indices_list)
-            self._crew = Crew(self.name, bundles, tied, builder, settings, restarts)
-            ending.register(self, self._crew)
-        self._balancer = Balancer(self._crew.caller, strategy)
+            self._supervisor = GroupSupervisor(
+                self.name, bundles, tied, builder, settings, restarts
+            )
+            lifetimes.register(self, self._supervisor)
+        self._balancer = Balancer(self._supervisor.caller, strategy)
         try:
             self._start(tied, limit)
         except WorkerFailureError as error:
@@ -132,8 +134,8 @@ class WorkerGroup:
                 raise MisuseError(
                     f"sharding_annotations must have the group's ranks, 0 to {self.world_size - 1}: {sharding}"
                 )
-            self._crew.add(memory_limit)
-            self._crew.create(range(self.world_size))
+            self._supervisor.add(memory_limit)
+            self._supervisor.create(range(self.world_size))
         except BaseException:
             self.shutdown(force=True)
             raise
@@ -141,7 +143,7 @@ class WorkerGroup:
     @property
     def workers(self) -> RoleGroup:
         """For streams, timeouts and `broadcast`."""
-        return WorkersInStep(self.name, self._crew.caller)
+        return LockstepRoleGroup(self.name, self._supervisor.caller)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return copy, (self.workers,)
@@ -150,7 +152,7 @@ class WorkerGroup:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        ending.shut_down_unasked([self._crew], force=program.is_failure(error))
+        lifetimes.shut_down_unasked([self._supervisor], force=program.is_failure(error))
 
     def run_all_workers_single_data(self, method_name: str, *args: Any, **kwargs: Any) -> Any:
         """The same arguments for all; results by rank. `run_rank_0_only_axes=["tp"]` calls only the first on those axes."""
@@ -159,8 +161,10 @@ class WorkerGroup:
     def run_all_workers_single_data_async(
         self, method_name: str, *args: Any, run_rank_0_only_axes: Axes = None, **kwargs: Any
     ) -> MultiWorkerFuture:
-        ranks = spreading.leading(self.sharding_annotations, self.world_size, run_rank_0_only_axes)
-        return self._send(method_name, [Part(ranks, args, kwargs)], ranks)
+        ranks = spreading.list_leading_ranks(
+            self.sharding_annotations, self.world_size, run_rank_0_only_axes
+        )
+        return self._send(method_name, [CallPart(ranks, args, kwargs)], ranks)
 
     def run_all_workers_multiple_data(
         self, method_name: str, data_list: Any = None, **kwargs: Any
@@ -195,8 +199,11 @@ class WorkerGroup:
                 f"{self.name} has no axes: make it with sharding_annotations=NamedSharding(...)"
             )
         axes = in_sharded_axes, replicate_on_axes, output_is_replicated
-        given, dummies = Part(range(self.world_size), args, kwargs), make_dummy_calls_to_free_axes
-        parts, kept = spreading.sharded(sharding, given, axes, dummies, common_kwargs)
+        given, dummies = (
+            CallPart(range(self.world_size), args, kwargs),
+            make_dummy_calls_to_free_axes,
+        )
+        parts, kept = spreading.split_over_axes(sharding, given, axes, dummies, common_kwargs)
         return self._send(method_name, parts, kept)
 
     def get_all_worker_results(self, future_bundle: list[Any]) -> list[Any]:
@@ -219,8 +226,8 @@ class WorkerGroup:
         if (rank := whole("worker_idx", worker_idx, 0)) >= self.world_size:
             raise MisuseError(f"worker_idx={rank}: {self.name} has {self.world_size} workers")
         self._check(method_name)
-        self._crew.ready(only_rank=rank)
-        sent = self._crew.caller.send(method_name, [Part([rank], args, kwargs)])
+        self._supervisor.ready(only_rank=rank)
+        sent = self._supervisor.caller.send(method_name, [CallPart([rank], args, kwargs)])
         [(_, future)] = sent
         return future
 
@@ -233,13 +240,13 @@ class WorkerGroup:
 
     def submit(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call the worker, or the tied group, that `load_balancing_strategy` chooses: "round_robin" (the default), "least_loaded", "random"."""
-        parts = self._balancer.spread([Part((), args, kwargs)], self._tied)
+        parts = self._balancer.spread([CallPart((), args, kwargs)], self._tied)
         sent = self._send(method_name, parts, ()).futures
-        return self._crew.caller.joined(method_name, sent) if len(sent) > 1 else sent[0]
+        return self._supervisor.caller.joined(method_name, sent) if len(sent) > 1 else sent[0]
 
     def get_worker_status(self) -> list[WorkerStatus]:
         """By rank. `stuck_s`: how long its current call has run."""
-        busy = {rank: seconds for rank, (seconds, _) in self._crew.busy().items()}
+        busy = {rank: seconds for rank, (seconds, _) in self._supervisor.busy().items()}
         status = implicit_job.ask_agent(context.current().control.address, "status")
         workers = workers_by_role(status)[self.name]
         return [one._replace(stuck_s=busy.get(one.rank)) for one in workers]
@@ -248,7 +255,7 @@ class WorkerGroup:
         """By rank."""
         return [
             ResourceUsage(rank, *found or ())
-            for rank, found in enumerate(self._crew.ask_all("usage"))
+            for rank, found in enumerate(self._supervisor.ask_all("usage"))
         ]
 
     def detect_stuck_workers(self, threshold_s: float = 60) -> list[int]:
@@ -259,14 +266,14 @@ class WorkerGroup:
         """The same, with the stack of each."""
         return {
             rank: f"for {seconds:.0f} s {stack}"
-            for rank, (seconds, stack) in self._crew.busy().items()
+            for rank, (seconds, stack) in self._supervisor.busy().items()
             if seconds >= threshold_s
         }
 
     def restart_failed_workers(self) -> list[int]:
         """Construct dead workers anew, and return their ranks. Workers that share a process group
         all restart, also if they are out of step."""
-        return self._crew.restart()
+        return self._supervisor.restart()
 
     def shutdown(
         self, cleanup_method: str | None = None, timeout: float | None = 30, force: bool = False
@@ -274,7 +281,7 @@ class WorkerGroup:
         """Wait `timeout` seconds for the calls that run, then end the workers; `force` kills them at once.
 
         Returns False if work was cut off, or if `cleanup_method`, which all run first, or a worker's last checkpoint has failed."""
-        if self._crew not in self._crew.bundles.crews:
+        if self._supervisor not in self._supervisor.bundles.supervisors:
             return True
         if cleanup_method:
             self._check(cleanup_method)
@@ -287,7 +294,7 @@ class WorkerGroup:
             log.warning("%s", error)
             is_clean = False
         left_s = 0.0 if force else max(0.0, deadline - time.monotonic())
-        problems = ending.shut_down([self._crew], left_s)
+        problems = lifetimes.shut_down([self._supervisor], left_s)
         return is_clean and not problems
 
     def _outcome(self, future: MultiWorkerFuture | Future[Any]) -> Any:
@@ -305,31 +312,31 @@ class WorkerGroup:
             raise
 
     def _check(self, method: str) -> None:
-        if method not in (known := self._crew.methods):
+        if method not in (known := self._supervisor.methods):
             raise NotExposedError(
                 f"{self.name} has no public method {method!r}{nearest(str(method), known)}; it has {listed(sorted(known))}"
             )
 
-    def _send(self, method: str, parts: list[Part], kept: Sequence[int]) -> MultiWorkerFuture:
+    def _send(self, method: str, parts: list[CallPart], kept: Sequence[int]) -> MultiWorkerFuture:
         self._check(method)
-        self._crew.ready()
-        sent = self._crew.caller.send(method, parts)
-        return MultiWorkerFuture(method, sent, kept, self._crew.give_up)
+        self._supervisor.ready()
+        sent = self._supervisor.caller.send(method, parts)
+        return MultiWorkerFuture(method, sent, kept, self._supervisor.give_up)
 
     def _multiple(
         self, method: str, data_list: Any, kwargs: dict[str, Any], *, waits: bool
     ) -> MultiWorkerFuture:
         axes, common = kwargs.pop("run_rank_0_only_axes", None), kwargs.pop("common_kwargs", None)
-        items, targets = spreading.items(data_list, kwargs, common), self._tied
+        items, targets = spreading.split_into_items(data_list, kwargs, common), self._tied
         if axes or (len(items) == self.world_size and not self._balances):
-            ranks = spreading.leading(self.sharding_annotations, self.world_size, axes)
+            ranks = spreading.list_leading_ranks(self.sharding_annotations, self.world_size, axes)
             targets = [[rank] for rank in ranks]
         leaders = [ranks[0] for ranks in targets]
         if self._balances:
             self._check(method)
-            self._crew.ready()
+            self._supervisor.ready()
             sent = self._balancer.send(method, items, targets, waits=waits)
-            return MultiWorkerFuture(method, sent, leaders, self._crew.give_up, by_item=True)
+            return MultiWorkerFuture(method, sent, leaders, self._supervisor.give_up, by_item=True)
         if len(items) != len(targets):
             raise MisuseError(
                 f"{len(items)} items for {len(targets)} workers of {self.name}; enable_load_balancing=True takes any number"
@@ -340,9 +347,9 @@ class WorkerGroup:
 
 def _free_name(wished: str) -> str:
     """Made into a name that a role may have; numbered from the second on."""
-    ending.sweep()  # a dropped group does not keep its name
+    lifetimes.sweep()  # a dropped group does not keep its name
     taken = {member["role"] for member in implicit_job.ask("members")}
-    taken |= {crew.name for crew in implicit_job.list_crews()}
+    taken |= {supervisor.name for supervisor in implicit_job.list_supervisors()}
     base = re.sub(r"[^A-Za-z0-9_.-]|^(?=[^A-Za-z_])|-(?=\d+$)", "_", wished[:50])
     names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
     return next(name for name in names if name not in taken)

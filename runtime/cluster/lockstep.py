@@ -24,7 +24,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.outgoing import CallOptions, Outgoing
 from runtime.cluster.collectives import Counts
-from runtime.cluster.guard import METHOD_PREFIX, Ticket
+from runtime.cluster.step_gate import METHOD_PREFIX, Ticket
 from runtime.errors import RuntimeFault, Timeout, WorkerFailureError
 from runtime.job import actor_name
 from runtime.wire.codec import encode_arguments
@@ -41,7 +41,7 @@ _AT_ONCE = CallOptions(within="a step")
 _BRIEFLY = CallOptions(timeout=2.0, within="a step")
 
 
-class Step:
+class GroupStep:
     """One call to `ranks`. `previous` has the last plain step of each, and is None if it is async."""
 
     def __init__(
@@ -77,7 +77,7 @@ class Lockstep:
         self._numbers = itertools.count(1)
         self._last_plain = [0] * len(open_calls)
         self._is_plain: dict[str, bool] = {}
-        self._watches: dict[Step, asyncio.Task[None]] = {}
+        self._watches: dict[GroupStep, asyncio.Task[None]] = {}
         self.fault = ""
         """Why the ranks are out of step, if they are."""
 
@@ -91,18 +91,18 @@ class Lockstep:
         """Tell whether `method` is one of the user's, and no generator."""
         return method in self._is_plain
 
-    def begin(self, method: str, ranks: Sequence[int]) -> Step | None:
+    def begin(self, method: str, ranks: Sequence[int]) -> GroupStep | None:
         """Return the record of a call that is about to be sent. None if no guard awaits it."""
         is_plain = self._is_plain.get(method)
         if is_plain is None:
             return None
         previous = {rank: self._last_plain[rank] for rank in ranks} if is_plain else None
         is_rescue = len(ranks) == 1 and bool(self.fault)
-        step = Step(next(self._numbers), method, ranks, previous)
+        step = GroupStep(next(self._numbers), method, ranks, previous)
         step.is_rescue = is_rescue
         return step
 
-    def write_ticket(self, step: Step) -> list[Any]:
+    def write_ticket(self, step: GroupStep) -> list[Any]:
         """Return the step's `Ticket` as it travels."""
         previous: int | list[int] = 0
         if step.previous:
@@ -113,7 +113,7 @@ class Lockstep:
                 previous = [step.previous.get(rank, 0) for rank in range(len(self._last_plain))]
         return list(Ticket(step.number, len(step.ranks) > 1, previous))
 
-    def note_sent(self, step: Step) -> None:
+    def note_sent(self, step: GroupStep) -> None:
         """Make later calls name this step. Only now, or they could wait for one that never left."""
         if step.previous and len(step.ranks) > 1:
             for rank in step.ranks:
@@ -131,14 +131,14 @@ class Lockstep:
 
     # -- on the loop --------------------------------------------------------------------------
 
-    def note_answer(self, step: Step, rank: int, failure: str | None) -> None:
+    def note_answer(self, step: GroupStep, rank: int, failure: str | None) -> None:
         """Note that `rank` has answered, and what has failed there."""
         step.open.discard(rank)
         if failure is not None and len(step.ranks) > 1:
             step.failed[rank] = failure
             self._watch(step)
 
-    def cancel(self, step: Step, rank: int, calls: Sequence[Outgoing]) -> None:
+    def cancel(self, step: GroupStep, rank: int, calls: Sequence[Outgoing]) -> None:
         """Withdraw the step's `calls` to `rank`, as far as the other ranks allow."""
         if rank not in step.open:
             return
@@ -169,19 +169,19 @@ class Lockstep:
             if step.unfinished and step.has_process_group:
                 self._break(step, f"rank {step.unfinished} has not finished")
 
-    def _watch(self, step: Step) -> None:
+    def _watch(self, step: GroupStep) -> None:
         step.has_news = True
         if step not in self._watches and not self.fault and self._endpoint.running:
             watch = self._endpoint.spawn(self._look_after(step), f"step of {self._role}")
             watch.add_done_callback(lambda _: self._forget_watch(step))
             self._watches[step] = watch
 
-    def _forget_watch(self, step: Step) -> None:
+    def _forget_watch(self, step: GroupStep) -> None:
         watch = self._watches.pop(step)
         if step.has_news and not watch.cancelled():  # It has come as the task ended.
             self._watch(step)
 
-    async def _look_after(self, step: Step) -> None:
+    async def _look_after(self, step: GroupStep) -> None:
         """Settle what was cancelled of `step`, and compare its ranks until they can go on."""
         late_at = time.monotonic() + AFTER_ERROR_S
         has_warned = False
@@ -200,7 +200,7 @@ class Lockstep:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
-    async def _withdraw_from_all_or_none(self, step: Step) -> None:
+    async def _withdraw_from_all_or_none(self, step: GroupStep) -> None:
         pauses = step.pauses
         step.pauses = {}
         answers = await asyncio.gather(*(question for question, _ in pauses.values()))
@@ -217,7 +217,7 @@ class Lockstep:
                 step.open.discard(rank)
                 step.failed[rank] = "the call was cancelled"
 
-    async def _compare_ranks(self, step: Step, is_late: bool) -> None:
+    async def _compare_ranks(self, step: GroupStep, is_late: bool) -> None:
         """Clear the step, or declare the ranks out of step, or note which are `unfinished`."""
         # Read before the reports are made, which are then final for the other ranks.
         unfinished = set(step.open)
@@ -256,7 +256,7 @@ class Lockstep:
                 previous = step.previous[rank] if step.previous else None
                 self._ask(rank, "clear", step.number, previous)
 
-    def _break(self, step: Step, consequence: str) -> None:
+    def _break(self, step: GroupStep, consequence: str) -> None:
         """Refuse all calls until a restart, those that have been sent too."""
         if self.fault:
             return
@@ -271,7 +271,7 @@ class Lockstep:
             for future in list(futures):
                 future._abort(self.build_refusal())
 
-    def _warn_of_held_calls(self, step: Step) -> bool:
+    def _warn_of_held_calls(self, step: GroupStep) -> bool:
         """Warn if calls wait in a rank that has failed. Return whether any do."""
         holding = [rank for rank in step.failed if self._open_calls[rank]]
         if holding:

@@ -12,7 +12,9 @@ Micro = list[list[int]]
 """The rows of each micro-batch."""
 
 
-def padded(rows: Sequence[int], lengths: Sequence[int], shards: int, budget: int) -> list[Micro]:
+def plan_padded(
+    rows: Sequence[int], lengths: Sequence[int], shards: int, budget: int
+) -> list[Micro]:
     """Deal the rows to the shards by length. A micro-batch costs its rows times its longest one.
 
     Shards wait for each other after each micro-batch, so all are cut at the same rows.
@@ -38,7 +40,7 @@ def _cut_together(dealt: list[list[int]], lengths: Sequence[int], budget: int) -
     return [[own[start:end] for start, end in bounds if start < len(own)] for own in dealt]
 
 
-def packed(
+def plan_packed(
     rows: Sequence[int], lengths: Sequence[int], shards: int, budget: int, *, in_order: bool
 ) -> list[Micro]:
     """A micro-batch costs the sum of its rows. The longest row goes first, to where it leaves least room."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from runtime.cluster.calls import Part
+from runtime.cluster.calls import CallPart
 from runtime.cluster.sharding import NamedSharding
 from runtime.errors import MisuseError
 
 Axes = Sequence[str] | None
 
 
-def axes_of(sharding: NamedSharding | None, given: Axes) -> list[str]:
+def check_axes(sharding: NamedSharding | None, given: Axes) -> list[str]:
     names = [given] if isinstance(given, str) else list(given or ())
     for name in names:
         if sharding is None:
@@ -21,13 +21,13 @@ def axes_of(sharding: NamedSharding | None, given: Axes) -> list[str]:
     return names
 
 
-def leading(sharding: NamedSharding | None, size: int, axes: Axes) -> list[int]:
+def list_leading_ranks(sharding: NamedSharding | None, size: int, axes: Axes) -> list[int]:
     """The ranks that are first on these axes."""
-    names = axes_of(sharding, axes)
+    names = check_axes(sharding, axes)
     return sharding.get_ranks_by_coord(**dict.fromkeys(names, 0)) if sharding else list(range(size))
 
 
-def length(name: str, values: Any) -> int:
+def count_items(name: str, values: Any) -> int:
     if (
         isinstance(values, str | bytes | Mapping)
         or not hasattr(values, "__getitem__")
@@ -51,34 +51,38 @@ def _item_at(values: Any, position: int) -> Any:
     return getattr(values, "iloc", values)[position]
 
 
-def items(data_list: Any, lists: Mapping[str, Any], common: Mapping[str, Any] | None) -> list[Part]:
+def split_into_items(
+    data_list: Any, lists: Mapping[str, Any], common: Mapping[str, Any] | None
+) -> list[CallPart]:
     """The calls of `run_all_workers_multiple_data`, still without their ranks."""
     common = _common(common, lists)
     if data_list is not None:
         return [
-            Part((), [_item_at(data_list, n)], {**common, **lists})
-            for n in range(length("data_list", data_list))
+            CallPart((), [_item_at(data_list, n)], {**common, **lists})
+            for n in range(count_items("data_list", data_list))
         ]
-    lengths = {name: length(name, values) for name, values in lists.items()}
+    lengths = {name: count_items(name, values) for name, values in lists.items()}
     if len(set(lengths.values())) != 1:
         raise MisuseError(
             f"give data_list, or keywords that are lists of one length, not {lengths}"
         )
     return [
-        Part((), (), {**common, **{name: _item_at(values, n) for name, values in lists.items()}})
+        CallPart(
+            (), (), {**common, **{name: _item_at(values, n) for name, values in lists.items()}}
+        )
         for n in range(max(lengths.values()))
     ]
 
 
-def sharded(
+def split_over_axes(
     sharding: NamedSharding,
-    given: Part,
+    given: CallPart,
     axes: tuple[Axes, Axes, Axes],
     dummies: bool,
     common: Mapping[str, Any] | None,
-) -> tuple[list[Part], list[int]]:
+) -> tuple[list[CallPart], list[int]]:
     """`axes`: sharded, replicated, and with replicated output. Gives the calls, and the ranks whose results count."""
-    cut, copied, equal = (axes_of(sharding, some) for some in axes)
+    cut, copied, equal = (check_axes(sharding, some) for some in axes)
     if len({*cut, *copied}) < len(cut) + len(copied):
         raise MisuseError(
             f"an axis is either sharded or replicated, and once: in_sharded_axes={cut}, replicate_on_axes={copied}"
@@ -94,7 +98,7 @@ def sharded(
 
     def own(name: str, value: Any, place: tuple[int, ...] | None) -> Any:
         for axis, index in zip(cut, place or (), strict=False):
-            if length(name, value) != sharding.get_axis_size(axis):
+            if count_items(name, value) != sharding.get_axis_size(axis):
                 raise MisuseError(
                     f"{name} has {len(value)} items for axis {axis!r} of size {sharding.get_axis_size(axis)}"
                 )
@@ -102,7 +106,7 @@ def sharded(
         return None if place is None else value
 
     parts = [
-        Part(
+        CallPart(
             to,
             [own(f"argument {n + 1}", v, place) for n, v in enumerate(given.args)],
             {**common, **{k: own(k, v, place) for k, v in given.kwargs.items()}},
@@ -110,7 +114,7 @@ def sharded(
         for place, to in sorted(ranks.items(), key=lambda item: item[0] or ())
         if dummies or place is not None
     ]
-    return parts, leading(sharding, sharding.size, free + equal)
+    return parts, list_leading_ranks(sharding, sharding.size, free + equal)
 
 
 def _common(common: Mapping[str, Any] | None, others: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -22,7 +22,7 @@ from runtime.base import futures
 from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
 from runtime.cluster.bundles import Bundles
-from runtime.cluster.calls import Caller, MultiWorkerFuture, Part
+from runtime.cluster.calls import CallPart, GroupCaller, MultiWorkerFuture
 from runtime.control.public import blocking
 from runtime.control.roster import TiedBundles
 from runtime.errors import (
@@ -40,7 +40,7 @@ from runtime.plan.entries import looked_up
 
 log = logging.getLogger(__name__)
 
-_HOST = "runtime.cluster.hosting"
+_HOST = "runtime.cluster.group_worker"
 _ANSWER_S, _RESTART_GRACE_S = 2.0, 0.5
 _GONE = ("failed", "exited")
 _CLEAN_ENDS = ("left", "exit 0", "exit 143", "SIGTERM", "stopped before it was started")
@@ -68,7 +68,7 @@ class WorkerBuilder:
             )
 
 
-class Crew:
+class GroupSupervisor:
     """`settings` are for `hosting.Host`. `restarts`: how often dead workers are restarted without being asked."""
 
     def __init__(
@@ -82,7 +82,7 @@ class Crew:
     ) -> None:
         self.name = name
         self.bundles = bundles
-        """All of the cluster's. `tied` says which of them are this crew's."""
+        """All of the cluster's. `tied` says which of them are this supervisor's."""
         self._tied = tied
         self._builder = builder
         self._settings = settings
@@ -99,7 +99,7 @@ class Crew:
         self._has_gpus = bool(placed[0].gpu_ids)
         self._shares_gpus = self._has_gpus and len(set(self.places)) < len(self.places)
         self.agents = [implicit_job.agent_of(bundles.job_nodes[node]) for node, _ in self.places]
-        self.caller = Caller(name, self.agents)
+        self.caller = GroupCaller(name, self.agents)
         self.methods = set[str]()
         self.group: weakref.ref[object] | None = None
         """The user's handle, which `ending.register` sets."""
@@ -108,7 +108,7 @@ class Crew:
         self._died = threading.Event()
         self._closed = False
         self._news_at_close = sys.maxsize
-        """The version of the master's news when the crew was closed."""
+        """The version of the master's news when the supervisor was closed."""
         self._removing = threading.RLock()
         self._is_removed = False
         self._master = "", 0
@@ -144,7 +144,7 @@ class Crew:
         preload = ("torch",) if role.entry.code and "torch" in sys.modules else found.preload or ()
         role = replace(
             role,
-            entry=Entry("object", f"{_HOST}:Host"),
+            entry=Entry("object", f"{_HOST}:GroupWorker"),
             preload=(*preload, _HOST, "runtime.plan.by_value"),
         )
         request = addition(JobSpec(self.name, {self.name: role}))
@@ -177,7 +177,7 @@ class Crew:
 
     def _run_step(self, ranks: Sequence[int], method: str, *args: Any) -> list[Any]:
         """Call a step of the workers' start in these ranks, and return their results."""
-        sent = self.caller.send(method, [Part(ranks, args, {})])
+        sent = self.caller.send(method, [CallPart(ranks, args, {})])
         results = MultiWorkerFuture(method, sent, ranks, give_up=lambda _: True)
         try:
             return results.result()
@@ -381,7 +381,7 @@ class Crew:
                 self._news_at_close = implicit_job.ask("news", since=sys.maxsize)["version"]
 
     def remove(self, grace_s: float) -> list[str]:
-        """End the workers of a closed crew, and return in sentences which did not end well.
+        """End the workers of a closed supervisor, and return in sentences which did not end well.
 
         They are killed after `grace_s` seconds.
         """

@@ -14,7 +14,7 @@ from typing import Any, Self
 from runtime.api import implicit_job
 from runtime.base import program
 from runtime.base.checks import seconds, whole
-from runtime.cluster import ending
+from runtime.cluster import lifetimes
 from runtime.cluster.bundles import Bundles, PlacementGroup
 from runtime.control.reservations import Assign, Reserve
 from runtime.control.roster import TiedBundles
@@ -75,7 +75,7 @@ class VirtualCluster:
         self._reserving = threading.Lock()
         self._bundles: Bundles | None = None
         """Set from the moment that they are asked for until the cluster is shut down."""
-        ending.watch(self)
+        lifetimes.watch(self)
 
     def world_size(self) -> int:
         """Return the number of bundles."""
@@ -99,7 +99,7 @@ class VirtualCluster:
         bundles = self._bundles
         if bundles is None:
             return True
-        problems = ending.shut_down(list(bundles.crews), ending.TIMEOUT_S)
+        problems = lifetimes.shut_down(list(bundles.supervisors), lifetimes.TIMEOUT_S)
         # In a `finally` block, the exception that is on its way out decides how the job is listed.
         self._release(bundles, _LOST_WORK if problems else sys.exception())
         return not problems
@@ -112,7 +112,7 @@ class VirtualCluster:
         if bundles is None:
             return
         has_failed = program.is_failure(error)
-        is_finished = ending.shut_down_unasked(list(bundles.crews), force=has_failed)
+        is_finished = lifetimes.shut_down_unasked(list(bundles.supervisors), force=has_failed)
         self._release(bundles, error if has_failed or is_finished else _LOST_WORK)
 
     def _get_bundles(self) -> Bundles:
@@ -132,9 +132,9 @@ class VirtualCluster:
 
     def _reserve(self, bundles: Bundles) -> None:
         with implicit_job.lock:
-            ending.sweep()
+            lifetimes.sweep()
             implicit_job.join(self._hosts, self._options)
-            ending.end_with_program()
+            lifetimes.end_with_program()
             implicit_job.clusters.append(bundles)
             self._bundles = bundles
         hosts = parse_hosts(self._hosts, "hosts") if self._hosts else []
@@ -150,7 +150,7 @@ class VirtualCluster:
             wait=False,
         )
         try:
-            ending.with_room(lambda: bundles.reserve(wish, None), bundles)
+            lifetimes.with_room(lambda: bundles.reserve(wish, None), bundles)
         except ResourceInsufficientError:
             if not self._wait:
                 raise
@@ -165,7 +165,7 @@ class VirtualCluster:
             bundles.release()
             if self._bundles is bundles:
                 self._bundles = None
-                ending.sweep()  # a dropped cluster does not keep the job
+                lifetimes.sweep()  # a dropped cluster does not keep the job
                 implicit_job.end_if_unused(error)
 
     def _assign(
@@ -183,7 +183,7 @@ class VirtualCluster:
         else:
             counts = _check_workers_per_node(per_node, sizes)
             entry = Assign(bundles.key, name, self._max_groups, counts=counts)
-        assigned = ending.with_room(lambda: implicit_job.ask(**entry.to_message()), bundles)
+        assigned = lifetimes.with_room(lambda: implicit_job.ask(**entry.to_message()), bundles)
         return bundles, [(node, list(numbers)) for node, numbers in assigned]
 
 

@@ -18,6 +18,7 @@ from typing import Any
 from runtime import config
 from runtime.base import futures
 from runtime.base.aio import background
+from runtime.base.loop_thread import LoopThread
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.calls import context
 from runtime.calls.endpoint import Endpoint
@@ -29,7 +30,6 @@ from runtime.errors import Closed, ConfigError, MisuseError, PeerLostError, Runt
 from runtime.transport.address import Address
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
-from runtime.worker.node_thread import Aside
 
 logger = logging.getLogger(__name__)
 
@@ -155,7 +155,7 @@ class _Connection:
         self._silent = asyncio.Event()
         self._lacking = ""
         """What keeps us from dialling: the key file, or the coordinator's name."""
-        self.aside = Aside(self._live(), "runtime-coordinator-link")
+        self.aside = LoopThread(self._live(), "runtime-coordinator-link")
 
     def close(self) -> None:
         if os.getpid() == self._pid:

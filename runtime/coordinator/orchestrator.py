@@ -16,7 +16,7 @@ from runtime.checkpoint.latest import RecoveryInfo, notice, recovery_info
 from runtime.control.machine import Message
 from runtime.coordinator.links import CoordinatorLink, JobLink, share
 from runtime.errors import MisuseError
-from runtime.worker.main import current_worker
+from runtime.worker.identity import current_worker
 
 
 class TrainingOrchestrator:

@@ -7,6 +7,7 @@ import logging
 from concurrent.futures import Future
 
 from runtime.base.aio import Service, first_done
+from runtime.base.loop_thread import LoopThread
 from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, read_config
 from runtime.control.barrier import Barrier
@@ -22,7 +23,6 @@ from runtime.errors import ConfigError
 from runtime.transport.address import Address, parse
 from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import SocketTransport
-from runtime.worker.node_thread import Aside
 
 logger = logging.getLogger(__name__)
 
@@ -36,17 +36,17 @@ class CoordinatorService(Service):
         super().__init__("coordinator")
         self._settings = (config or read_config()).coordinator
         self.address = address or self._settings.address
-        self._aside: Aside[None] | None = None
+        self._aside: LoopThread[None] | None = None
 
     async def _on_start(self) -> None:
         listening = Future[None]()
-        self._aside = Aside(self._serve(listening), "runtime-coordinator")
+        self._aside = LoopThread(self._serve(listening), "runtime-coordinator")
         await first_done(listening, self._aside.future).wait()
         if not listening.done():
             self._aside.result()
         self.serve(self._watch(self._aside), "plane")
 
-    async def _watch(self, aside: Aside[None]) -> None:
+    async def _watch(self, aside: LoopThread[None]) -> None:
         await first_done(aside.future).wait()
         if self.running:
             aside.result()

@@ -24,7 +24,7 @@ from runtime.dataflow.service_task import BaseServiceTask
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.plan import by_value, shipping
-from runtime.worker.main import current_worker
+from runtime.worker.identity import current_worker
 
 _GRACE_S = 5.0
 _ANSWER_S = 5.0

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from runtime.base.serial import Lane, side_by_side
+from runtime.base.serial import SerialExecutor, map_on_threads
 from runtime.datasets import formats
 from runtime.datasets.cache import fetching, folders
 from runtime.datasets.cache.entries import DamagedEntry
@@ -132,7 +132,7 @@ class SampleReader:
         """By path, the version of each file that samples were read from last."""
         self._next_touch = 0.0
         self._wanted: Sequence[range] = ()
-        self._prefetching = Lane("dataset-prefetch")
+        self._prefetching = SerialExecutor("dataset-prefetch")
         weakref.finalize(self, fetching.close_files)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -229,7 +229,7 @@ class SampleReader:
 
     def _make_layouts(self, files: Sequence[int]) -> Iterator[_Layout]:
         if self._is_remote and len(files) > 1:
-            return side_by_side(self._make_layout, files, S3_THREADS)
+            return map_on_threads(self._make_layout, files, S3_THREADS)
         return map(self._make_layout, files)
 
     def _make_layout(self, file: int) -> _Layout:
@@ -310,7 +310,7 @@ class SampleReader:
             missing = (
                 part for part in parts if is_still_wanted() and not self._store.find(part.key)
             )
-            list(side_by_side(fetch, missing, S3_THREADS))
+            list(map_on_threads(fetch, missing, S3_THREADS))
 
 
 def _ignore(done: int) -> None:

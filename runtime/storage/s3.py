@@ -15,7 +15,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any
 
-from runtime.base.serial import side_by_side
+from runtime.base.serial import map_on_threads
 from runtime.storage.s3_client import Client
 from runtime.storage.store import Address, Staged, Stat
 
@@ -112,7 +112,7 @@ class Bucket:
         def more(at: int) -> bytes:
             return self._get(name, at, min(end, at + PART_BYTES), IfMatch=about["ETag"])[0]
 
-        rest = side_by_side(more, range(start + len(first), end, PART_BYTES), _AT_ONCE)
+        rest = map_on_threads(more, range(start + len(first), end, PART_BYTES), _AT_ONCE)
         return b"".join([first[:size], *rest])
 
     def read_into(self, name: str, start: int, into: memoryview) -> int:
@@ -157,7 +157,7 @@ class Bucket:
             size = 0
             send = partial(self._send_part, key, upload_id)
             numbered = enumerate(chain(first_bodies, bodies), 1)
-            for part, part_size in side_by_side(send, numbered, _AT_ONCE):
+            for part, part_size in map_on_threads(send, numbered, _AT_ONCE):
                 sent.append(part)
                 size += part_size
             yield Staged(upload, size)
@@ -194,7 +194,7 @@ class Bucket:
 
     def remove_all(self) -> None:
         self.sweep(lambda name: True)
-        list(side_by_side(self.remove, self.all_names(""), _AT_ONCE))
+        list(map_on_threads(self.remove, self.all_names(""), _AT_ONCE))
 
     def sweep(self, is_own: Callable[[str], bool]) -> None:
         for upload, name in self._uploads().items():

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from stat import S_ISREG
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from runtime.base.serial import side_by_side
+from runtime.base.serial import map_on_threads
 from runtime.processes import lease
 from runtime.storage.files import Files
 from runtime.storage.locks import lock_folder, try_lock
@@ -134,7 +134,7 @@ def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]
     # Starting a thread takes longer than reading a small file, but not than a request to S3.
     if isinstance(store, Folder):
         return map(read, items)
-    return side_by_side(read, items, _SMALL_READS_AT_ONCE)
+    return map_on_threads(read, items, _SMALL_READS_AT_ONCE)
 
 
 def is_old(modified_s: float, now_s: float) -> bool:

@@ -24,6 +24,7 @@ from functools import partial
 from secrets import token_hex
 from typing import Any, Literal, NamedTuple
 
+from runtime.base.loop_thread import LoopThread
 from runtime.config import read_config
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, actor_name
@@ -38,10 +39,10 @@ from runtime.transport.address import parse
 from runtime.transport.security import Security
 from runtime.transport.sockets import mint
 from runtime.worker.entrypoint import top_level_rpc_names
-from runtime.worker.main import Guest, Worker, current_worker
-from runtime.worker.node_thread import Aside
-from runtime.worker.store_rendezvous import Meeting
-from runtime.worker.torchrun_env import Outer, find
+from runtime.worker.identity import Worker, current_worker
+from runtime.worker.main import Guest
+from runtime.worker.store_rendezvous import StoreRendezvous
+from runtime.worker.torchrun_env import ExternalRank, find_external_rank
 
 _TIMEOUT_S = 300.0
 _AGENT_S = 30.0
@@ -64,7 +65,7 @@ class _Joined(NamedTuple):
 
     settings: _Settings
     guest: Guest
-    meeting: Meeting
+    meeting: StoreRendezvous
     spec: WorkerSpec
     pid: int
 
@@ -114,7 +115,7 @@ def init(
             return current_worker()
         if unfit := spawn.why_unsupported():
             raise ConfigError(unfit)
-        meeting = Meeting(outer, timeout)
+        meeting = StoreRendezvous(outer, timeout)
         spec = _join(outer, settings, meeting)
         guest = Guest(spec, _own_rpc_names())
         _slot.joined = _Joined(settings, guest, meeting, spec, os.getpid())
@@ -150,14 +151,14 @@ def _checked(settings: _Settings) -> _Settings:
     return settings
 
 
-def _outer() -> Outer | None:
+def _outer() -> ExternalRank | None:
     """None: this process is a worker of ours already."""
     with suppress(MisuseError):
         current_worker()
         return None
     if actor := os.environ.get("RUNTIME_ACTOR"):
         raise MisuseError(f"this process was started by the worker {actor} and is none itself")
-    found = find(os.environ)
+    found = find_external_rank(os.environ)
     if found is None:
         raise MisuseError(_OUTSIDE)
     return found
@@ -176,7 +177,7 @@ def _own_rpc_names() -> frozenset[str]:
 # -- joining ----------------------------------------------------------------------------------
 
 
-def _join(outer: Outer, settings: _Settings, meeting: Meeting) -> WorkerSpec:
+def _join(outer: ExternalRank, settings: _Settings, meeting: StoreRendezvous) -> WorkerSpec:
     keys = mint() if outer.local_rank == 0 else None
     ranks = meeting.gather(_about_us(outer, keys, meeting.way))
     nodes = _by_node(ranks)
@@ -195,7 +196,7 @@ def _join(outer: Outer, settings: _Settings, meeting: Meeting) -> WorkerSpec:
     return _read_spec(spec_file(folders[mine], local_rank))
 
 
-def _about_us(outer: Outer, keys: Security | None, way: tuple[str, str]) -> dict[str, Any]:
+def _about_us(outer: ExternalRank, keys: Security | None, way: tuple[str, str]) -> dict[str, Any]:
     record: dict[str, Any] = {
         "pid": os.getpid(),
         "host": socket.gethostname(),
@@ -230,7 +231,7 @@ def _by_node(ranks: list[dict[str, Any]]) -> list[list[int]]:
 
 
 def _assignment(
-    outer: Outer, settings: _Settings, ranks: list[dict[str, Any]], nodes: list[list[int]]
+    outer: ExternalRank, settings: _Settings, ranks: list[dict[str, Any]], nodes: list[list[int]]
 ) -> Assignment:
     own = next(index for index, node in enumerate(nodes) if outer.rank in node)
     actors = _actors(ranks, nodes)
@@ -327,11 +328,11 @@ def _read_spec(path: str) -> WorkerSpec:
 # -- the agent --------------------------------------------------------------------------------
 
 
-def _lead(assignment: Assignment, meeting: Meeting) -> None:
+def _lead(assignment: Assignment, meeting: StoreRendezvous) -> None:
     """Start the agent of this host, and say how it went."""
     place = f"host/{assignment.node_rank}"
     try:
-        Aside(_start_agent(assignment, meeting), "runtime-init").result()
+        LoopThread(_start_agent(assignment, meeting), "runtime-init").result()
     except (OSError, RuntimeFault) as error:
         told = {"error": f"the agent of {assignment.host} was not started: {error}"}
         if assignment.node_rank == 0:
@@ -341,7 +342,7 @@ def _lead(assignment: Assignment, meeting: Meeting) -> None:
     meeting.put(place, assignment.job_dir)
 
 
-async def _start_agent(assignment: Assignment, meeting: Meeting) -> None:
+async def _start_agent(assignment: Assignment, meeting: StoreRendezvous) -> None:
     """Until it is ready for the ranks of this host."""
     agent = spawn.start_agent(spawn.ADOPTING_AGENT)
     ended = asyncio.Event()
@@ -368,7 +369,7 @@ async def _start_agent(assignment: Assignment, meeting: Meeting) -> None:
         await channel.close()
 
 
-async def _ready(channel: Channel, meeting: Meeting) -> None:
+async def _ready(channel: Channel, meeting: StoreRendezvous) -> None:
     while (frame := await channel.receive()) is not None:
         if frame.kind is not Kind.EVENT:
             continue

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from runtime.base.threads import ThreadRunner
     from runtime.calls.user_loop import UserLoop
     from runtime.plan.plan import WorkerSpec
-    from runtime.worker.node_thread import BlockingNode
+    from runtime.worker.node_thread import NodeThread
 
 logger = logging.getLogger(__name__)
 
@@ -181,7 +181,7 @@ class _Run:
         """The entry has been found, imported and checked. What fails before that is never restarted."""
         self._reported: BaseException | None = None
         self._handlers = _HandlerRunner()
-        self._peer: BlockingNode | None = None
+        self._peer: NodeThread | None = None
         self._to_declare: set[str] = set()
         self._stages = _Stages()
         self._starting = threading.RLock()
@@ -274,14 +274,14 @@ class _Run:
         if not self._to_declare and self._peer is not None:
             self._peer.run(self._peer.node.join())
 
-    def _begin_node(self) -> BlockingNode:
+    def _begin_node(self) -> NodeThread:
         if self._peer is None:
             from runtime.worker.node import Node
-            from runtime.worker.node_thread import BlockingNode
+            from runtime.worker.node_thread import NodeThread
 
             prepare = rank_setup.HandlerGpu(self._spec).enter
             make = partial(Node.from_spec, self._spec, runner=self._handlers, prepare=prepare)
-            self._peer = BlockingNode(make, on_failure=self._handlers.stop)
+            self._peer = NodeThread(make, on_failure=self._handlers.stop)
         self._peer.begin()
         return self._peer
 
@@ -320,7 +320,7 @@ class _Run:
                 self._stages.run_main(loaded.callable, *arguments)
             self._serve_on(peer)
 
-    def _run_instance(self, instance: Any, peer: BlockingNode) -> None:
+    def _run_instance(self, instance: Any, peer: NodeThread) -> None:
         serves, endpoint = not entrypoint.has_stage(instance, "run"), peer.node.endpoint
         if method.rpc_methods(type(instance)):
             endpoint.export_instance(None, instance)
@@ -353,13 +353,13 @@ class _Run:
         with entrypoint.bounded("teardown()", limit, 1):
             self._call_if_there(instance, "teardown")
 
-    def _serve(self, peer: BlockingNode) -> None:
+    def _serve(self, peer: NodeThread) -> None:
         self._stop.leave_to(self._handlers.stop)
         self._handlers.serve(after_each=self._stages.start_tasks)
         if not self._stop.is_requested:
             raise Closed("this worker cannot serve calls any more: its node failed") from peer.error
 
-    def _serve_on(self, peer: BlockingNode) -> None:
+    def _serve_on(self, peer: NodeThread) -> None:
         """The entry has returned. A role that is no driver answers calls until the job ends."""
         if not self._spec.job.roles[self._spec.info.role].driver and peer.node.endpoint.exported():
             self._serve(peer)
@@ -429,7 +429,7 @@ class _Run:
             return _failed_save()
         return None
 
-    def _see_through(self, peer: BlockingNode, limit: float | None = None) -> None:
+    def _see_through(self, peer: NodeThread, limit: float | None = None) -> None:
         """Stay for what others want of this process, until all drivers have returned, or for `limit` seconds."""
         installed = context.installed()
         if installed is None or not installed.before_leaving or not peer.running:

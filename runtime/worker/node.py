@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from runtime.base.aio import Service, background
-from runtime.base.threads import PlainRunner
+from runtime.base.threads import SyncRunner
 from runtime.calls import context
 from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
@@ -33,7 +33,7 @@ _ONE_HOST_PATIENCE_S = 3.0
 _CLOSED = "the node of this process has been closed: nobody can be reached any more"
 
 
-class Identity(NamedTuple):
+class NodeIdentity(NamedTuple):
     """Who a node is in its job.
 
     `control` is where the control plane listens. `actors` are all those of the job as of the news
@@ -59,9 +59,9 @@ class Node(Service):
     def __init__(
         self,
         transport: Transport,
-        identity: Identity,
+        identity: NodeIdentity,
         *,
-        runner: PlainRunner | None = None,
+        runner: SyncRunner | None = None,
         prepare: Callable[[], None] | None = None,
     ) -> None:
         """`runner`, `prepare`: see `Endpoint`."""
@@ -96,7 +96,7 @@ class Node(Service):
         cls,
         spec: WorkerSpec,
         *,
-        runner: PlainRunner | None = None,
+        runner: SyncRunner | None = None,
         prepare: Callable[[], None] | None = None,
     ) -> Self:
         """The node of the worker that `spec` describes, not started."""
@@ -106,7 +106,7 @@ class Node(Service):
 
         agent_host = spec.agent_host or spec.info.host
         control = PeerAddress(spec.agent_peer, spec.agent_address, "@agent", 0, agent_host)
-        identity = Identity(
+        identity = NodeIdentity(
             spec.info, spec.incarnation, control, spec.actors, spec.version, spec.home, spec.lost
         )
         local = spec.transport == "auto"

@@ -42,7 +42,7 @@ _STARTED_S = 60.0
 _NOT_RUNNING = "the node of this process is not running"
 
 
-class BlockingNode:
+class NodeThread:
     """A node on its own thread. `make` is called on that thread, within its loop; `on_failure` too,
     when the node ended without `stop`.
 
@@ -220,7 +220,7 @@ class BlockingNode:
         self._error = error
 
 
-_begun: set[BlockingNode] = set()
+_begun: set[NodeThread] = set()
 
 
 def _after_fork() -> None:

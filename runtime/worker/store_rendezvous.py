@@ -25,7 +25,7 @@ from itertools import cycle, islice, product
 from typing import Any, TypeVar
 
 from runtime.errors import RendezvousError
-from runtime.worker.torchrun_env import Outer, Place
+from runtime.worker.torchrun_env import ExternalRank, StoreLocation
 
 T = TypeVar("T")
 
@@ -41,11 +41,11 @@ _SHOWN = 16
 _OTHERS_A_ROUND = 4
 
 
-class Meeting:
+class StoreRendezvous:
     """One round of all ranks. Every wait ends by `timeout` seconds after the start (for ranks other than 0 a little
     later, since rank 0 knows who is missing), or by a signal. All its errors are `RendezvousError`."""
 
-    def __init__(self, outer: Outer, timeout: float) -> None:
+    def __init__(self, outer: ExternalRank, timeout: float) -> None:
         """Open the store, or serve it. Blocks until rank 0, or torchrun, does."""
         _distributed()  # the first import may take seconds, which are not the others' fault
         self._outer, self._timeout = outer, timeout
@@ -230,7 +230,7 @@ def _distributed() -> Any:
     return importlib.import_module("torch.distributed")
 
 
-def _search(place: Place) -> Iterator[tuple[str, int]]:
+def _search(place: StoreLocation) -> Iterator[tuple[str, int]]:
     """Hosts and ports to try, without end. A round has the first host, which is the likeliest, and a few of the
     others: thousands of ranks may be searching hundreds of hosts."""
     first, *rest = place.hosts

@@ -21,7 +21,7 @@ _PORTS = 10_000
 _NEIGHBOURS = 8
 
 
-class Place(NamedTuple):
+class StoreLocation(NamedTuple):
     """Where the ranks meet: one of `hosts`, at one of `ports`, which are tried in order; `served`: torchrun
     serves the store itself."""
 
@@ -30,7 +30,7 @@ class Place(NamedTuple):
     served: bool = False
 
 
-class Outer(NamedTuple):
+class ExternalRank(NamedTuple):
     """A rank of a job that somebody else has started. `rank` of `world_size` in all of the job, `role_rank` in its
     role; `node` tells the nodes of the job apart ("": by their host names); `restart` counts from 0."""
 
@@ -40,13 +40,13 @@ class Outer(NamedTuple):
     world_size: int
     local_rank: int
     role_rank: int
-    place: Place
+    place: StoreLocation
     role: str = "default"
     node: str = ""
     restart: int = 0
 
 
-def find(env: Mapping[str, str]) -> Outer | None:
+def find_external_rank(env: Mapping[str, str]) -> ExternalRank | None:
     """The outer job of a process with that environment; None where there is none.
 
     Raises `ConfigError` naming the variable that is missing or wrong, `MisuseError` where the ranks cannot meet.
@@ -63,43 +63,43 @@ def find(env: Mapping[str, str]) -> Outer | None:
     return None
 
 
-def _torchrun(env: Mapping[str, str]) -> Outer:
+def _torchrun(env: Mapping[str, str]) -> ExternalRank:
     if not env.get("MASTER_ADDR"):
         raise ConfigError("MASTER_ADDR is not set in the environment, which torchrun does")
     rank = _number(env, "RANK")
     served = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    return Outer(
+    return ExternalRank(
         "torchrun",
         env["TORCHELASTIC_RUN_ID"],
         rank,
         _number(env, "WORLD_SIZE"),
         _number(env, "LOCAL_RANK"),
         _number(env, "ROLE_RANK", rank),
-        Place((env["MASTER_ADDR"],), (_number(env, "MASTER_PORT"),), served),
+        StoreLocation((env["MASTER_ADDR"],), (_number(env, "MASTER_PORT"),), served),
         role=env.get("ROLE_NAME", "default"),
         node=str(_number(env, "GROUP_RANK", 0)),
         restart=_number(env, "TORCHELASTIC_RESTART_COUNT", 0),
     )
 
 
-def _srun(env: Mapping[str, str]) -> Outer:
+def _srun(env: Mapping[str, str]) -> ExternalRank:
     job = env.get("SLURM_JOB_ID") or env.get("SLURM_JOBID", "")
     run_id = f"{job}.{env['SLURM_STEP_ID']}"
     rank = _number(env, "SLURM_PROCID")
     size = _number(env, "SLURM_STEP_NUM_TASKS")
     hosts = (env["MASTER_ADDR"],) if env.get("MASTER_ADDR") else _nodes_to_try(env)
-    place = Place(hosts, _ports(env, f"slurm {run_id}"))
+    place = StoreLocation(hosts, _ports(env, f"slurm {run_id}"))
     local_rank, node = _number(env, "SLURM_LOCALID"), str(_number(env, "SLURM_NODEID"))
-    return Outer("srun", run_id, rank, size, local_rank, rank, place, node=node)
+    return ExternalRank("srun", run_id, rank, size, local_rank, rank, place, node=node)
 
 
-def _mpirun(env: Mapping[str, str]) -> Outer:
+def _mpirun(env: Mapping[str, str]) -> ExternalRank:
     rank, size = _number(env, "OMPI_COMM_WORLD_RANK"), _number(env, "OMPI_COMM_WORLD_SIZE")
     hosts = (env["MASTER_ADDR"],) if env.get("MASTER_ADDR") else _where_mpirun_is(env, rank, size)
     run_id = env.get("PMIX_NAMESPACE") or env.get("OMPI_MCA_ess_base_jobid") or "mpirun"
     local_rank = _number(env, "OMPI_COMM_WORLD_LOCAL_RANK")
-    place = Place(hosts, _ports(env, f"mpirun {run_id}"))
-    return Outer("mpirun", run_id, rank, size, local_rank, rank, place)
+    place = StoreLocation(hosts, _ports(env, f"mpirun {run_id}"))
+    return ExternalRank("mpirun", run_id, rank, size, local_rank, rank, place)
 
 
 def _where_mpirun_is(env: Mapping[str, str], rank: int, size: int) -> tuple[str, ...]:

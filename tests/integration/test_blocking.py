@@ -8,20 +8,20 @@ from collections.abc import Callable
 
 import runtime
 from runtime.errors import Closed, MisuseError
-from runtime.worker.node_thread import BlockingNode
+from runtime.worker.node_thread import NodeThread
 from tests.unit.worker.test_node_thread import _fail, _process_as_it_was, peer
 
 __all__ = ["_process_as_it_was", "peer"]  # fixtures
 
 
-def test_a_forked_child_has_no_node_and_does_not_hang(peer: BlockingNode) -> None:
+def test_a_forked_child_has_no_node_and_does_not_hang(peer: NodeThread) -> None:
     peer.run(peer.node.join())
     code = _in_child(lambda: _check_forked(peer))
     assert code == 0
     runtime.barrier("after the fork", timeout=5)
 
 
-def _check_forked(peer: BlockingNode) -> int:
+def _check_forked(peer: NodeThread) -> int:
     problems = 0
     for attempt in (lambda: runtime.barrier("x"), peer.begin, lambda: peer.run(_fail())):
         try:

@@ -9,7 +9,7 @@ from tests.integration.test_worker_groups import HEAD
 
 MORE = """
 import gc, sys
-from runtime.cluster import ending
+from runtime.cluster import lifetimes
 
 class Saver(W):
     def pid(self):
@@ -40,7 +40,7 @@ class Service:
 SERVICE = runtime.JobBuilder().role("s").run(Service).build()
 
 def lives(pid):
-    ending.sweep()
+    lifetimes.sweep()
     return os.path.exists(f"/proc/{pid}")
 """
 
@@ -204,11 +204,11 @@ GROUP = "group = WorkerGroup(VirtualCluster([1]), Saver)\n"
 SAVE = "group.run_rank_0_async('save', 'saved')\n"
 # The call goes on only when the program has begun to wait for it, and then raises.
 FAIL_AT_EXIT = """\
-ending.unfinished._NOTICE_S = 0
-ending.unfinished._announce_wait = lambda *_: os.mkdir("go")
+lifetimes.unfinished._NOTICE_S = 0
+lifetimes.unfinished._announce_wait = lambda *_: os.mkdir("go")
 group.run_rank_0_async("fail_after", "go")
 """
-HANG = "ending.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"
+HANG = "lifetimes.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"
 
 
 @pytest.mark.parametrize(
@@ -246,7 +246,7 @@ def test_the_end_of_a_program_finishes_its_work_or_is_a_failure(
 
 
 def test_a_launched_program_fails_its_job_if_its_end_cuts_off_a_call(run, tmp_path):
-    text = GROUP + SAVE + "ending.TIMEOUT_S = 2; group.run_rank_0_async('wait_for', 'never')"
+    text = GROUP + SAVE + "lifetimes.TIMEOUT_S = 2; group.run_rank_0_async('wait_for', 'never')"
     said = run(text, 1, how="peer-runtime launch")
     assert "the shutdown has cut off Saver-0.wait_for() after 2 s" in said
     assert (tmp_path / "saved").exists()

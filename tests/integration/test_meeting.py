@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
+from runtime.base.loop_thread import LoopThread
 from runtime.errors import RendezvousError
-from runtime.worker.node_thread import Aside
-from runtime.worker.store_rendezvous import Meeting
-from runtime.worker.torchrun_env import Outer, Place
+from runtime.worker.store_rendezvous import StoreRendezvous
+from runtime.worker.torchrun_env import ExternalRank, StoreLocation
 
 HOST = "127.0.0.1"
 
@@ -43,16 +43,18 @@ def served() -> Iterator[Served]:
     served.stores.clear()  # it ends with the last that knows it
 
 
-def outer(rank: int, place: Place, size: int = 2) -> Outer:
-    return Outer("torchrun", "run", rank, size, rank, rank, place, node="0")
+def outer(rank: int, place: StoreLocation, size: int = 2) -> ExternalRank:
+    return ExternalRank("torchrun", "run", rank, size, rank, rank, place, node="0")
 
 
-def meet(place: Place, ranks: dict[int, str], size: int = 2, timeout: float = 10.0) -> list[Any]:
+def meet(
+    place: StoreLocation, ranks: dict[int, str], size: int = 2, timeout: float = 10.0
+) -> list[Any]:
     """What each rank is given; each says a word. Errors stand in the list."""
 
     def one(rank: int, word: str) -> Any:
         try:
-            meeting = Meeting(outer(rank, place, size), timeout)
+            meeting = StoreRendezvous(outer(rank, place, size), timeout)
             return [record["word"] for record in meeting.gather({"word": word})], meeting
         except RendezvousError as error:
             return str(error), error.missing
@@ -62,7 +64,7 @@ def meet(place: Place, ranks: dict[int, str], size: int = 2, timeout: float = 10
 
 
 def test_what_an_earlier_round_has_left_in_the_store_is_never_read(served: Served) -> None:
-    place = Place((HOST,), (served.port,), served=True)
+    place = StoreLocation((HOST,), (served.port,), served=True)
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
     assert meet(place, {0: "c", 1: "d"}) == [["c", "d"]] * 2
     # Of a round of three, rank 2 died before the others came: its record stands there.
@@ -77,19 +79,19 @@ def test_ranks_that_rank_0_does_not_call_say_so(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.2)
-    place = Place((HOST,), (served.port,), served=True)
+    place = StoreLocation((HOST,), (served.port,), served=True)
     (said,) = meet(place, {1: "b"}, timeout=0.3)
     assert said == "rank 0 has not called runtime.init() within 0.3 s"
 
 
 def test_the_store_is_found_at_whichever_address_leads_to_it(served: Served) -> None:
-    place = Place((*["no..name"] * 10, HOST), (served.port,), served=True)
+    place = StoreLocation((*["no..name"] * 10, HOST), (served.port,), served=True)
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
 
 
 def test_a_port_that_another_job_has_is_passed_over(served: Served) -> None:
     free = _serve()
-    place = Place((HOST,), (served.port, free.port))
+    place = StoreLocation((HOST,), (served.port, free.port))
     del free
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
 
@@ -98,7 +100,7 @@ def test_where_no_port_is_left_rank_0_names_it(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.2)
-    zero, one = meet(Place((HOST,), (served.port,)), {0: "a", 1: "b"}, timeout=0.3)
+    zero, one = meet(StoreLocation((HOST,), (served.port,)), {0: "a", 1: "b"}, timeout=0.3)
     assert "rank 0 cannot serve a store" in zero
     assert str(served.port) in zero
     why = "what answers there is no store of this job"
@@ -113,7 +115,7 @@ def test_rank_0_says_when_the_others_look_for_it_on_another_host(
 ) -> None:
     """Rank 0 sends nothing to that host."""
     monkeypatch.setattr("runtime.worker.store_rendezvous._PROBE_S", 10.0)
-    (said,) = meet(Place((host,), (0,)), {0: "a"}, timeout=0.1)
+    (said,) = meet(StoreLocation((host,), (0,)), {0: "a"}, timeout=0.1)
     assert f"the others look for it at {host}" in said
     assert (f"not this host: set MASTER_ADDR={socket.gethostname()}" in said) == (host != HOST)
 
@@ -122,17 +124,17 @@ def test_a_name_server_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -
     over = threading.Event()
     monkeypatch.setattr("socket.getaddrinfo", lambda *_: over.wait() and [])
     monkeypatch.setattr("runtime.worker.store_rendezvous._LAST_TRY_S", 0.1)
-    (said,) = meet(Place((HOST,), (1,), served=True), {0: "a"}, timeout=0.1)
+    (said,) = meet(StoreLocation((HOST,), (1,), served=True), {0: "a"}, timeout=0.1)
     over.set()
     assert "the name server does not answer" in said
 
 
 def test_who_serves_the_store_stays_until_all_have_read_it() -> None:
     free = _serve()
-    place = Place((HOST,), (free.port,))
+    place = StoreLocation((HOST,), (free.port,))
     del free
     with ThreadPoolExecutor(2) as pool:
-        begun = [pool.submit(Meeting, outer(rank, place), 10.0) for rank in (0, 1)]
+        begun = [pool.submit(StoreRendezvous, outer(rank, place), 10.0) for rank in (0, 1)]
         zero, one = (future.result() for future in begun)
         list(pool.map(lambda meeting: meeting.gather({}), (zero, one)))
         zero.finish()
@@ -157,13 +159,13 @@ def interrupted(seconds: float, work: Callable[[], object]) -> None:
 
 
 def test_a_signal_ends_every_wait(served: Served) -> None:
-    place = Place((HOST,), (served.port,), served=True)
-    interrupted(0.5, lambda: Meeting(outer(0, place), 60.0).gather({}))
-    interrupted(0.5, lambda: Meeting(outer(1, place), 60.0).gather({}))
+    place = StoreLocation((HOST,), (served.port,), served=True)
+    interrupted(0.5, lambda: StoreRendezvous(outer(0, place), 60.0).gather({}))
+    interrupted(0.5, lambda: StoreRendezvous(outer(1, place), 60.0).gather({}))
     free = _serve()
-    nobody = Place((HOST,), (free.port,))
+    nobody = StoreLocation((HOST,), (free.port,))
     del free
-    interrupted(0.5, lambda: Meeting(outer(1, nobody), 60.0))
+    interrupted(0.5, lambda: StoreRendezvous(outer(1, nobody), 60.0))
 
 
 def test_a_store_that_says_nothing_any_more_is_given_up(
@@ -171,7 +173,7 @@ def test_a_store_that_says_nothing_any_more_is_given_up(
 ) -> None:
     """As after a power loss: torch itself would wait for ever."""
     monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.1)
-    meeting = Meeting(outer(1, Place((HOST,), (served.port,), served=True)), 0.3)
+    meeting = StoreRendezvous(outer(1, StoreLocation((HOST,), (served.port,), served=True)), 0.3)
     answers = threading.Event()
 
     class Mute:
@@ -196,5 +198,5 @@ def test_what_interrupts_the_caller_ends_what_runs_aside() -> None:
             await asyncio.sleep(0.01)  # as who waits for the end of a process
             ended.set()
 
-    interrupted(0.1, lambda: Aside(work(), "test").result())
+    interrupted(0.1, lambda: LoopThread(work(), "test").result())
     assert ended.is_set()

@@ -33,9 +33,9 @@ def test_pandas_columns_are_cut_and_joined_by_position(shuffled):
 
 
 def test_workers_get_the_items_of_a_series_by_position(shuffled):
-    parts = spreading.items(shuffled["prompt"], {}, None)
+    parts = spreading.split_into_items(shuffled["prompt"], {}, None)
     assert [part.args[0] for part in parts] == list("cadb")
-    parts = spreading.items(None, {"prompt": shuffled["prompt"]}, None)
+    parts = spreading.split_into_items(None, {"prompt": shuffled["prompt"]}, None)
     assert [part.kwargs["prompt"] for part in parts] == list("cadb")
 
 

@@ -14,7 +14,7 @@ import pytest
 import runtime
 from runtime.errors import MisuseError
 from runtime.job import Entry
-from runtime.worker.main import Worker
+from runtime.worker.identity import Worker
 from tests.support.worker_process import WorkerProcess, run_script, worker_spec, write
 
 # -- scripts and modules ----------------------------------------------------------------------

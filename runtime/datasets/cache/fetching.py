@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 
-from runtime.base.serial import side_by_side
+from runtime.base.serial import map_on_threads
 from runtime.datasets import storage
 from runtime.datasets.cache import folders
 from runtime.datasets.cache.entries import DamagedEntry, Entry, read_entry
@@ -115,7 +115,7 @@ def load_parts(cache: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Load
             return None
 
         is_parallel = missing[0].file.is_remote and len(missing) > 1
-        results = side_by_side(load, missing, S3_THREADS) if is_parallel else map(load, missing)
+        results = map_on_threads(load, missing, S3_THREADS) if is_parallel else map(load, missing)
         postponed = []
         for part, loaded in zip(missing, results, strict=True):
             if loaded is None:

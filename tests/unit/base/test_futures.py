@@ -14,9 +14,9 @@ import threading
 import pytest
 
 from runtime.base import futures as waiting
+from runtime.base.loop_thread import LoopThread
 from runtime.calls.future import Future
 from runtime.calls.mailbox import Mailbox
-from runtime.worker.node_thread import Aside
 
 PATIENCE_S = 30
 
@@ -28,7 +28,7 @@ def mailbox():
     async def make():
         return Mailbox(asyncio.get_running_loop())
 
-    aside = Aside(asyncio.Event().wait(), "loop")
+    aside = LoopThread(asyncio.Event().wait(), "loop")
     yield aside.submit(make()).result(PATIENCE_S)
     aside.cancel()
 

@@ -7,11 +7,11 @@ import time
 
 import pytest
 
-from runtime.base.serial import Lane
+from runtime.base.serial import SerialExecutor
 
 
 def test_calls_run_in_the_order_in_which_they_came() -> None:
-    lane, done = Lane("test"), []
+    lane, done = SerialExecutor("test"), []
     futures = [lane.submit(done.append, n) for n in range(100)]
     for future in futures:
         future.result(5)
@@ -19,7 +19,7 @@ def test_calls_run_in_the_order_in_which_they_came() -> None:
 
 
 def test_a_call_that_raises_does_so_at_its_future_and_the_next_one_runs() -> None:
-    lane = Lane("test")
+    lane = SerialExecutor("test")
     first = lane.submit(int, "no number")
     assert lane.submit(int, "7").result(5) == 7
     with pytest.raises(ValueError, match="no number"):
@@ -27,7 +27,7 @@ def test_a_call_that_raises_does_so_at_its_future_and_the_next_one_runs() -> Non
 
 
 def test_a_call_cancelled_before_its_turn_is_never_made() -> None:
-    lane, gate, done = Lane("test"), threading.Event(), []
+    lane, gate, done = SerialExecutor("test"), threading.Event(), []
     lane.submit(gate.wait, 5)
     cancelled = lane.submit(done.append, "cancelled")
     last = lane.submit(done.append, "last")
@@ -38,7 +38,7 @@ def test_a_call_cancelled_before_its_turn_is_never_made() -> None:
 
 
 def test_there_is_a_thread_only_while_there_is_something_to_do() -> None:
-    lane = Lane("a lane of this test")
+    lane = SerialExecutor("a lane of this test")
     for _ in range(3):
         lane.submit(int).result(5)
         until = time.monotonic() + 5
@@ -47,7 +47,7 @@ def test_there_is_a_thread_only_while_there_is_something_to_do() -> None:
 
 
 def test_many_threads_may_submit_at_once() -> None:
-    lane, done = Lane("test"), []
+    lane, done = SerialExecutor("test"), []
     threads = [
         threading.Thread(target=lambda: [lane.submit(done.append, 1) for _ in range(200)])
         for _ in range(8)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
-from runtime.base.threads import PlainRunner
+from runtime.base.threads import SyncRunner
 from runtime.calls import context
 from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
@@ -126,7 +126,7 @@ class World:
         /,
         *,
         known: bool = True,
-        runner: PlainRunner | None = None,
+        runner: SyncRunner | None = None,
         **handlers: Any,
     ) -> Endpoint:
         """A process of the actor `name` that exposes `handlers`."""

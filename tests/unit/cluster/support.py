@@ -7,9 +7,9 @@ import asyncio
 import queue
 from collections import defaultdict
 
+from runtime.base.loop_thread import LoopThread
 from runtime.calls.context import PeerAddress
-from runtime.cluster.calls import Caller, Part
-from runtime.worker.node_thread import Aside
+from runtime.cluster.calls import CallPart, GroupCaller
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import World
 
@@ -53,15 +53,15 @@ class Worker:
 
 
 class Ranks:
-    """Workers, the agent of their host, and a `Caller` in the program."""
+    """Workers, the agent of their host, and a `GroupCaller` in the program."""
 
     def __init__(self, count):
         self._holding = queue.SimpleQueue()
         self.workers = [Worker(rank, self._holding) for rank in range(count)]
         self._endpoints = []
-        self._aside = Aside(asyncio.Event().wait(), "ranks")
+        self._aside = LoopThread(asyncio.Event().wait(), "ranks")
         agent = self._run(self._start())
-        self.caller = Caller(ROLE, [agent] * count)
+        self.caller = GroupCaller(ROLE, [agent] * count)
 
     def wait_until_held(self, count):
         """Wait until so many more calls stand at a gate, and return their ranks."""
@@ -69,7 +69,7 @@ class Ranks:
 
     def release(self, *ranks, gate="gate"):
         for rank in ranks:
-            self._aside.call(lambda rank=rank: self.workers[rank].gates[gate].set())
+            self._aside.call_soon(lambda rank=rank: self.workers[rank].gates[gate].set())
 
     def export(self, rank, methods):
         """Give a rank more methods, by name."""
@@ -85,7 +85,7 @@ class Ranks:
 
     def count_calls(self):
         """Return how many calls each rank has got, after all that was sent has arrived."""
-        everybody = Part(range(len(self.workers)), (), {})
+        everybody = CallPart(range(len(self.workers)), (), {})
         for _, future in self.caller.send("echo", [everybody]):
             future.result(PATIENCE_S)
         return [len(worker.calls) - 1 for worker in self.workers]

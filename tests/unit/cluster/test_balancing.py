@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from runtime.cluster.balancing import STRATEGIES, Balancer
-from runtime.cluster.calls import Part
+from runtime.cluster.calls import CallPart
 from runtime.errors import WorkerFailureError
 from tests.unit.cluster.support import PATIENCE_S
 
@@ -15,7 +15,7 @@ TIED = [[0, 1], [2, 3]]
 
 
 def items_of(arguments):
-    return [Part((), [argument], {}) for argument in arguments]
+    return [CallPart((), [argument], {}) for argument in arguments]
 
 
 def choose(balancer, count, targets=SINGLE):
@@ -25,7 +25,7 @@ def choose(balancer, count, targets=SINGLE):
 
 def kill_and_notice(ranks, rank):
     ranks.kill(rank)
-    ((_, future),) = ranks.caller.send("echo", [Part([rank], [], {})])
+    ((_, future),) = ranks.caller.send("echo", [CallPart([rank], [], {})])
     assert isinstance(future.exception(PATIENCE_S), WorkerFailureError)
 
 
@@ -53,7 +53,7 @@ def test_tied_workers_get_an_item_together(ranks):
 
 
 def test_least_loaded_evens_out_the_calls_that_are_open(ranks):
-    ranks.caller.send("hold", [Part([0, 1, 3], [], {}), Part([0, 3], [], {})])
+    ranks.caller.send("hold", [CallPart([0, 1, 3], [], {}), CallPart([0, 3], [], {})])
     chosen = choose(Balancer(ranks.caller, "least_loaded"), 3)
     assert chosen[0] == [2]
     assert sorted(chosen) == [[1], [2], [2]]

@@ -118,9 +118,9 @@ def test_every_row_survives_and_all_shards_have_equally_many_micro_batches(
 def test_packed_shards_are_not_taken_for_something_else():
     limits = {"max_tokens_per_microbatch": 8, "input_lengths_key": "n"}
     shards, _ = both = rows(4).shard_by_batch_size(2, sequence_packing_args=limits)
-    assert spreading.length("data", tuple(shards)) == 2
+    assert spreading.count_items("data", tuple(shards)) == 2
     with pytest.raises(MisuseError, match=r"\(shards, order\)"):
-        spreading.length("data", both)
+        spreading.count_items("data", both)
     with pytest.raises(MisuseError, match="for_packable_sequences"):
         next(shards[0].get_batch(0).make_microbatch_iterator_with_dynamic_shapes())
 

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from runtime.cluster.calls import MultiWorkerFuture, Part, failed
+from runtime.cluster.calls import CallPart, MultiWorkerFuture, build_group_error
 from runtime.errors import Failure, MisuseError, PeerLostError, Timeout, WorkerFailureError
 from tests.unit.cluster.support import PATIENCE_S
 
@@ -18,7 +18,7 @@ def never(silent_ranks):
 
 def call_each(ranks, method, arguments, kept=ALL, give_up=never):
     """Call each rank with its own argument."""
-    parts = [Part([rank], [argument], {}) for rank, argument in enumerate(arguments)]
+    parts = [CallPart([rank], [argument], {}) for rank, argument in enumerate(arguments)]
     return MultiWorkerFuture(method, ranks.caller.send(method, parts), kept, give_up)
 
 
@@ -69,9 +69,9 @@ def test_equal_arguments_are_serialized_once(ranks):
             serialized.append(self)
             return str, ("weights",)
 
-    ranks.caller.send("echo", [Part([0], [Weights()], {})])
+    ranks.caller.send("echo", [CallPart([0], [Weights()], {})])
     for_one_rank = len(serialized)
-    sent = ranks.caller.send("echo", [Part(ALL, [Weights()], {})])
+    sent = ranks.caller.send("echo", [CallPart(ALL, [Weights()], {})])
     assert [future.result(PATIENCE_S) for _, future in sent] == [(rank, "weights") for rank in ALL]
     assert len(serialized) == 2 * for_one_rank
 
@@ -162,7 +162,7 @@ def test_further_calls_fail_in_a_dead_rank_and_still_run_in_the_others(ranks):
 
 
 def test_with_load_balancing_the_partial_results_are_by_item(ranks):
-    parts = [Part([3], [divisor], {}) for divisor in (1, 0, 4)]
+    parts = [CallPart([3], [divisor], {}) for divisor in (1, 0, 4)]
     sent = ranks.caller.send("divide", parts)
     call = MultiWorkerFuture("divide", sent, ALL, never, by_item=True)
     assert error_of(call).partial == {0: 12, 2: 3}
@@ -171,14 +171,14 @@ def test_with_load_balancing_the_partial_results_are_by_item(ranks):
 def test_a_death_comes_before_the_errors_that_it_may_have_caused():
     broken_collective = Failure("policy", 0, "node1", "connection reset", (), RuntimeError())
     death = Failure("policy", 1, "node2", "SIGKILL", (), PeerLostError("gone"))
-    error = failed("step", [broken_collective, death])
+    error = build_group_error("step", [broken_collective, death])
     assert error.failures == [death, broken_collective]
     assert error.__cause__ is death.error
 
 
 def test_a_cause_that_many_ranks_share_is_shown_once():
     failures = [Failure("policy", rank, "node1", "out of memory") for rank in range(64)]
-    error = failed("step", failures)
+    error = build_group_error("step", failures)
     assert len(error.failures) == 64
     assert str(error).count("out of memory") == 1
 

@@ -43,7 +43,7 @@ def group_of(ranks, tied=SINGLE, grid=None, balances=False, gives_futures=False)
     group._tied = tied
     group._balances = balances
     group._async = gives_futures
-    group._crew = RunningCrew(ranks.caller)
+    group._supervisor = RunningCrew(ranks.caller)
     group._balancer = Balancer(ranks.caller, "round_robin")
     return group
 

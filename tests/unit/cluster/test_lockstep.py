@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
-from runtime.cluster.calls import MultiWorkerFuture, Part
-from runtime.cluster.guard import StepGuard
+from runtime.cluster.calls import CallPart, MultiWorkerFuture
 from runtime.cluster.lockstep import find_ranks_ahead
+from runtime.cluster.step_gate import StepGate
 from runtime.errors import WorkerFailureError
 from tests.unit.cluster.support import PATIENCE_S
 
@@ -43,7 +43,7 @@ def start(ranks):
     def start(counts):
         for rank in ALL:
             member = Member(rank, counts)
-            guard = StepGuard(lambda _, member=member: member.counts)
+            guard = StepGate(lambda _, member=member: member.counts)
             ranks.export(rank, {"step": guard.wrap("step", member.step), **guard.exports()})
             members.append(member)
         ranks.caller.lockstep.open(ALL)
@@ -55,7 +55,7 @@ def start(ranks):
 
 
 def send(ranks, name, to=ALL, **options):
-    sent = ranks.caller.send("step", [Part(to, [name], options)])
+    sent = ranks.caller.send("step", [CallPart(to, [name], options)])
     return MultiWorkerFuture("step", sent, to, give_up=lambda _: False)
 
 

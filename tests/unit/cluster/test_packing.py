@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime.cluster.packing import packed, padded
+from runtime.cluster.packing import plan_packed, plan_padded
 from runtime.errors import MisuseError
 
 BUDGET = 16
@@ -36,7 +36,7 @@ def assert_each_row_once_and_shards_in_step(found, rows, shards):
 @given(batches())
 def test_padded_micro_batches_hold_each_row_once_within_the_budget(batch):
     rows, lengths, shards = batch
-    found = padded(rows, lengths, shards, BUDGET)
+    found = plan_padded(rows, lengths, shards, BUDGET)
     assert_each_row_once_and_shards_in_step(found, rows, shards)
     for micro_batch in micro_batches_of(found):
         assert len(micro_batch) * max(lengths[row] for row in micro_batch) <= BUDGET
@@ -47,7 +47,7 @@ def test_padded_micro_batches_hold_each_row_once_within_the_budget(batch):
 @given(batches(), st.booleans())
 def test_packed_micro_batches_hold_each_row_once_within_the_budget(batch, in_order):
     rows, lengths, shards = batch
-    found = packed(rows, lengths, shards, BUDGET, in_order=in_order)
+    found = plan_packed(rows, lengths, shards, BUDGET, in_order=in_order)
     assert_each_row_once_and_shards_in_step(found, rows, shards)
     for micro_batch in micro_batches_of(found):
         assert sum(lengths[row] for row in micro_batch) <= BUDGET
@@ -56,47 +56,47 @@ def test_packed_micro_batches_hold_each_row_once_within_the_budget(batch, in_ord
 @given(batches())
 def test_concatenative_packing_keeps_the_order_of_the_rows(batch):
     rows, lengths, shards = batch
-    found = packed(rows, lengths, shards, BUDGET, in_order=True)
+    found = plan_packed(rows, lengths, shards, BUDGET, in_order=True)
     step_by_step = micro_batches_of(zip(*found, strict=True))
     assert [row for micro_batch in step_by_step for row in micro_batch] == list(rows)
 
 
 def test_rows_of_like_length_are_padded_together():
     lengths = [8, 1, 7, 2, 4, 4]
-    assert padded(range(6), lengths, 1, budget=16) == [[[1, 3, 4, 5], [2, 0]]]
+    assert plan_padded(range(6), lengths, 1, budget=16) == [[[1, 3, 4, 5], [2, 0]]]
 
 
 def test_best_fit_puts_a_row_where_it_leaves_least_room():
     # The row of 1 fits beside 8, and beside 6 and 3, where it fills the micro-batch.
     lengths = [1, 3, 6, 8]
-    assert packed(range(4), lengths, 1, budget=10, in_order=False) == [[[2, 1, 0], [3]]]
+    assert plan_packed(range(4), lengths, 1, budget=10, in_order=False) == [[[2, 1, 0], [3]]]
 
 
 def test_shards_get_micro_batches_of_like_size_in_the_same_step():
     lengths = [10, 6, 4, 7, 7]
-    found = packed(range(5), lengths, 2, budget=10, in_order=False)
+    found = plan_packed(range(5), lengths, 2, budget=10, in_order=False)
     tokens = [[sum(lengths[row] for row in rows) for rows in shard] for shard in found]
     assert tokens == [[10, 7], [10, 7]]
 
 
 def test_a_micro_batch_is_halved_so_that_no_shard_is_idle():
-    assert packed(range(4), [1, 1, 1, 1], 2, BUDGET, in_order=True) == [[[0, 1]], [[2, 3]]]
+    assert plan_packed(range(4), [1, 1, 1, 1], 2, BUDGET, in_order=True) == [[[0, 1]], [[2, 3]]]
 
 
 def test_rows_that_cannot_keep_the_shards_in_step_are_refused():
     lengths = [BUDGET] * 3
     with pytest.raises(MisuseError, match="too few rows"):
-        padded(range(3), lengths, 2, BUDGET)
+        plan_padded(range(3), lengths, 2, BUDGET)
     with pytest.raises(MisuseError, match="too few rows"):
-        packed(range(3), lengths, 2, BUDGET, in_order=False)
+        plan_packed(range(3), lengths, 2, BUDGET, in_order=False)
 
 
 @given(batches())
 def test_padded_shards_are_cut_at_the_same_rows(batch):
     rows, lengths, shards = batch
-    sizes = [list(map(len, shard)) for shard in padded(rows, lengths, shards, BUDGET)]
+    sizes = [list(map(len, shard)) for shard in plan_padded(rows, lengths, shards, BUDGET)]
     assert sizes == [sizes[0]] * shards
 
 
 def test_a_shard_with_a_row_less_keeps_in_step():
-    assert padded(range(5), [1, 1, 1, 9, 9], 2, BUDGET) == [[[0, 2], [4]], [[1], [3]]]
+    assert plan_padded(range(5), [1, 1, 1, 9, 9], 2, BUDGET) == [[[0, 2], [4]], [[1], [3]]]

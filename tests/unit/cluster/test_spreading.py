@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from runtime import MisuseError, NamedSharding
 from runtime.cluster import spreading
-from runtime.cluster.calls import Part
+from runtime.cluster.calls import CallPart
 
 GRID = NamedSharding([[0, 1], [2, 3]], ["dp", "tp"])
 
@@ -17,8 +17,8 @@ GRID = NamedSharding([[0, 1], [2, 3]], ["dp", "tp"])
 def spread(grid, *args, sharded=(), replicated=(), equal=(), dummies=False, **kwargs):
     """Return the calls of `run_all_workers_sharded_data`, and the ranks whose results count."""
     common = kwargs.pop("common_kwargs", None)
-    arguments = Part(range(grid.size), args, kwargs)
-    return spreading.sharded(grid, arguments, (sharded, replicated, equal), dummies, common)
+    arguments = CallPart(range(grid.size), args, kwargs)
+    return spreading.split_over_axes(grid, arguments, (sharded, replicated, equal), dummies, common)
 
 
 def first_argument_by_rank(parts):
@@ -27,7 +27,7 @@ def first_argument_by_rank(parts):
 
 def test_all_workers_along_a_replicated_axis_get_the_item():
     parts, kept = spread(GRID, ["a", "b"], sharded=["dp"], replicated=["tp"])
-    assert parts == [Part([0, 1], ["a"], {}), Part([2, 3], ["b"], {})]
+    assert parts == [CallPart([0, 1], ["a"], {}), CallPart([2, 3], ["b"], {})]
     assert kept == [0, 1, 2, 3]
 
 
@@ -46,8 +46,8 @@ def test_dummy_calls_get_none_and_the_common_keywords():
     parts, kept = spread(
         GRID, ["a", "b"], sharded=["dp"], dummies=True, mask=[1, 2], common_kwargs={"lr": 0.1}
     )
-    assert Part([1, 3], [None], {"mask": None, "lr": 0.1}) in parts
-    assert Part([2], ["b"], {"mask": 2, "lr": 0.1}) in parts
+    assert CallPart([1, 3], [None], {"mask": None, "lr": 0.1}) in parts
+    assert CallPart([2], ["b"], {"mask": 2, "lr": 0.1}) in parts
     assert kept == [0, 2]
 
 
@@ -108,17 +108,17 @@ def test_what_is_no_list_is_not_taken_apart(value):
     with pytest.raises(MisuseError, match="not a list with an item for each worker"):
         spread(GRID, value, sharded="dp")
     with pytest.raises(MisuseError, match="not a list with an item for each worker"):
-        spreading.items(value, {}, None)
+        spreading.split_into_items(value, {}, None)
 
 
 def test_beside_a_data_list_keywords_go_to_all():
-    parts = spreading.items(["a", "b"], {"stop": [1, 2]}, {"lr": 0.1})
+    parts = spreading.split_into_items(["a", "b"], {"stop": [1, 2]}, {"lr": 0.1})
     assert [part.args for part in parts] == [["a"], ["b"]]
     assert [part.kwargs for part in parts] == [{"stop": [1, 2], "lr": 0.1}] * 2
 
 
 def test_without_a_data_list_each_keyword_is_a_list():
-    parts = spreading.items(None, {"x": [1, 2], "y": np.array([3, 4])}, {"lr": 0.1})
+    parts = spreading.split_into_items(None, {"x": [1, 2], "y": np.array([3, 4])}, {"lr": 0.1})
     assert [part.kwargs for part in parts] == [
         {"x": 1, "y": 3, "lr": 0.1},
         {"x": 2, "y": 4, "lr": 0.1},
@@ -128,12 +128,12 @@ def test_without_a_data_list_each_keyword_is_a_list():
 @pytest.mark.parametrize("lists", [{}, {"x": [1, 2], "y": [3]}])
 def test_keywords_must_be_lists_of_one_length(lists):
     with pytest.raises(MisuseError, match="lists of one length"):
-        spreading.items(None, lists, None)
+        spreading.split_into_items(None, lists, None)
 
 
 def test_a_keyword_cannot_be_given_by_itself_and_to_all():
     with pytest.raises(MisuseError, match="lr is given by itself and in common_kwargs"):
-        spreading.items(None, {"lr": [1, 2]}, {"lr": 3})
+        spreading.split_into_items(None, {"lr": [1, 2]}, {"lr": 3})
     with pytest.raises(MisuseError, match="lr is given by itself and in common_kwargs"):
         spread(GRID, sharded="dp", lr=[1, 2], common_kwargs={"lr": 3})
 
@@ -143,10 +143,10 @@ def test_a_keyword_cannot_be_given_by_itself_and_to_all():
     [(None, [0, 1, 2, 3]), ("tp", [0, 2]), (["dp"], [0, 1]), (["dp", "tp"], [0])],
 )
 def test_the_leading_ranks_are_the_first_on_the_given_axes(axes, ranks):
-    assert spreading.leading(GRID, 4, axes) == ranks
+    assert spreading.list_leading_ranks(GRID, 4, axes) == ranks
 
 
 def test_a_group_without_a_grid_has_ranks_but_no_axes():
-    assert spreading.leading(None, 3, None) == [0, 1, 2]
+    assert spreading.list_leading_ranks(None, 3, None) == [0, 1, 2]
     with pytest.raises(MisuseError, match="has no sharding_annotations"):
-        spreading.leading(None, 3, ["tp"])
+        spreading.list_leading_ranks(None, 3, ["tp"])

@@ -9,7 +9,7 @@ import pytest
 
 from runtime.job import Entry
 from runtime.status.progress import ProgressFile, read, reported
-from runtime.worker.main import Worker
+from runtime.worker.identity import Worker
 from tests.support.worker_process import worker_spec
 
 

@@ -8,10 +8,12 @@ import runtime
 from runtime.errors import MisuseError, RendezvousError
 from runtime.transport.security import Security
 from runtime.worker import embedded
-from runtime.worker.torchrun_env import Outer, Place
+from runtime.worker.torchrun_env import ExternalRank, StoreLocation
 
 OUTER_NAMES = ("TORCHELASTIC_RUN_ID", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID", "RUNTIME_ACTOR")
-OUTER = Outer("torchrun", "run", 0, 4, 0, 0, Place(("h",), (1,)), node="0", restart=1)
+OUTER = ExternalRank(
+    "torchrun", "run", 0, 4, 0, 0, StoreLocation(("h",), (1,)), node="0", restart=1
+)
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from runtime.control.plane import Plane, standard_machines
 from runtime.control.service import ControlService
 from runtime.errors import Closed, MisuseError, PeerLostError, Timeout
 from runtime.job import ActorInfo
-from runtime.worker.node import Identity, Node
+from runtime.worker.node import Node, NodeIdentity
 from tests.sim.network import MemoryNetwork
 from tests.unit.control.cluster import ask_own, begin
 
@@ -54,7 +54,7 @@ class Host:
         transport = self.network.transport(f"{me.name}.{incarnation:08x}")
         return Node(
             transport,
-            Identity(me, incarnation, PeerAddress(AGENT, f"mem://{AGENT}"), self.actors),
+            NodeIdentity(me, incarnation, PeerAddress(AGENT, f"mem://{AGENT}"), self.actors),
         )
 
     @asynccontextmanager

@@ -21,8 +21,8 @@ from runtime.control.plane import Plane, standard_machines
 from runtime.control.service import ControlService
 from runtime.errors import Closed, ConfigError, MisuseError, Timeout
 from runtime.job import ActorInfo
-from runtime.worker.node import Identity, Node
-from runtime.worker.node_thread import BlockingNode
+from runtime.worker.node import Node, NodeIdentity
+from runtime.worker.node_thread import NodeThread
 from tests.sim.network import MemoryNetwork
 from tests.unit.control.cluster import ask_own, begin
 
@@ -37,7 +37,9 @@ class _WholeJob(Node):
     def __init__(self) -> None:
         network = MemoryNetwork()
         control = PeerAddress(AGENT, f"mem://{AGENT}")
-        super().__init__(network.transport("trainer-0.00000000"), Identity(ME, 0, control, [ME]))
+        super().__init__(
+            network.transport("trainer-0.00000000"), NodeIdentity(ME, 0, control, [ME])
+        )
         self._agent = Endpoint(network.transport(AGENT), role="agent", rank=0)
         self._service = ControlService(self._agent, Master(Plane(standard_machines())))
 
@@ -68,8 +70,8 @@ def _process_as_it_was() -> Iterator[None]:
 
 
 @pytest.fixture
-def peer() -> Iterator[BlockingNode]:
-    peer = BlockingNode(_WholeJob)
+def peer() -> Iterator[NodeThread]:
+    peer = NodeThread(_WholeJob)
     peer.start()
     yield peer
     peer.stop()
@@ -79,7 +81,7 @@ async def _fail() -> None:
     raise KeyError("of the coroutine")
 
 
-def test_coroutines_run_on_the_peer_thread_and_give_their_result(peer: BlockingNode) -> None:
+def test_coroutines_run_on_the_peer_thread_and_give_their_result(peer: NodeThread) -> None:
     async def where() -> str:
         return threading.current_thread().name
 
@@ -88,7 +90,7 @@ def test_coroutines_run_on_the_peer_thread_and_give_their_result(peer: BlockingN
         peer.run(_fail())
 
 
-def test_public_functions_work_from_any_thread(peer: BlockingNode) -> None:
+def test_public_functions_work_from_any_thread(peer: NodeThread) -> None:
     peer.run(peer.node.join())
     runtime.barrier("alone", timeout=5)
     assert [member.state for member in runtime.members()] == ["running"]
@@ -99,7 +101,7 @@ def test_public_functions_work_from_any_thread(peer: BlockingNode) -> None:
     assert found == [1]
 
 
-def test_waiting_on_the_peer_thread_for_itself_is_refused(peer: BlockingNode) -> None:
+def test_waiting_on_the_peer_thread_for_itself_is_refused(peer: NodeThread) -> None:
     async def wrong() -> None:
         peer.run(_fail())
 
@@ -107,7 +109,7 @@ def test_waiting_on_the_peer_thread_for_itself_is_refused(peer: BlockingNode) ->
         peer.run(wrong())
 
 
-def test_a_coroutine_that_takes_too_long_is_cancelled(peer: BlockingNode) -> None:
+def test_a_coroutine_that_takes_too_long_is_cancelled(peer: NodeThread) -> None:
     ended = threading.Event()
 
     async def long() -> None:
@@ -121,7 +123,7 @@ def test_a_coroutine_that_takes_too_long_is_cancelled(peer: BlockingNode) -> Non
     assert ended.wait(2)
 
 
-def test_a_timeout_of_the_coroutines_own_is_its_own(peer: BlockingNode) -> None:
+def test_a_timeout_of_the_coroutines_own_is_its_own(peer: NodeThread) -> None:
     async def own() -> None:
         raise TimeoutError("of the coroutine")
 
@@ -129,7 +131,7 @@ def test_a_timeout_of_the_coroutines_own_is_its_own(peer: BlockingNode) -> None:
         peer.run(own(), timeout=5)
 
 
-def test_starting_again_is_nothing_and_shortens_the_switch_interval(peer: BlockingNode) -> None:
+def test_starting_again_is_nothing_and_shortens_the_switch_interval(peer: NodeThread) -> None:
     before = threading.active_count()
     peer.start()
     peer.begin()
@@ -144,7 +146,7 @@ def test_the_garbage_collector_looks_less_often_unless_somebody_has_set_it(
     before: tuple[int, int, int], after: tuple[int, int, int]
 ) -> None:
     gc.set_threshold(*before)
-    BlockingNode(_never).begin()
+    NodeThread(_never).begin()
     assert gc.get_threshold() == after
 
 
@@ -152,7 +154,7 @@ def test_what_keeps_the_node_from_starting_is_raised_in_start() -> None:
     def make() -> Node:
         raise ConfigError("no such address")
 
-    peer = BlockingNode(make)
+    peer = NodeThread(make)
     with pytest.raises(ConfigError, match="no such address"):
         peer.start()
     with pytest.raises(Closed):
@@ -162,7 +164,7 @@ def test_what_keeps_the_node_from_starting_is_raised_in_start() -> None:
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
 def test_a_handler_that_asks_the_interpreter_to_end_does_not_end_the_node(
-    peer: BlockingNode, error: type[BaseException]
+    peer: NodeThread, error: type[BaseException]
 ) -> None:
     def handler() -> None:
         raise error
@@ -173,7 +175,7 @@ def test_a_handler_that_asks_the_interpreter_to_end_does_not_end_the_node(
 
 
 def test_stopping_ends_the_thread_and_tells_later_callers() -> None:
-    peer = BlockingNode(_WholeJob)
+    peer = NodeThread(_WholeJob)
     peer.start()
     assert peer.stop()
     assert not peer.running
@@ -189,7 +191,7 @@ def test_stopping_ends_the_thread_and_tells_later_callers() -> None:
 def test_stopping_is_bounded_when_a_handler_blocks_the_loop(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    peer = BlockingNode(_WholeJob)
+    peer = NodeThread(_WholeJob)
     peer.start()
     go_on = threading.Event()
     peer.call_soon(go_on.wait, 10)
@@ -202,7 +204,7 @@ def test_stopping_is_bounded_when_a_handler_blocks_the_loop(
 
 
 def test_the_loop_can_use_threads_while_the_interpreter_exits(
-    peer: BlockingNode, monkeypatch: pytest.MonkeyPatch
+    peer: NodeThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(concurrent.futures.thread, "_shutdown", True)
     names: list[str] = peer.run(_in_threads(lambda: threading.current_thread().name, 3))
@@ -218,7 +220,7 @@ async def _in_threads(work: Callable[[], object], count: int) -> list[object]:
 
 def test_a_node_that_fails_by_itself_is_told() -> None:
     failed = threading.Event()
-    peer = BlockingNode(_WholeJob, on_failure=failed.set)
+    peer = NodeThread(_WholeJob, on_failure=failed.set)
     peer.start()
 
     async def fail() -> None:
@@ -238,7 +240,7 @@ def test_a_stop_during_the_start_is_heard() -> None:
         go_on.wait(5)
         return _WholeJob()
 
-    peer = BlockingNode(make)
+    peer = NodeThread(make)
     peer.begin()
     assert started.wait(5)
     assert not peer.stop(timeout=0.01)
@@ -247,7 +249,7 @@ def test_a_stop_during_the_start_is_heard() -> None:
 
 
 def test_what_runs_when_the_node_ends_is_told_that_it_is_closed() -> None:
-    peer = BlockingNode(_WholeJob)
+    peer = NodeThread(_WholeJob)
     peer.start()
     waits = threading.Event()
     raised: list[BaseException] = []
@@ -272,11 +274,11 @@ def test_what_runs_when_the_node_ends_is_told_that_it_is_closed() -> None:
 
 def test_callers_that_come_while_the_node_ends_never_hang() -> None:
     for _ in range(20):
-        peer = BlockingNode(_WholeJob)
+        peer = NodeThread(_WholeJob)
         peer.start()
         ended: list[str] = []
 
-        def call(peer: BlockingNode = peer, ended: list[str] = ended) -> None:
+        def call(peer: NodeThread = peer, ended: list[str] = ended) -> None:
             try:
                 while True:
                     peer.run(asyncio.sleep(0))

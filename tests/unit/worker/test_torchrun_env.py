@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from runtime.errors import ConfigError, MisuseError
-from runtime.worker.torchrun_env import Outer, Place, find
+from runtime.worker.torchrun_env import ExternalRank, StoreLocation, find_external_rank
 
 TORCHRUN = {
     "RANK": "3",
@@ -38,35 +38,37 @@ MPIRUN = {
 }
 
 
-def found(env: dict[str, str]) -> Outer:
-    outer = find(env)
+def found(env: dict[str, str]) -> ExternalRank:
+    outer = find_external_rank(env)
     assert outer is not None
     return outer
 
 
 def test_a_process_in_no_job_is_in_none() -> None:
-    assert find({"PATH": "/bin"}) is None
+    assert find_external_rank({"PATH": "/bin"}) is None
 
 
 def test_the_shell_of_a_slurm_allocation_is_no_rank() -> None:
-    assert find({"SLURM_JOB_ID": "77", "SLURM_PROCID": "0", "SLURM_NTASKS": "4"}) is None
+    assert (
+        find_external_rank({"SLURM_JOB_ID": "77", "SLURM_PROCID": "0", "SLURM_NTASKS": "4"}) is None
+    )
 
 
 def test_a_batch_script_with_a_step_id_is_no_rank() -> None:
     batch = {"SLURM_PROCID": "0", "SLURM_NTASKS": "4", "SLURM_STEP_ID": "-5"}
-    assert find(batch) is None
-    assert find({**SRUN, **batch}) is None  # submitted from inside a step
+    assert find_external_rank(batch) is None
+    assert find_external_rank({**SRUN, **batch}) is None  # submitted from inside a step
 
 
 @pytest.mark.parametrize("port", ["0", "65536"])
 def test_a_master_port_that_is_no_port_is_named(port: str) -> None:
     with pytest.raises(ConfigError, match=f"MASTER_PORT={port} "):
-        find({**SRUN, "MASTER_PORT": port})
+        find_external_rank({**SRUN, "MASTER_PORT": port})
 
 
 def test_a_rank_of_torchrun_has_its_role_its_round_and_the_agents_store() -> None:
-    place = Place(("node0",), (29500,), served=True)
-    assert found(TORCHRUN) == Outer("torchrun", "run", 3, 4, 1, 2, place, "trainer", "1", 2)
+    place = StoreLocation(("node0",), (29500,), served=True)
+    assert found(TORCHRUN) == ExternalRank("torchrun", "run", 3, 4, 1, 2, place, "trainer", "1", 2)
 
 
 def test_torchrun_without_a_store_of_its_own_leaves_that_to_rank_0() -> None:
@@ -118,7 +120,7 @@ def test_ranks_of_mpirun_meet_at_the_same_ports_whichever_they_are() -> None:
 
 def test_a_master_that_is_set_goes_before_what_can_be_derived() -> None:
     place = found({**SRUN, "MASTER_ADDR": "m", "MASTER_PORT": "1234"}).place
-    assert place == Place(("m",), (1234,))
+    assert place == StoreLocation(("m",), (1234,))
 
 
 def test_mpirun_on_one_host_needs_no_master() -> None:
@@ -147,7 +149,7 @@ def test_ranks_of_mpirun_meet_on_its_own_host_if_rank_0_is_there() -> None:
 )
 def test_mpirun_whose_rank_0_is_who_knows_where_says_what_to_add(change: dict[str, str]) -> None:
     with pytest.raises(MisuseError, match=r"-x MASTER_ADDR=<host of rank 0>"):
-        find({**SEVERAL, **change})
+        find_external_rank({**SEVERAL, **change})
 
 
 @pytest.mark.parametrize(
@@ -160,11 +162,11 @@ def test_mpirun_whose_rank_0_is_who_knows_where_says_what_to_add(change: dict[st
 )
 def test_a_broken_environment_is_named(change: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        find({**TORCHRUN, **change})
+        find_external_rank({**TORCHRUN, **change})
 
 
 def test_a_step_without_a_list_of_nodes_asks_for_a_master() -> None:
     with pytest.raises(ConfigError, match="set MASTER_ADDR"):
-        find({**SRUN, "SLURM_STEP_NODELIST": ""})
+        find_external_rank({**SRUN, "SLURM_STEP_NODELIST": ""})
     with pytest.raises(ConfigError, match="SLURM_STEP_NODELIST 'n\\[x\\]'"):
-        find({**SRUN, "SLURM_STEP_NODELIST": "n[x]"})
+        find_external_rank({**SRUN, "SLURM_STEP_NODELIST": "n[x]"})

@@ -62,7 +62,7 @@ class _Run:
     """None if it is async and another call has run beside it: the counts are not its own."""
 
 
-class StepGuard:
+class StepGate:
     """Guards the methods of one worker. Wrap each with `wrap`, and export `exports()`."""
 
     def __init__(self, count: Callable[[int], Counts | None] = count_collectives) -> None:

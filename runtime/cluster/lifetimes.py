@@ -17,7 +17,7 @@ from runtime.api import implicit_job
 from runtime.base import program
 from runtime.calls import holds, unfinished
 from runtime.cluster.bundles import Bundles
-from runtime.cluster.supervisor import Crew
+from runtime.cluster.supervisor import GroupSupervisor
 from runtime.control.public import blocking
 from runtime.errors import Closed, ResourceInsufficientError, listed
 
@@ -32,50 +32,62 @@ _EXIT_S = 5.0
 _LOOK_S = 0.2
 
 
-def shut_down(crews: Sequence[Crew], timeout_s: float, *, at_exit: bool = False) -> list[str]:
-    """Wait for the crews' calls, end their workers, and give their bundles back.
+def shut_down(
+    supervisors: Sequence[GroupSupervisor], timeout_s: float, *, at_exit: bool = False
+) -> list[str]:
+    """Wait for the supervisors' calls, end their workers, and give their bundles back.
 
     Returns what was cut off or has failed, in sentences. A timeout of 0 kills the workers at once.
     With `at_exit`, a call that fails meanwhile fails the program.
     """
     # Another thread may have ended some, whose names may be taken again.
-    crews = [crew for crew in crews if crew in crew.bundles.crews]
+    supervisors = [
+        supervisor for supervisor in supervisors if supervisor in supervisor.bundles.supervisors
+    ]
     deadline = time.monotonic() + timeout_s
-    for crew in crews:
-        crew.close()
+    for supervisor in supervisors:
+        supervisor.close()
     # All calls come first, since one group may need another to finish its own.
-    problems = _finish_calls([crew for crew in crews if crew.has_job], timeout_s, at_exit)
-    for crew in crews:
+    problems = _finish_calls(
+        [supervisor for supervisor in supervisors if supervisor.has_job], timeout_s, at_exit
+    )
+    for supervisor in supervisors:
         grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_S))
-        problems += crew.remove(grace_s)
-        crew.bundles.vacate(crew)
+        problems += supervisor.remove(grace_s)
+        supervisor.bundles.vacate(supervisor)
     if timeout_s:  # whoever kills workers knows that their work ends
         for problem in problems:
             log.warning("%s", problem)
     return problems
 
 
-def shut_down_unasked(crews: Sequence[Crew], *, force: bool = False, at_exit: bool = False) -> bool:
-    """Shut crews down where nobody gets a result, so that lost work fails the program instead.
+def shut_down_unasked(
+    supervisors: Sequence[GroupSupervisor], *, force: bool = False, at_exit: bool = False
+) -> bool:
+    """Shut supervisors down where nobody gets a result, so that lost work fails the program instead.
 
     Returns whether all was finished. `force` is for a program that has failed already.
     """
     # Ranks that wait for one that has raised never finish, and the program has had that error.
-    expects_loss = force or any(crew.is_stranded for crew in crews)
-    problems = shut_down(crews, 0 if force else TIMEOUT_S, at_exit=at_exit and not expects_loss)
+    expects_loss = force or any(supervisor.is_stranded for supervisor in supervisors)
+    problems = shut_down(
+        supervisors, 0 if force else TIMEOUT_S, at_exit=at_exit and not expects_loss
+    )
     if not expects_loss:
         for problem in problems:
             program.fail_at_exit(problem)
     return not problems
 
 
-def _finish_calls(crews: Sequence[Crew], timeout_s: float, at_exit: bool) -> list[str]:
-    if not crews:
+def _finish_calls(
+    supervisors: Sequence[GroupSupervisor], timeout_s: float, at_exit: bool
+) -> list[str]:
+    if not supervisors:
         return []
-    roles = {crew.name for crew in crews}
+    roles = {supervisor.name for supervisor in supervisors}
     when = f"after {timeout_s:.3g} s" if timeout_s else "by force"
     cause = f"the call was cut off, since its group was shut down {when}"
-    endpoint = crews[0].endpoint
+    endpoint = supervisors[0].endpoint
     try:
         late = blocking(
             lambda _: unfinished.finish_calls(endpoint, roles, timeout_s, cause, at_exit=at_exit),
@@ -95,11 +107,11 @@ def _finish_calls(crews: Sequence[Crew], timeout_s: float, at_exit: bool) -> lis
 # -- what nobody can reach ---------------------------------------------------------------------
 
 
-def register(group: object, crew: Crew) -> None:
-    """Tie a crew to its cluster, and its life to the user's group."""
-    crew.group = weakref.ref(group)
-    crew.bundles.crews.append(crew)
-    holds.register(crew.name, group)
+def register(group: object, supervisor: GroupSupervisor) -> None:
+    """Tie a supervisor to its cluster, and its life to the user's group."""
+    supervisor.group = weakref.ref(group)
+    supervisor.bundles.supervisors.append(supervisor)
+    holds.register(supervisor.name, group)
     watch(group)
 
 
@@ -117,10 +129,10 @@ def sweep() -> bool:
     is_any_busy = False
     with implicit_job.lock:
         for bundles in list(implicit_job.clusters):
-            for crew in list(bundles.crews):
-                if crew.is_dropped and not _end_if_idle(crew):
+            for supervisor in list(bundles.supervisors):
+                if supervisor.is_dropped and not _end_if_idle(supervisor):
                     is_any_busy = True
-            if bundles.is_dropped and not bundles.crews:
+            if bundles.is_dropped and not bundles.supervisors:
                 bundles.release()
     return is_any_busy
 
@@ -139,7 +151,7 @@ def with_room(take: Callable[[], T], bundles: Bundles) -> T:
     try:
         return take()
     except ResourceInsufficientError as error:
-        if names := [crew.name for crew in implicit_job.list_crews()]:
+        if names := [supervisor.name for supervisor in implicit_job.list_supervisors()]:
             error.add_note(
                 f"This program still uses {listed(names)}. To free a group's bundles, call its "
                 "shutdown(), or delete all that refers to it."
@@ -156,10 +168,10 @@ def _drop_replaced_group(bundles: Bundles) -> None:
     if variable is None:
         return
     namespace, name = variable
-    crew = _find_crew(namespace.get(name))
-    if crew is None or crew.is_busy() or crew.owns_queues():
+    supervisor = _find_supervisor(namespace.get(name))
+    if supervisor is None or supervisor.is_busy() or supervisor.owns_queues():
         return
-    makes_room = crew.bundles is bundles or crew.bundles.crews == [crew]
+    makes_room = supervisor.bundles is bundles or supervisor.bundles.supervisors == [supervisor]
     if not makes_room:
         return
     old_group = weakref.ref(namespace.pop(name))
@@ -170,23 +182,23 @@ def _drop_replaced_group(bundles: Bundles) -> None:
         namespace[name] = still_used
 
 
-def _find_crew(group: object) -> Crew | None:
-    crews: list[Crew] = implicit_job.list_crews()
-    for crew in crews:
-        if group is not None and crew.group is not None and crew.group() is group:
-            return crew
+def _find_supervisor(group: object) -> GroupSupervisor | None:
+    supervisors: list[GroupSupervisor] = implicit_job.list_supervisors()
+    for supervisor in supervisors:
+        if group is not None and supervisor.group is not None and supervisor.group() is group:
+            return supervisor
     return None
 
 
-def _end_if_idle(crew: Crew) -> bool:
-    """Return False if the crew has to be looked at again."""
-    if crew.is_busy():
+def _end_if_idle(supervisor: GroupSupervisor) -> bool:
+    """Return False if the supervisor has to be looked at again."""
+    if supervisor.is_busy():
         return False
-    if crew.owns_queues():  # they are reached by name
+    if supervisor.owns_queues():  # they are reached by name
         return True
-    if not crew.was_called:  # it may have been meant to work in the background
-        log.warning("the group %s is ended, since nothing refers to it any more", crew.name)
-    shut_down_unasked([crew], force=crew.is_stranded)
+    if not supervisor.was_called:  # it may have been meant to work in the background
+        log.warning("the group %s is ended, since nothing refers to it any more", supervisor.name)
+    shut_down_unasked([supervisor], force=supervisor.is_stranded)
     return True
 
 
@@ -217,4 +229,4 @@ def _at_exit(pid: int) -> None:
     # The workers of a program that has failed are stopped with its job, and not waited for.
     if os.getpid() == pid and not program.find_exit_code():
         with implicit_job.lock:
-            shut_down_unasked(implicit_job.list_crews(), at_exit=True)
+            shut_down_unasked(implicit_job.list_supervisors(), at_exit=True)

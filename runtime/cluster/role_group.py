@@ -12,19 +12,19 @@ from runtime.calls import batch, gather
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc_name
-from runtime.cluster.calls import Caller, Part
+from runtime.cluster.calls import CallPart, GroupCaller
 from runtime.errors import WorkerFailureError
 
 
-class WorkersInStep(RoleGroup):
-    """Makes `call` by the group's `Caller`, which keeps the ranks in step."""
+class LockstepRoleGroup(RoleGroup):
+    """Makes `call` by the group's `GroupCaller`, which keeps the ranks in step."""
 
-    def __init__(self, name: str, caller: Caller) -> None:
+    def __init__(self, name: str, caller: GroupCaller) -> None:
         super().__init__(name)
         self._caller = caller
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Travel as a plain `RoleGroup`, since only the program has the `Caller`."""
+        """Travel as a plain `RoleGroup`, since only the program has the `GroupCaller`."""
         plain = RoleGroup.__new__(RoleGroup)
         vars(plain).update(vars(self))
         del vars(plain)["_caller"]
@@ -39,9 +39,9 @@ class WorkersInStep(RoleGroup):
             return super().call(method, *args, _scatter=_scatter, **kwargs)
         if _scatter:
             given = batch.scattered(len(ranks), args, kwargs)
-            parts = [Part([rank], *own) for rank, own in zip(ranks, given, strict=True)]
+            parts = [CallPart([rank], *own) for rank, own in zip(ranks, given, strict=True)]
         else:
-            parts = [Part(ranks, args, kwargs)]
+            parts = [CallPart(ranks, args, kwargs)]
         futures = [future for _, future in self._caller.send(name, parts, self._options)]
 
         def describe() -> str:

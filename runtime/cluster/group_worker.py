@@ -24,11 +24,11 @@ from runtime.calls.method import copy_mark, peer_loop_rpc, rpc
 from runtime.calls.proxy import export_rpc_method
 from runtime.calls.running import current_handler
 from runtime.cluster import compression
-from runtime.cluster.guard import StepGuard
+from runtime.cluster.step_gate import StepGate
 from runtime.errors import Closed, MisuseError
 from runtime.plan.devices import MASK, visible
 from runtime.worker import process_group
-from runtime.worker.main import current_worker
+from runtime.worker.identity import current_worker
 from runtime.worker.rank_setup import describe_rank, find_device_type
 
 log = logging.getLogger(__name__)
@@ -59,12 +59,12 @@ class _Busy(NamedTuple):
     is_stream: bool
 
 
-class Host:
+class GroupWorker:
     """The entry of a group's role."""
 
     def __init__(self) -> None:
         self._worker: Any = None
-        self._guard = StepGuard()
+        self._guard = StepGate()
         self._busy: dict[object, _Busy] = {}
         self._cpu = time.monotonic(), time.process_time()
         self._variables: dict[contextvars.ContextVar[Any], Any] = {}

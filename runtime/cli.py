@@ -21,13 +21,13 @@ from runtime.base import aio
 from runtime.base.version import VERSION
 from runtime.check import flags as check_flags
 from runtime.errors import MisuseError, RuntimeFault
-from runtime.launcher import queries
-from runtime.launcher.flags import BY_NAME
+from runtime.launcher import job_client
+from runtime.launcher.flags import FLAGS_BY_NAME
 from runtime.processes import spawn
 from runtime.status import jobs, logfiles, report, screens
 from runtime.status.logprint import LogPrinter
-from runtime.status.records import Ended, JobEndpoint, JobStatus, Missing
-from runtime.status.report import own_command
+from runtime.status.records import JobEnd, JobRecord, JobStatus, MissingJob
+from runtime.status.report import get_own_command
 
 _TOLD_EVERY_S = 2.0
 _REASON = "stopped by `python -m runtime stop`"
@@ -57,7 +57,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog=own_command(), description="Start, see and end jobs.")
+    parser = argparse.ArgumentParser(prog=get_own_command(), description="Start, see and end jobs.")
     parser.add_argument("--version", action="version", version=VERSION)
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
 
@@ -129,7 +129,7 @@ def _add_join(commands: Any) -> None:
         "--ssh-config",
         "--ssh-args",
     ):
-        flag = BY_NAME[name]
+        flag = FLAGS_BY_NAME[name]
         join.add_argument(
             name, type=flag.convert or str, metavar=flag.metavar, help="as for launch"
         )
@@ -214,47 +214,47 @@ def _lines(text: str) -> int | None:
 # Commands
 
 
-async def _find(arguments: argparse.Namespace, *, only: bool = False) -> JobEndpoint:
+async def _find(arguments: argparse.Namespace, *, only: bool = False) -> JobRecord:
     """Find the job that the command means. `only`: it must not be a choice among several."""
     if arguments.host is None:
-        return await queries.find(arguments.job, only=only)
+        return await job_client.find_job(arguments.job, only=only)
     if only and arguments.job is None:
         raise MisuseError("with --host, say which job is to stop")
-    job = await queries.find_through(arguments.job, arguments.host)
-    return await queries.find(arguments.job, only=True) if only else job
+    job = await job_client.find_job_via(arguments.job, arguments.host)
+    return await job_client.find_job(arguments.job, only=True) if only else job
 
 
 async def _status(arguments: argparse.Namespace) -> int:
     job = await _find(arguments)
 
-    def show(status: JobStatus | Ended | Missing) -> bool:
+    def show(status: JobStatus | JobEnd | MissingJob) -> bool:
         if isinstance(status, JobStatus):
-            text = screens.status_text(status, _now(), _width(), colour=_colour())
+            text = screens.format_status(status, _now(), _width(), colour=_colour())
         else:
-            text = screens.ended_text(job, status, _now(), _width(), colour=_colour())
-            status = screens.ended_status(job, status)
+            text = screens.format_ended(job, status, _now(), _width(), colour=_colour())
+            status = screens.build_ended_status(job, status)
         if arguments.json:
-            text = json.dumps(screens.plain(status)) + "\n"
+            text = json.dumps(screens.to_json_data(status)) + "\n"
         elif arguments.watch and sys.stdout.isatty():
             text = "\x1b[H\x1b[2J" + text
         _print(text, end="")
         return True
 
-    last = await queries.look(job, show if arguments.watch else None)
+    last = await job_client.query_state(job, show if arguments.watch else None)
     show(last)
-    return int(isinstance(last, Missing))
+    return int(isinstance(last, MissingJob))
 
 
 async def _logs(arguments: argparse.Namespace) -> int:
     job = await _find(arguments)
     streams = (arguments.stream,) if arguments.stream else logfiles.STREAMS
-    query = logfiles.Query(arguments.role, arguments.rank, streams, arguments.lines)
+    query = logfiles.LogQuery(arguments.role, arguments.rank, streams, arguments.lines)
     printer = LogPrinter(
         _write, several_hosts=len(job.hosts) > 1, colour=_colour(), as_json=arguments.json
     )
     silent: list[str] = []
 
-    async def show(host: str, item: logfiles.Piece | RuntimeFault) -> None:
+    async def show(host: str, item: logfiles.LogPiece | RuntimeFault) -> None:
         if isinstance(item, RuntimeFault):
             _tell(f"no (more) output of {host}: {item}")
             silent.append(host)
@@ -262,7 +262,7 @@ async def _logs(arguments: argparse.Namespace) -> int:
             printer.show(host, item)
 
     async with aio.background(printer.show_unfinished(), "unfinished lines"):
-        await queries.logs(job, query, show, follow=arguments.follow)
+        await job_client.read_logs(job, query, show, follow=arguments.follow)
     shown = printer.end()
     if not shown and not silent:
         _tell(f"job {job.job_id} has printed nothing of that kind")
@@ -272,8 +272,8 @@ async def _logs(arguments: argparse.Namespace) -> int:
 async def _stop(arguments: argparse.Namespace) -> int:
     job = await _find(arguments, only=True)
     force = bool(arguments.force)
-    seen = await queries.look(job)
-    if isinstance(seen, Ended):
+    seen = await job_client.query_state(job)
+    if isinstance(seen, JobEnd):
         _tell(f"job {job.job_id} has ended before: {seen.outcome.reason or seen.stage}")
         if arguments.json:
             _print(json.dumps({"job_id": job.job_id, "left": {}}))
@@ -281,71 +281,71 @@ async def _stop(arguments: argparse.Namespace) -> int:
     # A job of another version cannot tell its status, but it can be told to stop.
     is_other_version = seen.stage == "unknown" and job.version != VERSION
     is_silent = seen.stage == "unknown" and not is_other_version
-    if isinstance(seen, Missing):
+    if isinstance(seen, MissingJob):
         _tell(f"job {job.job_id} is {seen.stage}: {seen.reason}")
         if not (force or is_other_version):
             _tell("`stop --force` kills what is left of it")
             return 1
     _tell(f"killing job {job.job_id}" if force else _describe_stop(job))
     async with aio.background(_tell_who_is_left(job), "who is left"):
-        left = await queries.stop(job, _REASON, force=force, silent=is_silent)
+        left = await job_client.stop(job, _REASON, force=force, silent=is_silent)
     if arguments.json:
         _print(json.dumps({"job_id": job.job_id, "left": left}))
     for host, words in left.items():
         for word in words:
             _tell(f"{host}: {word}")
-    if is_silent and job.is_open and (await queries.look(job)).stage == "unknown":
+    if is_silent and job.is_open and (await job_client.query_state(job)).stage == "unknown":
         _tell(f"job {job.job_id} may still run on hosts that have joined it")
         return 1
     if not arguments.json and not any(left.values()):
-        if not force and isinstance(seen := await queries.look(job), Ended):
-            for line in report.checkpoint_lines(seen.outcome):
+        if not force and isinstance(seen := await job_client.query_state(job), JobEnd):
+            for line in report.format_checkpoint_lines(seen.outcome):
                 _print(line)
         _print(f"job {job.job_id} has ended: nothing of it is left on {', '.join(left)}")
     return int(any(left.values()))
 
 
-def _describe_stop(job: JobEndpoint) -> str:
+def _describe_stop(job: JobRecord) -> str:
     """Say how long a stop may take, and how much of that the workers have to finish their step."""
     return (
-        f"stopping job {job.job_id}, for at most {queries.stop_limit(job, force=False):g} s; "
+        f"stopping job {job.job_id}, for at most {job_client.compute_stop_timeout(job, force=False):g} s; "
         f"workers are killed after {job.shutdown_timeout_s:g} s (its --shutdown-timeout)"
     )
 
 
-async def _tell_who_is_left(job: JobEndpoint) -> None:
+async def _tell_who_is_left(job: JobRecord) -> None:
     told: list[str] = []
 
     def tell(status: JobStatus) -> bool:
         names = [w.name for role in status.roles.values() for w in role if w.state == "running"]
         if names and names != told:
             told[:] = names
-            _tell(report.waiting_for(sorted(names)))
+            _tell(report.describe_waiting(sorted(names)))
         return True
 
     await asyncio.sleep(_TOLD_EVERY_S)
-    await queries.look(job, tell, _TOLD_EVERY_S)
+    await job_client.query_state(job, tell, _TOLD_EVERY_S)
 
 
 async def _list(arguments: argparse.Namespace) -> int:
     now = _now()
-    endpoints, refused = await queries.records(jobs.known)
+    endpoints, refused = await job_client.read_records(jobs.list_known)
     listed, ended = [], 0
-    for job, seen in zip(endpoints, await queries.look_at_all(endpoints), strict=True):
+    for job, seen in zip(endpoints, await job_client.query_states(endpoints), strict=True):
         if isinstance(seen, JobStatus):
-            listed.append(screens.Listed(job, "running"))
+            listed.append(screens.ListedJob(job, "running"))
         elif _is_old(job, seen, now):
             jobs.forget(job.job_id)
         elif arguments.json or (ended := ended + 1) <= _SHOWN_ENDED:
             listed.append(
-                screens.Listed(job, seen.stage, seen if isinstance(seen, Ended) else None)
+                screens.ListedJob(job, seen.stage, seen if isinstance(seen, JobEnd) else None)
             )
     for reason in refused:
         _tell(reason)
     if arguments.json:
         _print(json.dumps([_listed_json(item) for item in listed]))
     elif listed:
-        _print(screens.list_text(listed, now, _width(), colour=_colour()), end="")
+        _print(screens.format_job_list(listed, now, _width(), colour=_colour()), end="")
     else:
         _tell("no job was launched from here by this user in the last two weeks")
     if any(item.stage == "unknown" for item in listed):
@@ -353,23 +353,23 @@ async def _list(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _is_old(job: JobEndpoint, seen: Ended | Missing, now: float) -> bool:
+def _is_old(job: JobRecord, seen: JobEnd | MissingJob, now: float) -> bool:
     """Counted from its end, or from its start where the end is not known."""
-    since = seen.at if isinstance(seen, Ended) else job.started
+    since = seen.at if isinstance(seen, JobEnd) else job.started
     return now - since > (_KEPT_UNKNOWN_S if seen.stage == "unknown" else _KEPT_S)
 
 
 async def _join(arguments: argparse.Namespace) -> int:
-    from runtime.launcher.facts import look_around
+    from runtime.launcher.facts import gather_facts
     from runtime.launcher.options import LaunchOptions
-    from runtime.launcher.run import Run
-    from runtime.launcher.terminal import in_terminal
+    from runtime.launcher.run import Launcher
+    from runtime.launcher.terminal import run_in_terminal
 
     given = {
         key: value for key, value in vars(arguments).items() if value is not None and key != "run"
     }
     options = LaunchOptions(**given, colour=_colour())
-    return await in_terminal(Run(options, look_around(options)))
+    return await run_in_terminal(Launcher(options, gather_facts(options)))
 
 
 async def _coordinator(arguments: argparse.Namespace) -> int:
@@ -389,7 +389,7 @@ async def _coordinator(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _listed_json(item: screens.Listed) -> dict[str, Any]:
+def _listed_json(item: screens.ListedJob) -> dict[str, Any]:
     job = item.job
     end = {"exit_code": item.end.code, "ended": item.end.at} if item.end else {}
     return {

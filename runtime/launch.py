@@ -78,19 +78,19 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
     from dataclasses import replace
 
     from runtime.launcher import per_node, slurm
-    from runtime.launcher.facts import look_around
-    from runtime.launcher.options import help_text, parse_options
-    from runtime.launcher.run import Run, planned
-    from runtime.launcher.terminal import in_terminal
+    from runtime.launcher.facts import gather_facts
+    from runtime.launcher.options import format_help, parse_options
+    from runtime.launcher.run import Launcher, plan_launch
+    from runtime.launcher.terminal import run_in_terminal
     from runtime.plan.plan import to_json, to_text
 
     options = parse_options(argv, os.environ)
     if options.help:
-        _print(help_text(command=_name()))
+        _print(format_help(command=_name()))
         return 0
     colour = os.isatty(1) and os.isatty(2) and "NO_COLOR" not in os.environ
-    facts = look_around(options)
-    run = Run(replace(options, colour=colour, stdin_fd=stdin), facts, agent)
+    facts = gather_facts(options)
+    run = Launcher(replace(options, colour=colour, stdin_fd=stdin), facts, agent)
     if slurm.is_follower(options, facts.env):
         second = facts.env.get("SLURM_PROCID") == "1"  # one of many tasks says it
         if (options.node_rank or second) and options.verbosity >= 0:
@@ -99,20 +99,20 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
                 "(--standalone gives each launcher a job of its own)\n"
             )
         return 0
-    if slurm.is_to_submit(options, facts.env):
+    if slurm.needs_submission(options, facts.env):
         from runtime.launcher.submit import submit
 
         _print(submit(options, argv, facts))
         return 0
     if options.dry_run:
-        plan = planned(options, facts)
-        if waiting := per_node.waiting(options, plan, facts.env):
+        plan = plan_launch(options, facts)
+        if waiting := per_node.describe_missing_hosts(options, plan, facts.env):
             sys.stderr.write(f"runtime: {waiting}; this plan knows nothing of the others\n")
         _print(to_json(plan) + "\n" if options.json else to_text(plan))
         return 0
     # Not asyncio.run: it would wait for a thread that sits in a stuck disk.
     with closing(asyncio.new_event_loop()) as loop:
-        return loop.run_until_complete(in_terminal(run))
+        return loop.run_until_complete(run_in_terminal(run))
 
 
 def _name() -> str:

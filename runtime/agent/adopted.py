@@ -33,7 +33,7 @@ from runtime.plan.assignment import Assignment
 from runtime.plan.plan import WorkerSpec
 from runtime.processes import spawn
 from runtime.processes.jobdir import arena_socket, spec_file
-from runtime.status.progress import reported
+from runtime.status.progress import read_steps
 from runtime.transport.allowance import Allowances
 from runtime.transport.listener import Listener
 
@@ -133,7 +133,7 @@ class Adopted(aio.Service):
 
     def steps(self) -> dict[str, int]:
         """What the ranks here have reported, by name."""
-        return reported(rank.spec for rank in self._ranks.values())
+        return read_steps(rank.spec for rank in self._ranks.values())
 
     async def leave(self, grace_s: float) -> None:
         """The control plane is lost: the ranks go on without it, and so does this agent, for the arena."""

@@ -47,8 +47,8 @@ from runtime.processes.output import Outputs, Stream
 from runtime.processes.ports import refuse_taken
 from runtime.processes.starter import Starter
 from runtime.status import jobs
-from runtime.status.outcome import keep, outcome_of
-from runtime.status.report import Outcome, restarting
+from runtime.status.outcome import build_outcome, store_outcome
+from runtime.status.report import Outcome, describe_restart
 from runtime.transport.host import HostTransport
 from runtime.transport.settings import reached_by
 
@@ -266,7 +266,7 @@ class _Agent:
             if command["op"] == "detach":
                 await self._detach(assignment)
             elif command["op"] == "register":
-                self._record.take(jobs.from_plain(command["record"]), written=command["written"])
+                self._record.take(jobs.decode_record(command["record"]), written=command["written"])
                 if assignment.address:
                     self._record.share(tie.ask)
             else:
@@ -328,7 +328,7 @@ class _Agent:
             0, "finished", assignment.job_id, assignment.job.name,
             detail=missing, log_dir=assignment.log_folder, restarts=end.get("restarts", 0),
         )  # fmt: skip
-        outcome = outcome_of(end, base, end.get("added", ()))
+        outcome = build_outcome(end, base, end.get("added", ()))
         if decides:
             await _keep(outcome, self._record.peer)
         elif not undecided:
@@ -365,7 +365,9 @@ class _Agent:
 
     def _notify(self, event: dict[str, Any]) -> None:
         if self._detached:
-            text = restarting(event) if event["event"] == "restarting" else event.get("text", "")
+            text = (
+                describe_restart(event) if event["event"] == "restarting" else event.get("text", "")
+            )
             if event["event"] == "exited":
                 text = f"{event['name']} has ended: {text}"
             if text and event["event"] != "log":  # that has its time
@@ -416,9 +418,9 @@ async def _keep_lease(tie: Tie, job_dir: str) -> None:
 async def _keep(outcome: Outcome, me: str) -> None:
     """Write the outcome into the log folder, or else beside the job's record."""
     with suppress(OSError):
-        return await on_disk(keep, outcome, me, limit=_LAST_OUTPUT_S)
+        return await on_disk(store_outcome, outcome, me, limit=_LAST_OUTPUT_S)
     try:
-        await in_a_home(partial(jobs.keep_in_home, outcome, me), _LAST_OUTPUT_S)
+        await in_a_home(partial(jobs.store_outcome_in_home, outcome, me), _LAST_OUTPUT_S)
     except (OSError, ConfigError) as error:
         logger.warning("the outcome could not be written down: %s", error)
 

@@ -16,7 +16,7 @@ from runtime.base import aio
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.processes.disks import in_a_home
 from runtime.status import jobs
-from runtime.status.records import JobEndpoint
+from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
 
 _NAME = "@record"
@@ -27,8 +27,8 @@ class RecordKeeper(aio.Service):
 
     def __init__(self) -> None:
         super().__init__("record")
-        self._record: JobEndpoint | None = None
-        self._written: JobEndpoint | None = None
+        self._record: JobRecord | None = None
+        self._written: JobRecord | None = None
         self._nodes: Sequence[Mapping[str, Any]] = ()
         self.peer = ""
         """The job's first agent, which tells it from others of its id."""
@@ -36,7 +36,7 @@ class RecordKeeper(aio.Service):
         """This host has joined, and shares its home with no host that was in the job before."""
         self._writing = asyncio.Lock()
 
-    def take(self, record: JobEndpoint, *, written: bool) -> None:
+    def take(self, record: JobRecord, *, written: bool) -> None:
         """The launcher's record; `written`: it is on this host already."""
         self._record, self._written = record, record if written else None
         self.update(self._nodes)
@@ -51,7 +51,7 @@ class RecordKeeper(aio.Service):
                     "op": "register",
                     "name": _NAME,
                     "last": True,
-                    "value": jobs.to_plain(self._record),
+                    "value": jobs.encode_record(self._record),
                 },
             ),
             "share",
@@ -74,7 +74,7 @@ class RecordKeeper(aio.Service):
             with suppress(RuntimeFault, OSError):
                 record = await self._fetch_shared(ask)
                 status = await ask("actors", {"op": "status"})
-                record = jobs.with_nodes(record, status["nodes"])
+                record = jobs.apply_nodes(record, status["nodes"])
                 self._is_sole_writer = await in_a_home(partial(jobs.register_or_extend, record))
 
         if self.running:
@@ -84,11 +84,11 @@ class RecordKeeper(aio.Service):
         """Write down how the job ended, if no master will do that in this host's home."""
         if self._is_sole_writer:
             with suppress(ConfigError, OSError):
-                await in_a_home(partial(jobs.keep_in_home, outcome, self.peer), 1.0)
+                await in_a_home(partial(jobs.store_outcome_in_home, outcome, self.peer), 1.0)
 
-    async def _fetch_shared(self, ask: Ask) -> JobEndpoint:
+    async def _fetch_shared(self, ask: Ask) -> JobRecord:
         entry = await ask("directory", {"op": "lookup", "name": _NAME, "quiet": True})
-        record = jobs.from_plain(entry["value"])
+        record = jobs.decode_record(entry["value"])
         self.peer = record.peer
         return record
 
@@ -102,7 +102,7 @@ class RecordKeeper(aio.Service):
         async with self._writing:
             if (
                 self._record
-                and (new := jobs.with_nodes(self._record, self._nodes)) != self._written
+                and (new := jobs.apply_nodes(self._record, self._nodes)) != self._written
             ):
                 self._written = new
                 with suppress(ConfigError, OSError):

@@ -28,7 +28,7 @@ from runtime.control.service import ControlService
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.processes import lease
-from runtime.status.outcome import failures_of
+from runtime.status.outcome import list_failures
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ async def _follow(ask: Ask, node: int, want: Callable[[Mapping[str, Any]], None]
 
 
 def _known_here(end: Mapping[str, Any]) -> list[dict[str, Any]]:
-    return [failure for failure in failures_of(end) if failure.get("log_dir")]
+    return [failure for failure in list_failures(end) if failure.get("log_dir")]
 
 
 class Tie(Service):

@@ -43,7 +43,7 @@ from runtime.processes.output import Capture, Outputs
 from runtime.processes.ports import PortChooser
 from runtime.processes.starter import Starter
 from runtime.processes.watch import Watch
-from runtime.status.progress import read, reported
+from runtime.status.progress import read_progress, read_steps
 
 logger = logging.getLogger(__name__)
 
@@ -155,14 +155,14 @@ class Supervisor(aio.Service):
                 "name": p.spec.info.name,
                 "incarnation": p.spec.incarnation,
                 "pid": p.watch.pid,
-                **read(p.spec),
+                **read_progress(p.spec),
             }
             for p in self._processes.values()
         ]
 
     def steps(self) -> dict[str, int]:
         """What they have reported, by name."""
-        return reported(process.spec for process in self._processes.values())
+        return read_steps(process.spec for process in self._processes.values())
 
     async def last_lines(self, name: str) -> list[str]:
         """Of a worker that has died."""

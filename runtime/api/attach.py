@@ -19,15 +19,15 @@ from runtime.base import futures
 from runtime.base.loop_thread import LoopThread
 from runtime.calls import context
 from runtime.errors import Closed, MisuseError, RuntimeFault
-from runtime.launcher.admin_client import Ask, visit
-from runtime.launcher.entrance import entrance
-from runtime.launcher.queries import until_gone
+from runtime.launcher.admin_client import AdminConnection, connect_admin
+from runtime.launcher.host_search import find_admin_host
+from runtime.launcher.job_client import wait_until_gone
 from runtime.plan import by_value
 from runtime.plan.hostinfo import source_towards
 from runtime.plan.plan import WorkerSpec
 from runtime.processes.jobdir import choose_job_dir, make_job_dir, remove_job_dir
 from runtime.status import jobs
-from runtime.status.records import JobEndpoint, JobHost
+from runtime.status.records import JobHost, JobRecord
 from runtime.transport.address import parse_all
 from runtime.worker.identity import set_identity
 from runtime.worker.node import Node
@@ -41,7 +41,7 @@ _EXPORTS_S = 1.0
 class Attachment:
     """This program's part in `job`, on a thread of its own. `owner`: it has started the job as its driver."""
 
-    def __init__(self, job: JobEndpoint, *, owner: bool) -> None:
+    def __init__(self, job: JobRecord, *, owner: bool) -> None:
         self._job, self._owner = job, owner
         self._peer = futures.SafeFuture[NodeThread]()
         self._life = LoopThread(self._live(), "runtime-attachment")
@@ -77,14 +77,14 @@ class Attachment:
             host = await self._choose_host()
             if mismatch := self._job.describe_mismatch(host.name):
                 raise MisuseError(mismatch)
-            async with visit(host) as ask:
+            async with connect_admin(host) as ask:
                 await self._take_part(host, ask)
             raise Closed(f"job {self._job.job_id} has ended")
         except Exception as error:
             context.on_first_use(None, str(error))
             raise
 
-    async def _take_part(self, host: JobHost, ask: Ask) -> None:
+    async def _take_part(self, host: JobHost, ask: AdminConnection) -> None:
         """Be a peer for as long as the job has an agent on the visited host."""
         is_here = jobs.is_here(host)
         name = host.name if is_here else socket.gethostname()
@@ -95,12 +95,12 @@ class Attachment:
         with ExitStack() as stack:
             peer = self._start(spec, stack) if is_here else self._start_elsewhere(spec, host, stack)
             self._peer.set_result(peer)
-            await until_gone(ask)
+            await wait_until_gone(ask)
 
     async def _choose_host(self) -> JobHost:
         """Return the host to attach at: this machine, if it has an agent of the job."""
         if self._job.can_move:
-            return await entrance(self._job)  # it tries this machine first
+            return await find_admin_host(self._job)  # it tries this machine first
         return next(filter(jobs.is_here, self._job.hosts), self._job.hosts[0])
 
     def _start(self, spec: WorkerSpec, stack: ExitStack) -> NodeThread:

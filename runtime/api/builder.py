@@ -19,9 +19,9 @@ from typing import Any, Self
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec
 from runtime.job_toml import job_from_table, role_table
-from runtime.launcher.facts import look_around
+from runtime.launcher.facts import gather_facts
 from runtime.launcher.options import LaunchOptions, parse_options
-from runtime.launcher.prepare import job_from_options
+from runtime.launcher.prepare import build_job
 from runtime.plan import shipping, unused
 from runtime.plan.plan import Host
 
@@ -59,7 +59,7 @@ class JobBuilder:
         try:
             env, options = _read_command(command)
             hosts = (Host("localhost"),) * (options.nnodes or (1, 1))[1]
-            job = job_from_options(options, hosts, look_around(options))
+            job = build_job(options, hosts, gather_facts(options))
         except ValueError as error:
             builder._problems += [f"by_run_cmd: {line}" for line in str(error).splitlines()]
             return builder.train("unknown:unknown")

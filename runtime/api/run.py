@@ -1,7 +1,7 @@
 """Jobs from Python: `start`, `attach`, `JobSpec.submit`, and the `Run` that they give.
 
 A `Run` composes three things: the launch, if this program owns the job (`api/start.py`); the program as a peer
-(`api/attach.py`); and the questions that the commands ask, too (`launcher/queries.py`).
+(`api/attach.py`); and the questions that the commands ask, too (`launcher/job_client.py`).
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from runtime.errors import (
     nearest,
 )
 from runtime.job import JobSpec, OpenJob
-from runtime.launcher import queries
+from runtime.launcher import job_client
 from runtime.status import report
-from runtime.status.logfiles import Piece, Query
+from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.logprint import LogPrinter
-from runtime.status.records import Ended, JobEndpoint, JobStatus, Missing
-from runtime.status.screens import ended_status
+from runtime.status.records import JobEnd, JobRecord, JobStatus, MissingJob
+from runtime.status.screens import build_ended_status
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ def attach(job_id: str | None = None) -> Run:
 
     Raises `MisuseError` when there is no such job, and while this program is a peer of another one.
     """
-    run = Run(_blocking(queries.find(job_id)))
+    run = Run(_blocking(job_client.find_job(job_id)))
     if job_id is None and run.status().exit_code is not None:
         raise MisuseError(f"no job of this user's runs; the newest, {run.job_id}, has ended")
     run._attach()
@@ -141,7 +141,7 @@ class Run:
     `WorkerFailureError` if an own job had failed and neither `wait` nor `stop` has told so.
     """
 
-    def __init__(self, job: JobEndpoint, launch: Launching | None = None) -> None:
+    def __init__(self, job: JobRecord, launch: Launching | None = None) -> None:
         self._job, self._launch, self._pid = job, launch, os.getpid()
         self._attachment: Attachment | None = None
         self._told: report.Outcome | None = None
@@ -175,10 +175,12 @@ class Run:
         return _blocking(self.status_async())
 
     async def status_async(self) -> JobStatus:
-        seen = await queries.look(self._job)
-        if isinstance(seen, Missing) and self.outcome is not None:  # it could not be written down
-            seen = Ended(self.outcome, 0.0)
-        return seen if isinstance(seen, JobStatus) else ended_status(self._job, seen)
+        seen = await job_client.query_state(self._job)
+        if (
+            isinstance(seen, MissingJob) and self.outcome is not None
+        ):  # it could not be written down
+            seen = JobEnd(self.outcome, 0.0)
+        return seen if isinstance(seen, JobStatus) else build_ended_status(self._job, seen)
 
     def logs(
         self, role: str | None = None, rank: int | None = None, follow: bool = False
@@ -228,7 +230,7 @@ class Run:
         if self._launch is not None:
             self._launch.stop(force=force)
         elif self.outcome is None:
-            left = await queries.stop(self._job, STOP_REASON, force=force)
+            left = await job_client.stop(self._job, STOP_REASON, force=force)
             if lines := [f"{host}: {word}" for host, words in left.items() for word in words]:
                 raise RuntimeFault("\n".join(lines))
         return await self.wait_async()
@@ -239,7 +241,7 @@ class Run:
 
     async def restart_async(self, role: str | None = None) -> None:
         await self._check_role(role)
-        await queries.restart(self._job, role)
+        await job_client.restart(self._job, role)
 
     def __enter__(self) -> Self:
         return self
@@ -339,8 +341,8 @@ class Run:
     async def _end(self) -> report.Outcome:
         if self._launch and (outcome := await asyncio.wrap_future(self._launch.ended)):
             return outcome
-        end = await queries.wait(self._job)
-        if isinstance(end, Ended):
+        end = await job_client.wait_for_end(self._job)
+        if isinstance(end, JobEnd):
             return end.outcome
         return report.Outcome(HOST_LOST, "lost a host", self.job_id, detail=end.reason)
 
@@ -360,7 +362,7 @@ class Run:
     async def _check_role(self, role: str | None) -> None:
         if role is None or role in self._job.roles:
             return
-        self._job = await queries.refreshed(self._job)  # it may have been added
+        self._job = await job_client.refresh_record(self._job)  # it may have been added
         if role not in (roles := {*self._job.roles, *(await self.status_async()).roles}):
             raise MisuseError(
                 f"the job has no role {role!r}{nearest(role, roles)}; it has {', '.join(sorted(roles))}"
@@ -373,7 +375,7 @@ class Run:
         _blocking(self._check_role(role))
         lines: deque[bytes] = deque()
         reading = LoopThread(
-            _read(self._job, Query(role, rank, lines=None), follow, lines), "runtime-logs"
+            _read(self._job, LogQuery(role, rank, lines=None), follow, lines), "runtime-logs"
         )
         try:
             with self._awaiting_end() if follow else nullcontext():
@@ -387,13 +389,13 @@ class Run:
 JobHandle = Run
 
 
-async def _read(job: JobEndpoint, query: Query, follow: bool, lines: deque[bytes]) -> None:
+async def _read(job: JobRecord, query: LogQuery, follow: bool, lines: deque[bytes]) -> None:
     printer = LogPrinter(
         lambda text: lines.extend(text.splitlines()), several_hosts=len(job.hosts) > 1
     )
     silent = []
 
-    async def show(host: str, item: Piece | RuntimeFault) -> None:
+    async def show(host: str, item: LogPiece | RuntimeFault) -> None:
         if isinstance(item, RuntimeFault):
             silent.append(f"no output of {host}: {item}")
         else:
@@ -401,7 +403,7 @@ async def _read(job: JobEndpoint, query: Query, follow: bool, lines: deque[bytes
         while len(lines) > _LINES_AHEAD:  # noqa: ASYNC110 - the reader is on another thread
             await asyncio.sleep(_LOOK_S)
 
-    await queries.logs(job, query, show, follow=follow)
+    await job_client.read_logs(job, query, show, follow=follow)
     printer.end()
     if silent:
         raise RuntimeFault("\n".join(silent))

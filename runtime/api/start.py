@@ -1,4 +1,4 @@
-"""A launch that a program owns: a `launcher.run.Run` on a thread of its own, which prints as the program does."""
+"""A launch that a program owns: a `Launcher` on a thread of its own, which prints as the program does."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from runtime.control.failures import STOPPED, USAGE
 from runtime.errors import ConfigError, MisuseError, RuntimeFault, nearest
 from runtime.job import JobSpec, raise_together
 from runtime.launcher import per_node, slurm
-from runtime.launcher.facts import look_around
-from runtime.launcher.flags import BY_NAME, Flag
-from runtime.launcher.options import NOT_WITH_JOB, LaunchOptions, parse_options
-from runtime.launcher.run import Run
-from runtime.launcher.session import Event
+from runtime.launcher.facts import gather_facts
+from runtime.launcher.flags import FLAGS_BY_NAME, Flag
+from runtime.launcher.options import PER_ROLE_FLAGS, LaunchOptions, parse_options
+from runtime.launcher.run import Launcher
+from runtime.launcher.session import LaunchEvent
 from runtime.plan import shipping
-from runtime.status.report import Outcome, failure_box
+from runtime.status.report import Outcome, format_failure_box
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ _NOT_FROM_PYTHON = (
     "module",
     "no_python",
     "nnodes",
-    *NOT_WITH_JOB,
+    *PER_ROLE_FLAGS,
 )
 
 
@@ -57,10 +57,10 @@ class Launching:
         self, job: JobSpec, name: str | None, given: dict[str, Any], *, driven: bool
     ) -> None:
         self._output: bool = given.pop("output", True)
-        self._on_event: Callable[[Event], object] | None = given.pop("on_event", None)
+        self._on_event: Callable[[LaunchEvent], object] | None = given.pop("on_event", None)
         options = replace(_options(given), job=_packed(job, name), driven=driven)
-        facts = look_around(options)
-        self.run = Run(replace(options, path=shipping.own_path()), facts)
+        facts = gather_facts(options)
+        self.run = Launcher(replace(options, path=shipping.own_path()), facts)
         self._pid, self._begun, self._waiting = os.getpid(), False, 0
         self._settled = futures.SafeFuture[None]()
         self._aside = LoopThread(self._live(), "runtime-launch")
@@ -111,10 +111,10 @@ class Launching:
     async def _live(self) -> Outcome | None:
         outcome = await self.run.run(self._take)
         if self._output and self._begun and outcome and outcome.summary != STOP_REASON:
-            _print("stderr", failure_box(outcome, 100))
+            _print("stderr", format_failure_box(outcome, 100))
         return outcome
 
-    async def _take(self, event: Event) -> None:
+    async def _take(self, event: LaunchEvent) -> None:
         if event.kind == "begun":
             self._begun = True
             if not self.run.options.detach:
@@ -124,7 +124,7 @@ class Launching:
         except RuntimeError:  # no new threads while the interpreter exits
             self._show(event)
 
-    def _show(self, event: Event) -> None:
+    def _show(self, event: LaunchEvent) -> None:
         if self._output and event.data:
             _print(event.kind, event.data.decode(errors="backslashreplace"))
         elif self._output and event.kind in ("message", "restarting"):
@@ -167,7 +167,7 @@ def _options(given: Mapping[str, Any]) -> LaunchOptions:
     """Keyword arguments, read as the flags of the same names."""
     flags = {
         n[2:].replace("-", "_"): f
-        for n, f in BY_NAME.items()
+        for n, f in FLAGS_BY_NAME.items()
         if n[:2] == "--" and f.field not in _NOT_FROM_PYTHON
     }
     raise_together(
@@ -184,12 +184,12 @@ def _options(given: Mapping[str, Any]) -> LaunchOptions:
     options = parse_options(
         argv + ["--no-tag-output"] * (given.get("tag_output") is False), os.environ
     )
-    if per_node.is_meant(options, os.environ):
+    if per_node.is_selected(options, os.environ):
         raise ConfigError(
             "PET_NNODES (or RUNTIME_NNODES) says that this is one of several nodes, each of which would start a job of its "
             "own: run `peer-runtime launch` on each, and call runtime.add_roles in a worker; or unset it"
         )
-    if slurm.is_to_submit(options, os.environ):
+    if slurm.needs_submission(options, os.environ):
         raise ConfigError(
             'launcher="slurm": run this program inside an allocation (salloc, sbatch)'
         )

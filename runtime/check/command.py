@@ -21,7 +21,7 @@ from runtime.check.records import Finding, Survey
 from runtime.check.survey import Surveyor
 from runtime.errors import ConfigError
 from runtime.launcher import slurm
-from runtime.launcher.facts import look_around
+from runtime.launcher.facts import gather_facts
 
 _FAILED = 1
 _USAGE = 2
@@ -64,11 +64,11 @@ def run(arguments: argparse.Namespace) -> int:
 def _make_surveyor(arguments: argparse.Namespace) -> Surveyor | None:
     """Read the options. Return None in a task of `srun` that leaves the check to the first one."""
     options = launch_options(arguments, os.environ)
-    if slurm.is_to_submit(options, os.environ):
+    if slurm.needs_submission(options, os.environ):
         raise ConfigError("--launcher slurm: run the check inside an allocation (salloc, sbatch)")
     if slurm.is_follower(options, os.environ):
         return None
-    facts = look_around(options)
+    facts = gather_facts(options)
     return Surveyor(options, facts, arguments.step_timeout, _tell)
 
 

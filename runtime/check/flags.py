@@ -6,7 +6,7 @@ import argparse
 import math
 from collections.abc import Mapping
 
-from runtime.launcher.flags import BY_NAME
+from runtime.launcher.flags import FLAGS_BY_NAME
 from runtime.launcher.options import LaunchOptions, parse_options
 
 _DEFAULT_STEP_TIMEOUT_S = 30.0
@@ -45,7 +45,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     )
     group = parser.add_argument_group("as for launch")
     for name in _LAUNCH_FLAGS:
-        flag = BY_NAME[name]
+        flag = FLAGS_BY_NAME[name]
         group.add_argument(
             *flag.spellings,
             action="append",
@@ -60,12 +60,12 @@ def launch_options(arguments: argparse.Namespace, env: Mapping[str, str]) -> Lau
     """Read the flags of `launch`, and their variables, with its parser. Raise `ConfigError`."""
     words = []
     for name in _LAUNCH_FLAGS:
-        for text in getattr(arguments, BY_NAME[name].field):
+        for text in getattr(arguments, FLAGS_BY_NAME[name].field):
             words.append(f"{name}={text}")
     parsed = parse_options([*words, "--job=check"], env)
 
     # Variables such as RUNTIME_DETACH or PET_NNODES are meant for the user's own jobs.
-    fields = [BY_NAME[name].field for name in _LAUNCH_FLAGS]
+    fields = [FLAGS_BY_NAME[name].field for name in _LAUNCH_FLAGS]
     return LaunchOptions(**{field: getattr(parsed, field) for field in fields})
 
 

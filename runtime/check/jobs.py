@@ -16,8 +16,8 @@ from runtime.errors import RendezvousError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.launcher.link import HostsFailed
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.run import Run
-from runtime.launcher.session import Event
+from runtime.launcher.run import Launcher
+from runtime.launcher.session import LaunchEvent
 from runtime.plan.plan import Facts, Host
 from runtime.status import report
 
@@ -112,7 +112,7 @@ class Job:
             # CUDA starts within one step timeout, and then the group's own limit begins. The group
             # must give up before the check does, since only it knows in which step it hangs.
             self._first_result_s += _compute_group_limit(step_timeout_s)
-        self._run = Run(self._options, facts)
+        self._run = Launcher(self._options, facts)
         self._alarm: asyncio.TimerHandle | None = None
 
     async def run(self) -> None:
@@ -134,7 +134,7 @@ class Job:
             self._cancel_alarm()
         self.record.ended = True
 
-    async def _take(self, event: Event) -> None:
+    async def _take(self, event: LaunchEvent) -> None:
         if event.kind == "started":
             self._expect_result(self._first_result_s)
         elif event.kind == "message":
@@ -150,7 +150,7 @@ class Job:
     def _take_outcome(self, outcome: report.Outcome) -> None:
         if outcome.code and not self.record.timed_out:
             self.record.failure = _describe_failure(outcome)
-            for line in report.failure_box(outcome).splitlines():
+            for line in report.format_failure_box(outcome).splitlines():
                 self._keep(line)
 
     def _keep(self, line: str) -> None:

@@ -13,9 +13,9 @@ from dataclasses import replace
 from runtime.check import jobs
 from runtime.check.records import HostRecord, Survey, Versions
 from runtime.config import read_config
-from runtime.launcher.dial import allow_links, greet_all
+from runtime.launcher.dial import raise_fd_limit, survey_hosts
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import dial_settings, hosts_from_options
+from runtime.launcher.prepare import build_dial_settings, choose_hosts
 from runtime.plan.plan import Facts, Host
 
 _FEWEST_RANKS = 2
@@ -43,9 +43,11 @@ class Surveyor:
 
         with_job = jobs.options_for(options, jobs.INSPECT, step_timeout_s)
         # A host file may keep hosts for roles of the user's job. Here, all are tested alike.
-        hosts = [replace(host, role=None) for host in hosts_from_options(with_job, facts)]
+        hosts = [replace(host, role=None) for host in choose_hosts(with_job, facts)]
         self._hosts = {host.name: host for host in hosts}
-        self._dialling = dial_settings(with_job, hosts, facts, read_config(options.config_file))
+        self._dialling = build_dial_settings(
+            with_job, hosts, facts, read_config(options.config_file)
+        )
         self._counted_gpus: dict[str, int] = {}
 
         self.survey = Survey([])
@@ -62,7 +64,7 @@ class Surveyor:
             return
 
         self._tell("testing GPUs, calls, checkpoints and an all-reduce on each host")
-        allow_links(_JOBS_AT_ONCE * len(usable))
+        raise_fd_limit(_JOBS_AT_ONCE * len(usable))
         async with asyncio.TaskGroup() as group:
             group.create_task(self._call_between(usable))
             for host in usable:
@@ -74,7 +76,7 @@ class Surveyor:
             await self._all_reduce_between(fit)
 
     async def _greet(self) -> None:
-        hellos, failures = await greet_all(list(self._hosts.values()), self._dialling)
+        hellos, failures = await survey_hosts(list(self._hosts.values()), self._dialling)
         failure_of = {failure.host: failure for failure in failures}
         for host in self.survey.hosts:
             host.reached = True

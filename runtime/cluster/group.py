@@ -34,7 +34,7 @@ from runtime.errors import (
     listed,
     nearest,
 )
-from runtime.status.overview import workers_by_role
+from runtime.status.overview import group_workers_by_role
 from runtime.status.records import WorkerStatus
 
 log = logging.getLogger(__name__)
@@ -248,7 +248,7 @@ class WorkerGroup:
         """By rank. `stuck_s`: how long its current call has run."""
         busy = {rank: seconds for rank, (seconds, _) in self._supervisor.busy().items()}
         status = implicit_job.ask_agent(context.current().control.address, "status")
-        workers = workers_by_role(status)[self.name]
+        workers = group_workers_by_role(status)[self.name]
         return [one._replace(stuck_s=busy.get(one.rank)) for one in workers]
 
     def get_resource_usage(self) -> list[ResourceUsage]:

@@ -38,7 +38,7 @@ class Candidate(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Chosen:
+class ChosenAddresses:
     """By host name, the address for others and its interface. `accept_from`: where hosts come from.
     `wished`: the user has said which interfaces are to be used."""
 
@@ -57,7 +57,7 @@ class Chosen:
 
 async def choose_addresses(
     links: Sequence[AgentLink], iface: Sequence[str] = (), port_range: tuple[int, int] | None = None
-) -> Chosen:
+) -> ChosenAddresses:
     """The addresses of these hosts, among `iface` if that names any. Nothing else may use the links meanwhile.
 
     Raises `HostsFailed`: hosts without such an address, and those that do not reach the first one.
@@ -65,11 +65,11 @@ async def choose_addresses(
     found = await asyncio.gather(*(_candidates_of(link, iface) for link in links))
     known = dict(zip(links, found, strict=True))
     if lacking := [_no_address(link, iface) for link in links if not known[link]]:
-        raise HostsFailed.of(lacking)
+        raise HostsFailed.from_failures(lacking)
     chosen = {links[0].host.name: found[0][0]}
     if len(links) > 1:
         chosen = await _probe(known, port_range, wished=bool(iface))
-    return Chosen(
+    return ChosenAddresses(
         {host: candidate.address for host, candidate in chosen.items()},
         {host: candidate.interface for host, candidate in chosen.items()},
         _sources(links),
@@ -77,7 +77,7 @@ async def choose_addresses(
     )
 
 
-def candidates(
+def list_candidates(
     found: Iterable[tuple[str, str]], named: Collection[str] = (), iface: Sequence[str] = ()
 ) -> tuple[Candidate, ...]:
     """What to try of a host that has `found`, pairs of (interface, address).
@@ -113,7 +113,7 @@ async def _candidates_of(link: AgentLink, iface: Sequence[str]) -> tuple[Candida
         async with asyncio.timeout(_RESOLVE_S):
             resolve = asyncio.get_running_loop().getaddrinfo
             named = [str(at[0]) for *_, at in await resolve(link.host.addr or link.host.name, None)]
-    return candidates(link.hello.addresses, named, iface)
+    return list_candidates(link.hello.addresses, named, iface)
 
 
 def _no_address(link: AgentLink, iface: Sequence[str]) -> Failure:
@@ -144,7 +144,7 @@ async def _probe(
     if not targets:
         why = ", ".join(f"{address}: {why}" for address, why in reply["refused"].items())
         reason = f"cannot listen on any of its addresses ({why})"
-        raise HostsFailed.of([Failure(first.host.name, reason, True)])
+        raise HostsFailed.from_failures([Failure(first.host.name, reason, True)])
 
     async def trial(link: AgentLink, patience: float) -> dict[str, Candidate | str]:
         assert link.hello is not None
@@ -163,7 +163,9 @@ async def _probe(
         if len(chosen) == len(others) and best.preferred == targets[0].preferred:
             break
     if missing := [host for host in tried if host not in chosen]:
-        raise HostsFailed.of([_apart(host, first.host.name, targets, tried) for host in missing])
+        raise HostsFailed.from_failures(
+            [_apart(host, first.host.name, targets, tried) for host in missing]
+        )
     return {first.host.name: best, **chosen}
 
 
@@ -185,9 +187,9 @@ async def _ask(link: AgentLink, command: dict[str, Any]) -> dict[str, Any]:
             while (frame := await link.channel.receive()) is not None:
                 if (message := frame.message()).get("event") == "probed":
                     return message
-        reason = f"its agent ended: {link.last_words()}"
+        reason = f"its agent ended: {link.get_last_stderr_line()}"
     except TimeoutError:
         reason = f"its agent gave no answer within {_REPLY_S:g} s"
     except WireError as error:
         reason = str(error)
-    raise HostsFailed.of([Failure(link.host.name, reason, True)])
+    raise HostsFailed.from_failures([Failure(link.host.name, reason, True)])

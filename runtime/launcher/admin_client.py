@@ -18,24 +18,26 @@ from runtime.processes import spawn
 from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import Kind
 from runtime.status import jobs
-from runtime.status.admin import Door
-from runtime.status.records import JobHost, Way
+from runtime.status.admin import AdminEndpoint
+from runtime.status.records import JobHost, RemoteShell
 
-ANSWER_S = 10.0
+ANSWER_TIMEOUT_S = 10.0
 """How long a host has to be reached, and then for each answer."""
 
-Ask = Callable[..., Awaitable[dict[str, Any]]]
+AdminConnection = Callable[..., Awaitable[dict[str, Any]]]
 """`ask(op, **values)` gives the door's answer. One question at a time."""
 _Answer = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 @asynccontextmanager
-async def visit(host: JobHost, gate: asyncio.Semaphore | None = None) -> AsyncIterator[Ask]:
+async def connect_admin(
+    host: JobHost, gate: asyncio.Semaphore | None = None
+) -> AsyncIterator[AdminConnection]:
     """Ask one host; `gate` is held during the login. Raises `RuntimeFault` with the reason when the host cannot be
     reached, does not answer, or cannot do what it was asked."""
     async with AsyncExitStack() as stack:
         if jobs.is_here(host):
-            door = Door()
+            door = AdminEndpoint()
             stack.push_async_callback(door.close)
             answer: _Answer = door.answer
         elif host.way is None:
@@ -54,15 +56,15 @@ async def _ask(host: JobHost, answer: _Answer, op: str, /, **values: Any) -> dic
     return found
 
 
-async def _log_in(name: str, way: Way, stack: AsyncExitStack) -> _Answer:
+async def _log_in(name: str, way: RemoteShell, stack: AsyncExitStack) -> _Answer:
     token = secrets.token_hex(8)
     code = ssh.announce_package(spawn.ROOT, token, spawn.bootstrap("runtime.status.door"))
-    command = ssh.remote_command(way.python, code, token)
-    link = await AgentLink.through(Host(name, local=False), [*way.words, command])
+    command = ssh.build_remote_command(way.python, code, token)
+    link = await AgentLink.start_through(Host(name, local=False), [*way.words, command])
     stack.push_async_callback(link.close)
     stack.callback(link.kill)
-    _, noise = await link.marker(token)
-    package, _ = await link.marker(token)
+    _, noise = await link.read_marker(token)
+    package, _ = await link.read_marker(token)
 
     async def answer(question: dict[str, Any]) -> dict[str, Any]:
         link.channel.send_message(Kind.COMMAND, question)
@@ -71,7 +73,7 @@ async def _log_in(name: str, way: Way, stack: AsyncExitStack) -> _Answer:
             return frame.message()
         if package not in (None, ssh.NO_PACKAGE, VERSION):
             raise RuntimeFault(describe_mismatch(name, str(package)))
-        failure = ssh.why(name, await link.words(noise), way.python, spawn.ROOT)
+        failure = ssh.explain_failure(name, await link.words(noise), way.python, spawn.ROOT)
         raise RuntimeFault(failure.reason)
 
     return answer
@@ -80,9 +82,9 @@ async def _log_in(name: str, way: Way, stack: AsyncExitStack) -> _Answer:
 @asynccontextmanager
 async def _in_time() -> AsyncIterator[None]:
     try:
-        async with timeout_awake(ANSWER_S):
+        async with timeout_awake(ANSWER_TIMEOUT_S):
             yield
     except TimeoutError:
-        raise RuntimeFault(f"no answer within {ANSWER_S:g} s") from None
+        raise RuntimeFault(f"no answer within {ANSWER_TIMEOUT_S:g} s") from None
     except OSError as error:
         raise RuntimeFault(str(error)) from None

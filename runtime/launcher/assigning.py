@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 from runtime.config import Config
 from runtime.errors import ConfigError, nearest
 from runtime.launcher import per_node
-from runtime.launcher.dial import way_to
-from runtime.launcher.flags import shown_streams
+from runtime.launcher.dial import build_remote_shell
+from runtime.launcher.flags import select_console_streams
 from runtime.launcher.link import AgentLink
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.ssh import DialSettings, forwarded
+from runtime.launcher.ssh import DialSettings, select_forwarded_env
 from runtime.plan.assignment import Assignment
 from runtime.plan.hosts import KEY, is_local
 from runtime.plan.plan import Facts, Host, Launch, Plan, picked_mask
@@ -27,18 +27,18 @@ from runtime.processes.disks import DEFAULT_LOGS
 from runtime.processes.jobdir import choose_job_dir
 from runtime.processes.output import OutputSettings
 from runtime.processes.tunables import tunables
-from runtime.status.records import JobEndpoint, JobHost
+from runtime.status.records import JobHost, JobRecord
 
 if TYPE_CHECKING:
-    from runtime.launcher.addresses import Chosen
+    from runtime.launcher.addresses import ChosenAddresses
 
 
-def assign(
+def build_assignments(
     options: LaunchOptions,
     plan: Plan,
     settings: Config,
     links: Sequence[AgentLink],
-    chosen: Chosen | None,
+    chosen: ChosenAddresses | None,
     facts: Facts,
 ) -> list[Assignment]:
     """What each host is told. `chosen` None: the job has only this machine, and needs neither keys nor TCP."""
@@ -55,7 +55,7 @@ def assign(
 
         accept_from = () if is_open(options, plan) else chosen.accept_from
         common = replace(common, accept_from=accept_from, security=mint())
-    assignments, elsewhere = [], {**forwarded(common.env), **tunables(common.env)}
+    assignments, elsewhere = [], {**select_forwarded_env(common.env), **tunables(common.env)}
     firsts = [
         w
         for w in plan.launches
@@ -78,7 +78,9 @@ def assign(
         assignments.append(own)
     with_key = options.rdzv_endpoint and facts.env.get(KEY) and is_open(options, plan)
     endpoint = (
-        per_node.endpoint(options) if with_key or per_node.is_meant(options, facts.env) else None
+        per_node.get_endpoint(options)
+        if with_key or per_node.is_selected(options, facts.env)
+        else None
     )
     assignments[0] = replace(assignments[0], entry=plan.begin, endpoint=endpoint)
     return assignments
@@ -92,12 +94,12 @@ def is_open(options: LaunchOptions, plan: Plan) -> bool:
     return bool(waits or elastic or options.spares or options.join_timeout is not None)
 
 
-def record(
+def build_record(
     links: Sequence[AgentLink],
     assignments: Sequence[Assignment],
     settings: DialSettings,
     launches: Sequence[Launch] = (),
-) -> JobEndpoint:
+) -> JobRecord:
     """The record by which the job is found. The session adds `peer` and the rest when the first agent listens."""
     hosts, placed = [], defaultdict[str, list[tuple[str, int]]](list)
     for launch in launches:
@@ -106,12 +108,12 @@ def record(
         machine = link.hello.hostname if link.hello else socket.gethostname()
         process = link.hello.process if link.hello else (0, 0)
         ranks = tuple(placed[own.host])
-        way = way_to(
+        way = build_remote_shell(
             Host(machine) if link.local and is_local(own.host, ()) else link.host, settings
         )
         hosts.append(JobHost(own.host, own.log_folder, process, ranks, way, machine, own.job_dir))
     first = assignments[0]
-    return JobEndpoint(
+    return JobRecord(
         job_id=first.job_id,
         name=first.job.name,
         started=datetime.now(UTC).timestamp(),
@@ -185,7 +187,7 @@ def _output_settings(options: LaunchOptions, plan: Plan) -> OutputSettings:
         for rank in streams.by_local_rank
     ]
     console = {
-        rank: shown_streams(rank, options.redirects, options.tee, only)
+        rank: select_console_streams(rank, options.redirects, options.tee, only)
         for rank in (-1, *(only or ()), *named)
     }
     return OutputSettings(

@@ -24,7 +24,7 @@ from runtime.plan.hosts import Failure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import Kind
-from runtime.status.records import JobHost, Way
+from runtime.status.records import JobHost, RemoteShell
 
 _FDS_PER_HOST, _OTHER_FDS = 4, 512
 _BUSY_S = (1.0, 2.0, 4.0)
@@ -50,7 +50,7 @@ async def dial_all(
     `own` gives the agent of this machine. `lost`, if given, takes the hosts that cannot be reached, as long as all
     others fit. Raises `HostsFailed`; nothing is left open then, nor when this is cancelled.
     """
-    allow_links(len(hosts))
+    raise_fd_limit(len(hosts))
     dials = _Dials(hosts, settings, own)
     try:
         await dials.all()
@@ -61,14 +61,14 @@ async def dial_all(
     return [dials.links[host.name] for host in hosts if host.name in dials.links]
 
 
-async def greet_all(
+async def survey_hosts(
     hosts: Sequence[Host], settings: DialSettings
 ) -> tuple[dict[str, handshake.Hello], list[Failure]]:
     """Ask each host what it is, and leave again.
 
     Return the answers by host name, and why a launch would refuse each host that it would refuse.
     """
-    allow_links(len(hosts))
+    raise_fd_limit(len(hosts))
     dials = _Dials(hosts, settings, spawn.start_agent)
     try:
         await dials.all()
@@ -77,31 +77,33 @@ async def greet_all(
     return dials.hellos(), dials.failures()
 
 
-def carried(host: Host, settings: DialSettings, command: str, connect_s: float) -> list[str]:
+def build_remote_argv(
+    host: Host, settings: DialSettings, command: str, connect_s: float
+) -> list[str]:
     """The local command that runs `command` on the host; connecting may take `connect_s` seconds."""
     if settings.carrier == "srun":
-        return slurm.srun_argv(host, command)
-    return ssh.ssh_argv(host, settings, command, connect_s)
+        return slurm.build_srun_argv(host, command)
+    return ssh.build_ssh_argv(host, settings, command, connect_s)
 
 
-def way_to(host: Host, settings: DialSettings) -> Way:
+def build_remote_shell(host: Host, settings: DialSettings) -> RemoteShell:
     """How commands reach the host later, from whichever directory and machine they run."""
-    words = carried(host, settings, "", _LATER_CONNECT_S)[:-1]
+    words = build_remote_argv(host, settings, "", _LATER_CONNECT_S)[:-1]
     if settings.carrier == "srun":
         words.insert(words.index("srun") + 1, f"--jobid={os.environ.get('SLURM_JOB_ID', '')}")
-    return Way(
+    return RemoteShell(
         host.python or settings.python, ("sh", "-c", 'cd "$0"; exec "$@"', settings.workdir, *words)
     )
 
 
-def way_like(first: JobHost, machine: str) -> Way | None:
+def derive_remote_shell(first: JobHost, machine: str) -> RemoteShell | None:
     """To a host that has joined: ssh with the options that lead to the `first` host."""
     if first.way is None or first.way.words[-2] != "--":
         return None
     return first.way._replace(words=(*first.way.words[:-1], machine))
 
 
-def allow_links(count: int) -> None:
+def raise_fd_limit(count: int) -> None:
     """Raise the soft limit of descriptors if need be: the usual 1,024 is too low for some hundred links."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(
@@ -145,7 +147,7 @@ class _Dials:
         if lost is not None and self.links and all(failure.unreachable for failure in failures):
             lost += failures
         elif failures:
-            raise HostsFailed.of(failures)
+            raise HostsFailed.from_failures(failures)
 
     async def _host(self, host: Host) -> None:
         failure = await self._try(host)
@@ -163,7 +165,7 @@ class _Dials:
         try:
             async with asyncio.timeout_at(self._until), self._gate:
                 if host.local:
-                    attempt.link = await AgentLink.of_agent(host, self._own())
+                    attempt.link = await AgentLink.from_local_agent(host, self._own())
                 else:
                     await attempt.interpreter(self._connect_s)
                 await attempt.greeted()
@@ -201,25 +203,25 @@ class _Attempt:
         env = self._settings.env
         agent = spawn.guarded_agent(int(self._settings.timeout_s + _AFTER_DIAL_S))
         code = ssh.announce_package(spawn.ROOT, token, agent)
-        command = ssh.remote_command(self._python, code, token, env)
-        argv = carried(host, self._settings, command, connect_s)
+        command = ssh.build_remote_command(self._python, code, token, env)
+        argv = build_remote_argv(host, self._settings, command, connect_s)
         self.stage = f"{self._settings.carrier} and {self._python}"
-        link = self.link = await AgentLink.through(host, argv)
-        version, noise = await link.marker(token)
+        link = self.link = await AgentLink.start_through(host, argv)
+        version, noise = await link.read_marker(token)
         if version is None:
             raise await self._ended(noise)
         here = handshake.minor(sys.version.split()[0])
         if handshake.minor(version) != here:
             reason = f"python {version} there ({self._python}), but {here} here"
-            raise HostsFailed.of([Failure(host.name, reason)])
+            raise HostsFailed.from_failures([Failure(host.name, reason)])
 
         self.stage = "the package"
-        package, _ = await link.marker(token)
+        package, _ = await link.read_marker(token)
         if package in (None, ssh.NO_PACKAGE):
             raise await self._ended("")
         if package != VERSION:
             reason = describe_mismatch(self._python + " there", package, "the launcher")
-            raise HostsFailed.of([Failure(host.name, reason)])
+            raise HostsFailed.from_failures([Failure(host.name, reason)])
 
     async def greeted(self) -> None:
         """Ask the agent what it is."""
@@ -235,13 +237,15 @@ class _Attempt:
 
     def heard(self) -> str:
         """What may tell why nothing comes: a question that a start-up file asks, what `srun` waits for."""
-        said = (self.link.noise or self.link.last_words()) if self.link else ""
+        said = (self.link.noise or self.link.get_last_stderr_line()) if self.link else ""
         return f"; it said {said!r}" if said else ""
 
     async def _ended(self, noise: str) -> HostsFailed:
         assert self.link is not None
         words = await self.link.words(noise)
-        return HostsFailed.of([ssh.why(self._host.name, words, self._python, spawn.ROOT)])
+        return HostsFailed.from_failures(
+            [ssh.explain_failure(self._host.name, words, self._python, spawn.ROOT)]
+        )
 
     async def close(self) -> None:
         if self.link is not None:

@@ -9,13 +9,13 @@ from datetime import datetime
 from runtime.base.textfile import read_text
 from runtime.errors import ConfigError
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import needed_files
+from runtime.launcher.prepare import list_needed_files
 from runtime.plan.hostinfo import gpu_count, own_names
 from runtime.plan.plan import Facts
 from runtime.processes import spawn
 
 
-def look_around(options: LaunchOptions) -> Facts:
+def gather_facts(options: LaunchOptions) -> Facts:
     """What this machine and its environment are."""
     if unfit := spawn.why_unsupported():
         raise ConfigError(unfit)
@@ -26,7 +26,7 @@ def look_around(options: LaunchOptions) -> Facts:
             'the working directory has been removed; enter it again: cd "$PWD"'
         ) from None
     stamp = datetime.now().strftime("%Y%m%d-%H%M%S")
-    files = {path: _read(path, path == options.hostfile) for path in needed_files(options)}
+    files = {path: _read(path, path == options.hostfile) for path in list_needed_files(options)}
     named = " ".join((options.hosts or "", files.get(options.hostfile or "", "")))
     return Facts(
         job_id=f"{stamp}-{os.urandom(2).hex()}",

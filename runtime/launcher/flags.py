@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from runtime.job import ENV_NAME, IDENTITY_ENV
 
 
-class Streams(NamedTuple):
+class StreamSelection(NamedTuple):
     """Which output streams something applies to: 1 stdout, 2 stderr, 3 both, 0 none."""
 
     default: int = 0
@@ -24,8 +24,11 @@ class Streams(NamedTuple):
         return self.by_local_rank.get(local_rank, self.default)
 
 
-def shown_streams(
-    local_rank: int, redirects: Streams | None, tee: Streams | None, only: frozenset[int] | None
+def select_console_streams(
+    local_rank: int,
+    redirects: StreamSelection | None,
+    tee: StreamSelection | None,
+    only: frozenset[int] | None,
 ) -> frozenset[str]:
     """What a worker shows on the console, by torchrun's options: redirected streams go to files alone,
     unless they are tee'd; `only`: the local ranks that are shown at all."""
@@ -109,17 +112,17 @@ def _nproc(text: str) -> int | str:
         raise ValueError(f"{error}, or gpu, cpu or auto") from None
 
 
-def _streams(text: str) -> Streams:
+def _streams(text: str) -> StreamSelection:
     allowed = "must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or LOCAL_RANK:STREAMS,…"
     if text in ("0", "1", "2", "3"):
-        return Streams(int(text))
+        return StreamSelection(int(text))
     chosen: dict[int, int] = {}
     for pair in text.split(","):
         rank, _, streams = pair.partition(":")
         if not (rank.isdecimal() and streams in ("0", "1", "2", "3")) or int(rank) in chosen:
             raise ValueError(allowed)
         chosen[int(rank)] = int(streams)
-    return Streams(0, chosen)
+    return StreamSelection(0, chosen)
 
 
 def _ranks(text: str) -> frozenset[int]:
@@ -341,7 +344,7 @@ GROUPS: dict[str, tuple[Flag, ...]] = {
     ),
 }  # fmt: skip
 FLAGS = tuple(flag for group in GROUPS.values() for flag in group)
-BY_NAME = {name: flag for flag in FLAGS for name in flag.spellings}
+FLAGS_BY_NAME = {name: flag for flag in FLAGS for name in flag.spellings}
 
 
 _OF_OTHERS = {
@@ -361,5 +364,7 @@ _OF_OTHERS = {
     "--run-path --signals-to-handle --allow-run-as-root --oversubscribe --same-network": "leave it out: it is not needed",
     "--numa-binding --bind-to": "leave it out: workers are not bound to cores",
 }
-INSTEAD = {name: advice for names, advice in _OF_OTHERS.items() for name in names.split()}
+ADVICE_BY_FOREIGN_FLAG = {
+    name: advice for names, advice in _OF_OTHERS.items() for name in names.split()
+}
 """What to do about options of accelerate, mpirun, srun and torch's launchers that we do not have."""

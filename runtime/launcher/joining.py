@@ -18,17 +18,17 @@ from runtime.agent.applicants import Applicant, describe_applicant
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
 from runtime.errors import ConfigError, MisuseError, RendezvousError
-from runtime.launcher import per_node, queries
-from runtime.launcher.addresses import Chosen, candidates, choose_addresses
-from runtime.launcher.admin_client import visit
-from runtime.launcher.assigning import assign, record
-from runtime.launcher.dial import way_to
-from runtime.launcher.entrance import entrance
+from runtime.launcher import job_client, per_node
+from runtime.launcher.addresses import ChosenAddresses, choose_addresses, list_candidates
+from runtime.launcher.admin_client import connect_admin
+from runtime.launcher.assigning import build_assignments, build_record
+from runtime.launcher.dial import build_remote_shell
+from runtime.launcher.host_search import find_admin_host
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import node_of, workers_on
-from runtime.launcher.session import Event, Listener, Session
-from runtime.launcher.ssh import DialSettings, forwarded
+from runtime.launcher.prepare import build_node, count_workers_on
+from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
+from runtime.launcher.ssh import DialSettings, select_forwarded_env
 from runtime.plan.assignment import Assignment
 from runtime.plan.devices import MASK
 from runtime.plan.entries import looked_up
@@ -37,7 +37,7 @@ from runtime.plan.hosts import KEY, is_local, parse_hosts
 from runtime.plan.plan import Facts, Plan, rooms_of
 from runtime.processes.ports import is_free
 from runtime.status import jobs
-from runtime.status.records import JobEndpoint, JobHost
+from runtime.status.records import JobHost, JobRecord
 
 _AGAIN_S, _SAY_EVERY_S, _RESOLVE_S = 0.5, 30.0, 5.0
 
@@ -53,8 +53,12 @@ class _NobodyThere(RendezvousError):
     code = HOST_LOST
 
 
-async def find_job(
-    options: LaunchOptions, facts: Facts, plan: Plan | None, listener: Listener, held: ExitStack
+async def request_welcome(
+    options: LaunchOptions,
+    facts: Facts,
+    plan: Plan | None,
+    listener: EventListener,
+    held: ExitStack,
 ) -> Welcome | None:
     """Get the job's welcome; `plan` is this node's own, if it has one. Raises `RuntimeFault`.
 
@@ -76,7 +80,7 @@ async def find_job(
     if failures := handshake.check(
         {first.hostname: first._replace(addresses=())}, handshake.describe({})
     ):
-        raise HostsFailed.of(failures)
+        raise HostsFailed.from_failures(failures)
     return Welcome(pickle.loads(told["assignment"]), told["slots"])
 
 
@@ -84,16 +88,16 @@ async def _at_door(options: LaunchOptions, facts: Facts) -> dict[str, Any]:
     host = None
     if options.hosts is None:
         try:
-            job = await queries.find(options.join)
+            job = await job_client.find_job(options.join)
         except MisuseError as error:
             raise MisuseError(f"{error}; --host names such a host") from None
     else:
         named = parse_hosts(options.hosts, "--host")[0]
-        way = way_to(named, ssh_settings(options, facts))
-        job, host = await queries.find_at(options.join, named.name, way)
+        way = build_remote_shell(named, build_ssh_settings(options, facts))
+        job, host = await job_client.fetch_job_from(options.join, named.name, way)
     told: dict[str, Any] = await _ask_for_welcome(job, host) if host else {"gone": True}
     if "gone" in told:  # the named host may have left the job
-        host = await entrance(job)
+        host = await find_admin_host(job)
         told = await _ask_for_welcome(job, host)
         if "gone" in told:
             raise MisuseError(
@@ -107,18 +111,18 @@ async def _at_door(options: LaunchOptions, facts: Facts) -> dict[str, Any]:
     return told
 
 
-async def _ask_for_welcome(job: JobEndpoint, host: JobHost) -> dict[str, Any]:
+async def _ask_for_welcome(job: JobRecord, host: JobHost) -> dict[str, Any]:
     if job.version != VERSION:
         mismatch = describe_mismatch(f"job {job.job_id} on {host.name}", job.version)
         raise ConfigError(f"{mismatch}; install the job's version here")
-    async with visit(host) as ask:
+    async with connect_admin(host) as ask:
         return await ask("welcome")
 
 
 async def _refuse_member(hosts: list[JobHost]) -> None:
     """A machine that joined twice would give its devices out twice."""
     for host in filter(jobs.is_here, hosts):
-        async with visit(host) as ask:
+        async with connect_admin(host) as ask:
             if not host.lost and (await ask("left", within=0))["left"]:
                 raise ConfigError(
                     f"this machine is in the job already, as {host.name}; run join on the new host"
@@ -126,17 +130,17 @@ async def _refuse_member(hosts: list[JobHost]) -> None:
 
 
 async def _at_endpoint(
-    options: LaunchOptions, facts: Facts, me: Applicant, listener: Listener, held: ExitStack
+    options: LaunchOptions, facts: Facts, me: Applicant, listener: EventListener, held: ExitStack
 ) -> dict[str, Any] | None:
     """Nodes come in any order, and the endpoint's name may not resolve before its own node runs."""
-    at, key = per_node.endpoint(options), facts.env.get(KEY, "")
+    at, key = per_node.get_endpoint(options), facts.env.get(KEY, "")
     clock = asyncio.get_running_loop().time
-    limit = per_node.seconds(options, "join_timeout")
+    limit = per_node.get_timeout(options, "join_timeout")
     until, say_at = clock() + limit, clock() + 4 * _AGAIN_S
     while True:
         if options.join is None and await _may_be_first(options, facts) and _claim(at[1], held):
             return None
-        if options.join is None and per_node.node_rank(options) == 0:
+        if options.join is None and per_node.get_node_rank(options) == 0:
             raise ConfigError(
                 f"port {at[1]} is in use here, where --node-rank 0 is to listen; give all nodes another one"
             )
@@ -152,16 +156,16 @@ async def _at_endpoint(
             )
         if clock() >= say_at:
             say_at = clock() + _SAY_EVERY_S
-            await listener(Event("message", f"waiting up to {limit:g} s for {why}"))
+            await listener(LaunchEvent("message", f"waiting up to {limit:g} s for {why}"))
         await asyncio.sleep(_AGAIN_S)
 
 
 async def _may_be_first(options: LaunchOptions, facts: Facts) -> bool:
     if (said := options.rdzv_conf.get("is_host")) is not None:
         return said.lower() in ("1", "true", "t", "yes", "y")
-    if (rank := per_node.node_rank(options)) is not None:
+    if (rank := per_node.get_node_rank(options)) is not None:
         return rank == 0
-    names = [per_node.endpoint(options)[0]]
+    names = [per_node.get_endpoint(options)[0]]
     with suppress(OSError, UnicodeError):
         async with asyncio.timeout(_RESOLVE_S):
             found = await asyncio.get_running_loop().getaddrinfo(names[0], None)
@@ -179,17 +183,17 @@ def _claim(port: int, held: ExitStack) -> bool:
     return False
 
 
-async def first_address(link: AgentLink, options: LaunchOptions) -> Chosen:
+async def choose_first_address(link: AgentLink, options: LaunchOptions) -> ChosenAddresses:
     """Of the first node: the one that the endpoint stands for, if it has that."""
-    host, name = per_node.endpoint(options)[0], link.host.name
+    host, name = per_node.get_endpoint(options)[0], link.host.name
     assert link.hello is not None
     if not options.iface and (is_local(host, ()) or not link.hello.addresses):
-        return Chosen({name: "127.0.0.1"}, {name: "lo"})
+        return ChosenAddresses({name: "127.0.0.1"}, {name: "lo"})
     link.host = replace(link.host, addr=host)
     return await choose_addresses([link], options.iface)
 
 
-def ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
+def build_ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
     """How the first host is reached from here, and this one by commands."""
     return DialSettings(
         facts.python,
@@ -200,14 +204,14 @@ def ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
     )
 
 
-async def session(
+async def build_session(
     options: LaunchOptions,
     facts: Facts,
     welcome: Welcome,
     plan: Plan | None,
     link: AgentLink,
-    listener: Listener,
-) -> Session:
+    listener: EventListener,
+) -> LaunchSession:
     """`plan`: of a node that is started by hand, which runs its own command line. Raises `ConfigError`."""
     common, name = welcome.common, link.host.name
     chosen = _own_address(link, options, common)
@@ -215,7 +219,7 @@ async def session(
         own, node = _like_the_first(options, facts, welcome, link, chosen)
     else:
         _refuse_unlike(options, plan, common)
-        (own,) = assign(options, plan, common.settings, [link], chosen, facts)
+        (own,) = build_assignments(options, plan, common.settings, [link], chosen, facts)
         shared = (
             "job_id",
             "first",
@@ -228,18 +232,18 @@ async def session(
         )
         own = replace(own, **{key: getattr(common, key) for key in shared})
         node = plan.begin["nodes"][0] | {"has_launcher": False}  # the job can do without this one
-    job = record([link], [own], ssh_settings(options, facts))
+    job = build_record([link], [own], build_ssh_settings(options, facts))
     own = replace(own, entry={**node, "record": job.hosts[0]._asdict()})
     await listener(
-        Event(
+        LaunchEvent(
             "message",
             f"{name} joins job {job.job_id} ({job.name}) of {common.first}; logs in {job.log_dir}",
         )
     )
-    return Session([link], [own], job, listener)
+    return LaunchSession([link], [own], job, listener)
 
 
-def _own_address(link: AgentLink, options: LaunchOptions, common: Assignment) -> Chosen:
+def _own_address(link: AgentLink, options: LaunchOptions, common: Assignment) -> ChosenAddresses:
     assert link.hello is not None
     name, advice = link.host.name, "start it with --join-timeout SECONDS to let other hosts join"
     if not common.address:
@@ -255,16 +259,16 @@ def _own_address(link: AgentLink, options: LaunchOptions, common: Assignment) ->
             f"job {common.job_id} takes connections only from the hosts that it started with; {advice}"
         )
     if is_local(source, ()):
-        return Chosen({name: source}, {name: "lo"})
-    if not (fitting := candidates(link.hello.addresses, [source], options.iface)):
+        return ChosenAddresses({name: source}, {name: "lo"})
+    if not (fitting := list_candidates(link.hello.addresses, [source], options.iface)):
         raise ConfigError(f"--iface {','.join(options.iface)}: this host has no such address")
-    return Chosen(
+    return ChosenAddresses(
         {name: fitting[0].address}, {name: fitting[0].interface}, wished=bool(options.iface)
     )
 
 
 def _like_the_first(
-    options: LaunchOptions, facts: Facts, welcome: Welcome, link: AgentLink, chosen: Chosen
+    options: LaunchOptions, facts: Facts, welcome: Welcome, link: AgentLink, chosen: ChosenAddresses
 ) -> tuple[Assignment, dict[str, Any]]:
     assert link.hello is not None
     common, name = welcome.common, link.host.name
@@ -273,7 +277,7 @@ def _like_the_first(
     looked_up(replace(common.job, roles=scripts), common.workdir)
     if problems := handshake.describe({"workdir": common.workdir}).problems:
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
-    env = {**facts.env, **forwarded(common.env), **chosen.variables(name)}
+    env = {**facts.env, **select_forwarded_env(common.env), **chosen.variables(name)}
     output = replace(common.output, console={}, several_hosts=True, colour=options.colour)
     own = replace(
         common,
@@ -283,11 +287,11 @@ def _like_the_first(
         env=env,
         output=output,
     )
-    slots = (options.nproc_per_node and workers_on(options, link.host, facts)) or 0
+    slots = (options.nproc_per_node and count_workers_on(options, link.host, facts)) or 0
     (room,) = rooms_of(common.job, [replace(link.host, slots=slots or welcome.slots)], facts)
     if common.hello["gpu_count"] and not facts.gpu_count:
         room = room._replace(devices=())
-    return own, node_of(room, slots)
+    return own, build_node(room, slots)
 
 
 def _refuse_unlike(options: LaunchOptions, plan: Plan, common: Assignment) -> None:

@@ -22,7 +22,7 @@ from runtime.processes.watch import Watch
 
 if TYPE_CHECKING:  # jobs of one host do without
     from runtime.agent.handshake import Hello
-    from runtime.launcher.ssh import LastWords
+    from runtime.launcher.ssh import ShellExit
     from runtime.plan.hosts import Failure
 
 UNREACHABLE, REFUSED, _LOST = 69, 2, 255
@@ -47,7 +47,7 @@ class HostsFailed(RuntimeFault):
         self.code = UNREACHABLE if any(f.unreachable for f in failures) else REFUSED
 
     @classmethod
-    def of(cls, failures: Sequence[Failure]) -> HostsFailed:
+    def from_failures(cls, failures: Sequence[Failure]) -> HostsFailed:
         return cls("\n".join(f"host {f.host}: {f.reason}" for f in failures), failures)
 
 
@@ -96,12 +96,12 @@ class AgentLink:
         return self.host.local
 
     @classmethod
-    async def of_agent(cls, host: Host, agent: spawn.LocalAgent) -> AgentLink:
+    async def from_local_agent(cls, host: Host, agent: spawn.LocalAgent) -> AgentLink:
         """The link to an agent of this machine. Its standard error is ours."""
         return cls(host, await Channel.open(agent.read_fd, agent.write_fd), agent.pid)
 
     @classmethod
-    async def through(cls, host: Host, argv: Sequence[str]) -> AgentLink:
+    async def start_through(cls, host: Host, argv: Sequence[str]) -> AgentLink:
         """Start `argv`, whose standard input and output are to become the frames. Raises `OSError`."""
         (down, to), (by, up), (heard, err) = os.pipe(), os.pipe(), os.pipe()
         try:
@@ -120,7 +120,7 @@ class AgentLink:
         )
         return link
 
-    async def marker(self, token: str) -> tuple[str | None, str]:
+    async def read_marker(self, token: str) -> tuple[str | None, str]:
         """Wait for the marker line: the interpreter's version, and the last line of noise before it.
 
         The version is None when the link ended without one, or after more noise than start-up files make.
@@ -129,7 +129,7 @@ class AgentLink:
 
         read = 0
         while read < _NOISE_BYTES and (line := await self.channel.line()):
-            version = ssh.marked_version(line, token)
+            version = ssh.parse_marker(line, token)
             if version is not None:
                 return version, self.noise
             self.noise = line.decode(errors="replace").strip()
@@ -141,17 +141,17 @@ class AgentLink:
         """The last lines on the standard error of ssh or, through it, of the agent."""
         return () if self._tail is None else self._tail.lines()
 
-    def last_words(self) -> str:
+    def get_last_stderr_line(self) -> str:
         """The last of them; "" if there was none."""
         return next(reversed(self.stderr), "")
 
-    async def words(self, noise: str = "") -> LastWords:
+    async def words(self, noise: str = "") -> ShellExit:
         """How it ended, once it has; it is killed if it does not."""
-        from runtime.launcher.ssh import LastWords
+        from runtime.launcher.ssh import ShellExit
 
-        exit = await self.ended()
+        exit = await self.wait_for_exit()
         name = exit.cause if exit.signal else ""
-        return LastWords(exit.code, name, self.stderr, noise)
+        return ShellExit(exit.code, name, self.stderr, noise)
 
     def kill(self) -> None:
         """End a local agent now, or the ssh client: the agent at its end sees the end of its input."""
@@ -161,14 +161,14 @@ class AgentLink:
         elif self._watch is not None:
             self._watch.kill()
 
-    def let_go(self) -> None:
+    def disown(self) -> None:
         """The agent goes on without us."""
         if self._watch is not None and self._tail is None:
             self._watch.disown()
             self._watch = None
         self.kill()
 
-    async def ended(self, timeout: float = _END_S) -> spawn.Exit:
+    async def wait_for_exit(self, timeout: float = _END_S) -> spawn.Exit:
         """How the local process ended; it is killed after `timeout` seconds."""
         try:
             async with asyncio.timeout(timeout):
@@ -186,7 +186,7 @@ class AgentLink:
         """Let go: the agent sees the end of its input; a local process that stays is killed. Idempotent."""
         await self.channel.close()
         if self._watch is not None:
-            await self.ended()
+            await self.wait_for_exit()
         if self._tail_transport is not None:
             self._tail_transport.close()
             await asyncio.sleep(0)

@@ -16,7 +16,15 @@ from typing import Any, Literal, NamedTuple
 
 from runtime.errors import ConfigError, nearest
 from runtime.job import Entry, JobSpec, parse_entry
-from runtime.launcher.flags import BY_NAME, FLAGS, GROUPS, INSTEAD, Flag, Streams, modules
+from runtime.launcher.flags import (
+    ADVICE_BY_FOREIGN_FLAG,
+    FLAGS,
+    FLAGS_BY_NAME,
+    GROUPS,
+    Flag,
+    StreamSelection,
+    modules,
+)
 from runtime.plan.plan import Host
 
 
@@ -64,8 +72,8 @@ class LaunchOptions:
     env: Mapping[str, str] = field(default_factory=dict)
     env_files: tuple[str, ...] = ()
     log_dir: str | None = None
-    redirects: Streams | None = None
-    tee: Streams | None = None
+    redirects: StreamSelection | None = None
+    tee: StreamSelection | None = None
     local_ranks_filter: frozenset[int] | None = None
     tag_output: bool = True
     timestamp: bool = False
@@ -155,18 +163,20 @@ def _scan(argv: Sequence[str], problems: list[str]) -> tuple[list[_Given], list[
             break
         word = words.pop(0)
         name, attached = _split(word)
-        flag = BY_NAME.get(name)
-        if name in INSTEAD:
-            problems.append(f"{word}: another launcher's option; {INSTEAD[name]}")
+        flag = FLAGS_BY_NAME.get(name)
+        if name in ADVICE_BY_FOREIGN_FLAG:
+            problems.append(f"{word}: another launcher's option; {ADVICE_BY_FOREIGN_FLAG[name]}")
             if words and re.fullmatch(r"[\w,:]+", words[0]):
                 words.pop(0)  # its value
         elif flag is None:
-            problems.append(f"{word}: unknown option{nearest(name, BY_NAME)}; --help lists all")
+            problems.append(
+                f"{word}: unknown option{nearest(name, FLAGS_BY_NAME)}; --help lists all"
+            )
         elif flag.convert is None:
             given += _switches(flag, name, attached, problems)
         elif attached is not None:
             given.append(_Given(flag, name, attached))
-        elif not words or words[0] == "--" or _split(words[0])[0] in BY_NAME:
+        elif not words or words[0] == "--" or _split(words[0])[0] in FLAGS_BY_NAME:
             problems.append(f"{name}: needs a value, {flag.metavar}")
         else:
             given.append(_Given(flag, name, words.pop(0)))
@@ -178,7 +188,7 @@ def _split(word: str) -> tuple[str, str | None]:
     if word.startswith("--"):
         name, equals, value = word.partition("=")
         return "--" + name[2:].replace("_", "-"), value if equals else None
-    if word in BY_NAME or word in INSTEAD or len(word) <= 2:
+    if word in FLAGS_BY_NAME or word in ADVICE_BY_FOREIGN_FLAG or len(word) <= 2:
         return word, None
     return word[:2], word[2:].removeprefix("=")
 
@@ -187,7 +197,7 @@ def _switches(flag: Flag, name: str, attached: str | None, problems: list[str]) 
     """A switch, or a cluster of short ones as -qq."""
     if attached is None:
         return [_Given(flag, name, None)]
-    cluster = [BY_NAME.get(f"-{letter}") for letter in attached]
+    cluster = [FLAGS_BY_NAME.get(f"-{letter}") for letter in attached]
     if name.startswith("--") or any(other is None or other.convert for other in cluster):
         problems.append(f"{name}: takes no value (found {attached!r})")
         return []
@@ -254,7 +264,7 @@ def _from_environment(
     elif program:
         settled |= {"entry_text", "job_file"}
     if "job_file" in values:
-        settled |= set(NOT_WITH_JOB)
+        settled |= set(PER_ROLE_FLAGS)
     # In a worker these two say who it is; they are no wish for a job that it starts itself.
     identity = {"RUNTIME_JOB_ID", "RUNTIME_ROLE"} if "RUNTIME_GLOBAL_RANK" in env else set()
     found: list[_Given] = []
@@ -299,7 +309,7 @@ def _words(text: str) -> list[str]:
 
 # What fits together
 
-NOT_WITH_JOB = {
+PER_ROLE_FLAGS = {
     "nproc_per_node": "--nproc-per-node",
     "total": "-n",
     "role": "--role",
@@ -369,7 +379,7 @@ def _contradictions(values: Mapping[str, Any]) -> list[str]:
     if "job_file" in values:
         found += [
             f"{flag}: cannot be used with --job; set it for each role in the file"
-            for key, flag in NOT_WITH_JOB.items()
+            for key, flag in PER_ROLE_FLAGS.items()
             if key in values
         ]
     if "include" in values and "exclude" in values:
@@ -408,7 +418,7 @@ from PET_<OPTION>; - and _ are alike.
 """
 
 
-def help_text(width: int = 100, command: str = "python -m runtime.launch") -> str:
+def format_help(width: int = 100, command: str = "python -m runtime.launch") -> str:
     """What `--help` prints, for a terminal of `width` columns."""
     import textwrap
 

@@ -1,8 +1,8 @@
 """From options and facts to a plan: which hosts, which job, what its workers run.
 
-The launcher reads the files that `needed_files` names, looks around (`Facts`), and calls `prepare`.
+The launcher reads the files that `list_needed_files` names, looks around (`Facts`), and calls `prepare_plan`.
 Everything that can be wrong with a launch is found here, before any worker starts. Where other hosts have a
-part, they are dialled before (`hosts_from_options`, `dial_settings`): what they have is a fact, too.
+part, they are dialled before (`choose_hosts`, `build_dial_settings`): what they have is a fact, too.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from runtime.launcher.ssh import DialSettings
 
 
-def needed_files(options: LaunchOptions) -> tuple[str, ...]:
-    """The files whose text `prepare` wants in `Facts.files`."""
+def list_needed_files(options: LaunchOptions) -> tuple[str, ...]:
+    """The files whose text `prepare_plan` wants in `Facts.files`."""
     hostfile = options.hostfile if options.hosts is None else None
     job_file = options.job_file if options.job is None else None
     return tuple(path for path in (job_file, hostfile, *options.env_files) if path)
@@ -49,10 +49,10 @@ def _given(options: LaunchOptions, facts: Facts) -> JobSpec:
     return job
 
 
-def prepare(options: LaunchOptions, facts: Facts) -> Plan:
+def prepare_plan(options: LaunchOptions, facts: Facts) -> Plan:
     """The plan of a launch. Raises `ConfigError`."""
-    per_node.check(options, _given(options, facts) if options.job_file else None, facts)
-    everyone = hosts_from_options(options, facts)
+    per_node.check_options(options, _given(options, facts) if options.job_file else None, facts)
+    everyone = choose_hosts(options, facts)
     hosts = tuple(host for host in everyone if not host.spare)
     workers: dict[str, int] = {}  # by host; those of a job file are placed by its roles
     if options.job_file is None:
@@ -62,7 +62,7 @@ def prepare(options: LaunchOptions, facts: Facts) -> Plan:
             replace(h, slots=h.slots or workers[h.name]) for h in hosts if workers[h.name]
         )
     facts = replace(facts, job_id=options.job_id or facts.job_id)
-    job = job_from_options(options, hosts, facts)
+    job = build_job(options, hosts, facts)
     settings, roles = _settings(options, job, facts), shapes(job)
     if len(hosts) < settings["fewest"] and settings["join_timeout_s"]:
         plan = Plan(facts.job_id, validate(job), hosts, ())
@@ -77,17 +77,17 @@ def prepare(options: LaunchOptions, facts: Facts) -> Plan:
     rooms = rooms_of(job, [replace(h, slots=given.get(h.name)) for h in hosts], facts)
     attached = not options.detach and sum(host.local for host in hosts) == 1
     nodes = [
-        node_of(room, workers.get(host.name, 0))
+        build_node(room, workers.get(host.name, 0))
         | {"spare": bool(host.spare), "has_launcher": host.local and attached}
         for room, host in zip(rooms, hosts, strict=True)
     ]
-    if per_node.is_meant(options, facts.env):
-        nodes[0]["order"] = per_node.node_rank(options)
+    if per_node.is_selected(options, facts.env):
+        nodes[0]["order"] = per_node.get_node_rank(options)
     begin = {"settings": settings, "roles": roles, "nodes": nodes, "held": options.driven}
     return replace(plan, hosts=hosts, begin=begin)
 
 
-def node_of(room: Room, workers: int) -> dict[str, Any]:
+def build_node(room: Room, workers: int) -> dict[str, Any]:
     """What the control plane knows of a host (`control.roster.Node`)."""
     return {
         "name": room.name,
@@ -100,14 +100,12 @@ def node_of(room: Room, workers: int) -> dict[str, Any]:
 
 def _settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> dict[str, Any]:
     """For `control.roster.Settings`."""
-    by_hand = per_node.is_meant(options, facts.env)
+    by_hand = per_node.is_selected(options, facts.env)
     join_timeout = (
-        per_node.seconds(options, "join_timeout") if by_hand else options.join_timeout or 0.0
+        per_node.get_timeout(options, "join_timeout") if by_hand else options.join_timeout or 0.0
     )
     if options.job_file is None:
-        named = sum(
-            not h.spare for h in hosts_from_options(options, replace(facts, lost=frozenset()))
-        )
+        named = sum(not h.spare for h in choose_hosts(options, replace(facts, lost=frozenset())))
         fewest, most = options.nnodes or (named, named)
         fewest = fewest if join_timeout else min(fewest, named)  # -n may leave hosts unused
     else:
@@ -122,12 +120,12 @@ def _settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> dict[str, A
         "fewest": fewest,
         "most": most,
         "join_timeout_s": join_timeout,
-        "last_call_s": per_node.seconds(options, "last_call_timeout") if by_hand else 0.0,
+        "last_call_s": per_node.get_timeout(options, "last_call_timeout") if by_hand else 0.0,
         "node_num": job.node_num,
     }
 
 
-def hosts_from_options(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
+def choose_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     """The hosts that the job uses, then its spares. A spare stands in for each one that is `Facts.lost`.
 
     Slots stay None where only the host itself can say them and has not been asked yet (`Facts.found`).
@@ -174,9 +172,9 @@ def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     """The hosts that `--hosts` names, else the host file, else Slurm's allocation, else this machine."""
     if options.chosen_hosts:
         return options.chosen_hosts
-    in_slurm = slurm.is_meant(options, facts.env)
+    in_slurm = slurm.uses_allocation(options, facts.env)
     if in_slurm:
-        hosts = slurm.allocated(options, facts.env)
+        hosts = slurm.list_allocated_hosts(options, facts.env)
     elif options.hosts is not None:
         hosts = parse_hosts(options.hosts)
     elif options.hostfile is not None:
@@ -185,9 +183,9 @@ def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
         hosts = (Host("localhost"),)
     hosts = select_hosts(hosts, options.include, options.exclude)
     hosts = mark_local(hosts, facts.own_names)
-    if per_node.is_meant(options, facts.env) and facts.own_names:
+    if per_node.is_selected(options, facts.env) and facts.own_names:
         hosts = (replace(hosts[0], name=facts.own_names[0]),)
-    if options.launcher == "ssh" or (in_slurm and slurm.is_confined(facts.env)):
+    if options.launcher == "ssh" or (in_slurm and slurm.is_one_of_several_tasks(facts.env)):
         hosts = tuple(replace(host, local=False) for host in hosts)
     remote = [host.name for host in hosts if not host.local]
     if remote and options.launcher == "local":
@@ -199,7 +197,7 @@ def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
 def _used(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> tuple[Host, ...]:
     """Of the hosts, those that the one role of a command line uses; their slots filled in."""
     low = options.nnodes[0] if options.nnodes else 1
-    if low > len(hosts) and not (options.join_timeout or per_node.is_meant(options, facts.env)):
+    if low > len(hosts) and not (options.join_timeout or per_node.is_selected(options, facts.env)):
         names = ", ".join(host.name for host in hosts) + ", beside --spares" * bool(options.spares)
         raise ConfigError(
             f"--nnodes {low}: found {len(hosts)} host{'s' if len(hosts) > 1 else ''} ({names}); name "
@@ -207,7 +205,7 @@ def _used(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> tupl
         )
     if options.standalone and len(hosts) > 1:
         raise ConfigError(f"--standalone: is one host, but {len(hosts)} are named")
-    if any(workers_on(options, host, facts) is None for host in hosts):
+    if any(count_workers_on(options, host, facts) is None for host in hosts):
         return hosts
     counts = _counts(options, hosts, facts)
     return tuple(
@@ -217,14 +215,17 @@ def _used(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> tupl
     )
 
 
-def dial_settings(
+def build_dial_settings(
     options: LaunchOptions, hosts: Sequence[Host], facts: Facts, config: Config
 ) -> DialSettings:
     """How the other hosts are reached, and what the job needs there.
 
     ssh gives a silent line up when an agent would be, too: not before.
     """
-    from runtime.launcher.ssh import DialSettings, forwarded  # most launches have one host
+    from runtime.launcher.ssh import (  # most launches have one host
+        DialSettings,
+        select_forwarded_env,
+    )
 
     if options.job_file is not None:
         roles = list(_given(options, facts).roles.values())
@@ -242,19 +243,21 @@ def dial_settings(
         workdir=facts.cwd,
         pythons=tuple(python for _, _, python in runs if python and not options.python),
         paths=tuple(dict.fromkeys(paths)),
-        carrier="srun" if slurm.carries(options, hosts, facts.env) else "ssh",
+        carrier="srun" if slurm.uses_srun(options, hosts, facts.env) else "ssh",
         ssh_port=options.ssh_port,
         ssh_config=options.ssh_config,
         ssh_args=options.ssh_args,
         env=tuple(
-            item for item in forwarded(facts.env).items() if item[0].startswith(READ_AT_START)
+            item
+            for item in select_forwarded_env(facts.env).items()
+            if item[0].startswith(READ_AT_START)
         ),
         timeout_s=options.connect_timeout,
         alive_interval_s=max(1, math.ceil(config.coordinator.heartbeat_timeout_ms / 3000)),
     )
 
 
-def job_from_options(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> JobSpec:
+def build_job(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> JobSpec:
     """The job of `--job`, or one elastic role that runs the program. The command line beats the file."""
     if options.job_file is not None:
         job = _given(options, facts)
@@ -262,7 +265,7 @@ def job_from_options(options: LaunchOptions, hosts: tuple[Host, ...], facts: Fac
         assert options.entry is not None  # else refused when the options were parsed
         role = _role_from_options(options, options.entry, hosts, facts)
         job = JobSpec(_name_of(role), {role.name: role})
-    if per_node.is_meant(options, facts.env):  # they say where the nodes meet
+    if per_node.is_selected(options, facts.env):  # they say where the nodes meet
         options = replace(options, master_addr=None, master_port=None)
     elastic = [role.name for role in job.roles.values() if role.kind == "elastic"]
     if options.master_port and len(elastic) > 1:
@@ -315,7 +318,7 @@ def _role_from_options(
     )
 
 
-def names_hosts(options: LaunchOptions) -> bool:
+def has_named_hosts(options: LaunchOptions) -> bool:
     """Whether the user has said which hosts to use."""
     return options.hosts is not None or options.hostfile is not None
 
@@ -342,8 +345,8 @@ def _counts(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> li
 
 
 def _count_on(options: LaunchOptions, host: Host, facts: Facts) -> int:
-    """`workers_on`, where no host can be asked any more."""
-    count = workers_on(options, host, facts)
+    """`count_workers_on`, where no host can be asked any more."""
+    count = count_workers_on(options, host, facts)
     if count is not None:
         return count
     if options.nproc_per_node is None:
@@ -354,7 +357,7 @@ def _count_on(options: LaunchOptions, host: Host, facts: Facts) -> int:
     )
 
 
-def workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
+def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
     """`--nproc-per-node` on one host. None: the host must be asked first."""
     wanted = options.nproc_per_node
     if isinstance(wanted, int):
@@ -372,7 +375,7 @@ def workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
     if MASK in options.env and gpus:
         gpus = len(visible(options.env[MASK]))
     if wanted is None:
-        return (gpus or 1) if names_hosts(options) else 1
+        return (gpus or 1) if has_named_hosts(options) else 1
     if wanted == "gpu" and not gpus:
         where = "this machine" if host.local else f"host {host.name}"
         raise ConfigError(f"--nproc-per-node gpu: {where} has no GPU (allowed: N, cpu, auto)")

@@ -17,12 +17,12 @@ from runtime.config import read_config
 from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.launcher import per_node
-from runtime.launcher.assigning import assign, is_open, record
+from runtime.launcher.assigning import build_assignments, build_record, is_open
 from runtime.launcher.dial import dial_all
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import dial_settings, hosts_from_options, prepare
-from runtime.launcher.session import Event, Listener, Session
+from runtime.launcher.prepare import build_dial_settings, choose_hosts, prepare_plan
+from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
 from runtime.launcher.ssh import DialSettings
 from runtime.plan import unused
 from runtime.plan.entries import looked_up
@@ -32,18 +32,18 @@ from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import in_a_home, on_disk
 from runtime.status import jobs
-from runtime.status.records import JobEndpoint
+from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
 
 
-def planned(options: LaunchOptions, facts: Facts) -> Plan:
+def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """The plan of a launch whose entries are there. Raises `ConfigError`."""
-    plan = prepare(options, facts)
+    plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
     return replace(plan, job=looked_up(plan.job, facts.cwd))
 
 
-class Run:
+class Launcher:
     """One launch. `agent` gives the agent of this machine, if the job needs one. Raises `ConfigError`."""
 
     def __init__(
@@ -60,18 +60,18 @@ class Run:
         self._files = ExitStack()
         self._links: list[AgentLink] = []
         self._dialling: asyncio.Timeout | None = None
-        self._session: Session | None = None
+        self._session: LaunchSession | None = None
         self._stopped: Outcome | None = None
         self.is_first = True
         """False: it has joined a job, and `stop` takes only this host out of that."""
 
     @property
-    def job(self) -> JobEndpoint:
+    def job(self) -> JobRecord:
         """Where the job is, from the event "begun" on."""
         assert self._session is not None
         return self._session.job
 
-    async def run(self, listener: Listener) -> Outcome | None:
+    async def run(self, listener: EventListener) -> Outcome | None:
         """Run the job to its end; None if it is detached and goes on. Cancelling kills it.
 
         Raises `ConfigError` or `HostsFailed` before any worker is started.
@@ -116,21 +116,23 @@ class Run:
         assert self._session is not None
         self._session.order("hold", held=held)
 
-    async def _connect(self, listener: Listener) -> Session:
+    async def _connect(self, listener: EventListener) -> LaunchSession:
         options = self.options
-        by_hand = per_node.is_meant(options, self._facts.env)
+        by_hand = per_node.is_selected(options, self._facts.env)
         if by_hand or options.join is not None:
             from runtime.launcher import joining
 
-            own = planned(options, self._facts) if by_hand else None
-            welcome = await joining.find_job(options, self._facts, own, listener, self._files)
+            own = plan_launch(options, self._facts) if by_hand else None
+            welcome = await joining.request_welcome(
+                options, self._facts, own, listener, self._files
+            )
             if welcome:
                 self.is_first = False
                 host = Host(self._facts.own_names[0])
                 self._links = await dial_all(
-                    [host], joining.ssh_settings(options, self._facts), self._agent
+                    [host], joining.build_ssh_settings(options, self._facts), self._agent
                 )
-                return await joining.session(
+                return await joining.build_session(
                     options, self._facts, welcome, own, self._links[0], listener
                 )
         if options.job_id and await self._id_is_taken(by_hand):
@@ -141,30 +143,32 @@ class Run:
                 )
             self.options = replace(options, job_id=self._job_id)
             await listener(
-                Event("message", f"another job has the id {wished}: this one is {self._job_id}")
+                LaunchEvent(
+                    "message", f"another job has the id {wished}: this one is {self._job_id}"
+                )
             )
         if options.detach:
             self._agent = partial(spawn.start_agent, stderr=await self._agent_log())
         return await self._begin(listener, by_hand)
 
-    async def _begin(self, listener: Listener, by_hand: bool) -> Session:
+    async def _begin(self, listener: EventListener, by_hand: bool) -> LaunchSession:
         """As the launcher of the job's first host."""
         options, chosen = self.options, None
-        hosts = hosts_from_options(options, self._facts)
-        settings = dial_settings(options, hosts, self._facts, self.config)
+        hosts = choose_hosts(options, self._facts)
+        settings = build_dial_settings(options, hosts, self._facts, self.config)
         alone = len(hosts) == 1 and hosts[0].local and not by_hand and options.join_timeout is None
         if alone:
-            plan = planned(options, self._facts)
-            self._links = [await AgentLink.of_agent(hosts[0], self._agent())]
+            plan = plan_launch(options, self._facts)
+            self._links = [await AgentLink.from_local_agent(hosts[0], self._agent())]
         else:
             plan = await self._dial(hosts, settings, listener)
-        if waiting := per_node.waiting(options, plan, self._facts.env):
-            await listener(Event("message", waiting))
+        if waiting := per_node.describe_missing_hosts(options, plan, self._facts.env):
+            await listener(LaunchEvent("message", waiting))
         links = self._links
         if by_hand:
-            from runtime.launcher.joining import first_address
+            from runtime.launcher.joining import choose_first_address
 
-            chosen = await first_address(links[0], options)
+            chosen = await choose_first_address(links[0], options)
         elif (
             len(links) > 1
             or not links[0].local
@@ -176,21 +180,21 @@ class Run:
             if options.driven and settings.carrier == "srun":  # no sshd has seen our address
                 own = tuple(address for _, address in interfaces())
                 chosen = replace(chosen, accept_from=chosen.accept_from + own)
-        assignments = assign(options, plan, self.config, links, chosen, self._facts)
-        return Session(
-            links, assignments, record(links, assignments, settings, plan.launches), listener
+        assignments = build_assignments(options, plan, self.config, links, chosen, self._facts)
+        return LaunchSession(
+            links, assignments, build_record(links, assignments, settings, plan.launches), listener
         )
 
     async def _dial(
-        self, hosts: Sequence[Host], settings: DialSettings, listener: Listener
+        self, hosts: Sequence[Host], settings: DialSettings, listener: EventListener
     ) -> Plan:
         """Other hosts are asked what they have before the job is planned. Those that it does not use are let go."""
         lost: list[Failure] = []
         if self.options.sync is not None:
-            from runtime.launcher.sync import copy_to
+            from runtime.launcher.sync import sync_directory
 
             try:
-                await copy_to(hosts, self.options.sync, settings)
+                await sync_directory(hosts, self.options.sync, settings)
             except HostsFailed as error:
                 lost += error.failures
                 hosts = [host for host in hosts if host.name not in {f.host for f in lost}]
@@ -204,15 +208,15 @@ class Run:
             self._facts, found=found, masks=masks, lost=frozenset(f.host for f in lost)
         )
         try:
-            plan = planned(self.options, self._facts)
+            plan = plan_launch(self.options, self._facts)
         except ConfigError as error:
-            raise HostsFailed.of(lost) if lost else error from None
+            raise HostsFailed.from_failures(lost) if lost else error from None
         by_name = {link.host.name: link for link in links}
         if any(host.name not in by_name for host in plan.hosts):
-            raise HostsFailed.of(lost)
+            raise HostsFailed.from_failures(lost)
         for failure in lost:
             await listener(
-                Event(
+                LaunchEvent(
                     "message",
                     f"host {failure.host} is lost, and the job starts without it: {failure.reason}",
                 )
@@ -225,14 +229,14 @@ class Run:
     async def _id_is_taken(self, by_hand: bool) -> bool:
         """By another launcher, which holds its lock, or by a detached job. Nodes that are started by hand cannot
         choose another id, so for them a job that cannot be asked has ended."""
-        from runtime.launcher import queries  # few launches choose their id
+        from runtime.launcher import job_client  # few launches choose their id
 
         with suppress(OSError, RuntimeFault):
-            if (lock := await in_a_home(partial(jobs.claim, self._job_id))) is None:
+            if (lock := await in_a_home(partial(jobs.claim_id, self._job_id))) is None:
                 return True
             self._files.enter_context(lock)
             earlier = await on_disk(jobs.read, self._job_id)
-            stage = (await queries.look(earlier)).stage
+            stage = (await job_client.query_state(earlier)).stage
             return (
                 not by_hand if stage == "unknown" else stage not in ("finished", "failed", "lost")
             )
@@ -242,7 +246,7 @@ class Run:
         """For the agent of a detached job, which must not hold our standard error."""
         try:
             return self._files.enter_context(
-                await in_a_home(partial(jobs.open_log, self._job_id))
+                await in_a_home(partial(jobs.open_agent_log, self._job_id))
             ).fileno()
         except OSError as error:
             raise ConfigError(

@@ -28,9 +28,9 @@ from runtime.processes.channel import Frame, Kind
 from runtime.processes.disks import in_a_home, on_disk
 from runtime.processes.jobdir import remove_job_dir
 from runtime.status import jobs, report
-from runtime.status.outcome import from_plain
-from runtime.status.records import JobEndpoint
-from runtime.status.screens import start_text
+from runtime.status.outcome import decode_outcome
+from runtime.status.records import JobRecord
+from runtime.status.screens import describe_start
 
 _CLEANUP_S = 3.0
 _AFTER_END_S = 5.0
@@ -46,7 +46,7 @@ _FILES_S = 2.0
 """Nobody waits longer for a home directory whose server is stuck."""
 
 
-class Event(NamedTuple):
+class LaunchEvent(NamedTuple):
     """Something that a job does. `kind`:
 
     - "begun": all hosts are there, and the workers are being started; `text` says which, and where
@@ -61,7 +61,7 @@ class Event(NamedTuple):
     data: bytes = b""
 
 
-Listener = Callable[[Event], Awaitable[None]]
+EventListener = Callable[[LaunchEvent], Awaitable[None]]
 """A host's next event waits until the listener returns: that is the backpressure on output."""
 
 
@@ -89,7 +89,7 @@ class _Host:
         self.link.channel.send_message(Kind.COMMAND, {"op": op, **values})
 
 
-class Session(aio.Service):
+class LaunchSession(aio.Service):
     """One attached job. `links`, `assignments`: of the plan's hosts, in their order. `job`: its record, which the first
     agent completes."""
 
@@ -97,8 +97,8 @@ class Session(aio.Service):
         self,
         links: Sequence[AgentLink],
         assignments: Sequence[Assignment],
-        job: JobEndpoint,
-        listener: Listener,
+        job: JobRecord,
+        listener: EventListener,
     ) -> None:
         super().__init__("session")
         now = asyncio.get_running_loop().time()
@@ -137,10 +137,10 @@ class Session(aio.Service):
             await self._over.wait()
             if self._detached:
                 for host in self._hosts:
-                    host.link.let_go()
+                    host.link.disown()
                 return None
             await self._end_others()
-            await asyncio.gather(*(host.link.ended(_AFTER_END_S) for host in self._hosts))
+            await asyncio.gather(*(host.link.wait_for_exit(_AFTER_END_S) for host in self._hosts))
         outcome = self._outcome()
         await self._keep(outcome)
         return outcome
@@ -238,13 +238,13 @@ class Session(aio.Service):
             host.why = f"what came from it cannot be understood: {error}"
             host.link.kill()
         if host.end is None and not self._detached:
-            self._lost(host, await host.link.ended(_AFTER_END_S))
+            self._lost(host, await host.link.wait_for_exit(_AFTER_END_S))
         host.done.set()
         self._maybe_end()
 
     async def _take(self, host: _Host, frame: Frame) -> None:
         if frame.kind in (Kind.STDOUT, Kind.STDERR):
-            await self._listener(Event(frame.kind.name.lower(), data=frame.body))
+            await self._listener(LaunchEvent(frame.kind.name.lower(), data=frame.body))
             return
         event = frame.message()
         match event["event"]:
@@ -268,26 +268,28 @@ class Session(aio.Service):
                 self._begun = True
                 self._maybe_detach()
                 if not self._has_joined:  # else the job has begun long ago
-                    await self._listener(Event("begun", start_text(self.job)))
+                    await self._listener(LaunchEvent("begun", describe_start(self.job)))
             case "exited" | "message":
                 await self._listener(
-                    Event(event["event"], event.get("text", ""), event.get("name", ""))
+                    LaunchEvent(event["event"], event.get("text", ""), event.get("name", ""))
                 )
             case "draining":
                 self._draining = True
-                await self._listener(Event("message", event["text"]))
+                await self._listener(LaunchEvent("message", event["text"]))
             case "started":
                 self._started.add(event["name"])
                 self._maybe_detach()
-                await self._listener(Event("started", name=event["name"]))
+                await self._listener(LaunchEvent("started", name=event["name"]))
             case "detached":
                 host.detached = True
                 self._maybe_end()
             case "restarting":
                 self._restarts += 1
-                await self._listener(Event("restarting", report.restarting(event)))
+                await self._listener(LaunchEvent("restarting", report.describe_restart(event)))
             case "log":
-                await self._listener(Event("message", self._where(host) + event["text"].rstrip()))
+                await self._listener(
+                    LaunchEvent("message", self._where(host) + event["text"].rstrip())
+                )
             case "end" | "refused":
                 self._ended(host, event)
 
@@ -302,13 +304,15 @@ class Session(aio.Service):
         try:
             await in_a_home(partial(jobs.register, self.job), _FILES_S)
         except (ConfigError, OSError) as why:
-            await self._listener(Event("message", f"nobody else can find this job: {why}"))
-        self._first.tell("register", record=jobs.to_plain(self.job), written=self._first.link.local)
+            await self._listener(LaunchEvent("message", f"nobody else can find this job: {why}"))
+        self._first.tell(
+            "register", record=jobs.encode_record(self.job), written=self._first.link.local
+        )
 
     async def _note_hosts(self, event: Mapping[str, Any]) -> None:
         """Bring the record up to date: hosts have joined or are lost, or workers have moved."""
         before = self.job
-        self.job = jobs.with_nodes(before, event["nodes"])
+        self.job = jobs.apply_nodes(before, event["nodes"])
         self._ours = {name for name, node in event["placed"].items() if node < len(self._hosts)}
         self._maybe_detach()
         if self.job.peer and len(self.job.hosts) > len(before.hosts):
@@ -326,7 +330,7 @@ class Session(aio.Service):
         """Write the outcome down on this machine, unless the first agent has."""
         if self.job.peer and not self._list_heirs():
             with suppress(OSError):
-                await on_disk(jobs.remember, self.job, outcome, limit=_FILES_S)
+                await on_disk(jobs.remember_outcome, self.job, outcome, limit=_FILES_S)
 
     def _maybe_detach(self) -> None:
         """When all workers of the hosts that we have started run."""
@@ -353,7 +357,7 @@ class Session(aio.Service):
         if host.link.local or by_guard:
             host.why = host.why or f"its agent {how}"
         else:
-            words = host.link.last_words() or "or its agent was killed"
+            words = host.link.get_last_stderr_line() or "or its agent was killed"
             host.why = host.why or f"its connection {how}: {words}"
         if host.link.local:
             remove_job_dir(host.assignment.job_dir)  # its guard may have been killed, too
@@ -402,10 +406,10 @@ class Session(aio.Service):
             code, words = self._stopped or (HOST_LOST, "lost a host")
             detail = _lost_words(self._hosts, self._voters)
             if heirs := self._list_heirs():
-                status = f"{report.own_command()} status {self.job.job_id}"
+                status = f"{report.get_own_command()} status {self.job.job_id}"
                 detail += f". The job may go on at {', '.join(heirs)}: `{status}` tells"
             return replace(base, code=code, summary=words, detail=detail)
-        return from_plain(end["outcome"])
+        return decode_outcome(end["outcome"])
 
     def _where(self, host: _Host) -> str:
         return f"{host.name}: " if len(self._hosts) > 1 else ""

@@ -33,7 +33,7 @@ _NOT_FOR_AGENTS = (
 """Per-task options that `srun` reads: an agent has all of its node, and binary output."""
 
 
-def is_meant(options: LaunchOptions, env: Mapping[str, str]) -> bool:
+def uses_allocation(options: LaunchOptions, env: Mapping[str, str]) -> bool:
     """Whether the job's hosts are the nodes of the allocation that we are in.
 
     Raises `ConfigError`: `--hosts slurm`, but this is none; or it is one of several parts.
@@ -56,17 +56,17 @@ def is_meant(options: LaunchOptions, env: Mapping[str, str]) -> bool:
     return inside
 
 
-def is_to_submit(options: LaunchOptions, env: Mapping[str, str]) -> bool:
+def needs_submission(options: LaunchOptions, env: Mapping[str, str]) -> bool:
     """Whether the job is to run in an allocation that is still to be made."""
     return options.launcher == NAME and not env.keys() & {"SLURM_JOB_NODELIST", f"{_PART}0"}
 
 
 def is_follower(options: LaunchOptions, env: Mapping[str, str]) -> bool:
     """Whether this is one of several launchers of a job, and not the first, which starts it on all hosts."""
-    meant = is_meant(options, env)
-    if meant and is_confined(env) and env.get("SLURM_PROCID", "0") != "0":
+    meant = uses_allocation(options, env)
+    if meant and is_one_of_several_tasks(env) and env.get("SLURM_PROCID", "0") != "0":
         return True
-    if meant and is_confined(env) and len(_of_step(env)) != 1:
+    if meant and is_one_of_several_tasks(env) and len(_of_step(env)) != 1:
         return False  # the step's first task, whichever node rank it was given
     return bool(options.node_rank and (meant or options.hosts or options.hostfile))
 
@@ -94,12 +94,12 @@ def _nodes(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
     return tuple(dict.fromkeys((*own, *nodes)))
 
 
-def is_confined(env: Mapping[str, str]) -> bool:
+def is_one_of_several_tasks(env: Mapping[str, str]) -> bool:
     """Whether we are one of several tasks of a step, with a share of this node and not all of it."""
     return env.get("SLURM_STEP_NUM_TASKS", "1") != "1"
 
 
-def allocated(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
+def list_allocated_hosts(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
     """The job's nodes, each with as many slots as GPUs or, where tasks were asked for, tasks.
 
     Who says `--nproc-per-node N` is not held to that. Raises `ConfigError`: a variable of Slurm's does not
@@ -133,7 +133,7 @@ def _tasks_per_node(text: str) -> list[int]:
     return counts
 
 
-def carries(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, str]) -> bool:
+def uses_srun(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, str]) -> bool:
     """Whether `srun` is to reach the hosts: all of them are in the allocation, and nobody wants ssh.
 
     Raises `ConfigError`: with `--detach`, for what `srun` has started ends with it.
@@ -151,7 +151,7 @@ def carries(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, str
     return True
 
 
-def srun_argv(host: Host, command: str) -> list[str]:
+def build_srun_argv(host: Host, command: str) -> list[str]:
     """The local command that runs the shell's `command` on a node of the allocation."""
     without = [word for name in _NOT_FOR_AGENTS for word in ("-u", name)]
     return ["env", *without, *_SRUN, f"--nodelist={host.name}", "sh", "-c", command]

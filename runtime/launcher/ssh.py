@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple
 from runtime.plan.hosts import Failure
 from runtime.plan.plan import Host
 
-LOST = 255
+SSH_ERROR = 255
 """ssh's own exit code: the host was not reached, or the connection ended."""
 
 NO_PACKAGE = "none"
@@ -62,12 +62,12 @@ class DialSettings:
         }
 
 
-def ssh_argv(host: Host, settings: DialSettings, command: str, connect_s: float) -> list[str]:
+def build_ssh_argv(host: Host, settings: DialSettings, command: str, connect_s: float) -> list[str]:
     """The local command that runs `command` on `host`; connecting may take `connect_s` seconds."""
-    return [*ssh_words(host, settings, connect_s), "--", host.addr or host.name, command]
+    return [*build_ssh_prefix(host, settings, connect_s), "--", host.addr or host.name, command]
 
 
-def ssh_words(host: Host, settings: DialSettings, connect_s: float) -> list[str]:
+def build_ssh_prefix(host: Host, settings: DialSettings, connect_s: float) -> list[str]:
     """`ssh` and its options.
 
     ssh takes the first value that it hears: the user's `ssh_args` go before what may be chosen, and after
@@ -94,7 +94,9 @@ def ssh_words(host: Host, settings: DialSettings, connect_s: float) -> list[str]
     return argv
 
 
-def remote_command(python: str, code: str, token: str, env: Iterable[tuple[str, str]] = ()) -> str:
+def build_remote_command(
+    python: str, code: str, token: str, env: Iterable[tuple[str, str]] = ()
+) -> str:
     """What the login shell there is given: print the marker with the interpreter's version, run `code`; with
     the variables `env`."""
     import shlex  # one-host launches come here for the records only
@@ -128,7 +130,7 @@ def announce_package(root: str, token: str, code: str) -> str:
     return "; ".join(steps)
 
 
-def marked_version(line: bytes, token: str) -> str | None:
+def parse_marker(line: bytes, token: str) -> str | None:
     """Return the version that a marker says, if this line has one (noise may stand before it)."""
     match = re.search(rf"{_MARKER} {token} (\S+)\s*$", line.decode(errors="replace"))
     return match[1] if match else None
@@ -146,7 +148,7 @@ _FORWARDED_PREFIXES = (
 _OF_THIS_MACHINE = frozenset({"CUDA_VISIBLE_DEVICES"})
 
 
-def forwarded(env: Mapping[str, str]) -> dict[str, str]:
+def select_forwarded_env(env: Mapping[str, str]) -> dict[str, str]:
     """Of this environment, what workers on other hosts get, too. `-x NAME` passes any other on.
 
     Which devices are visible is each host's own business.
@@ -162,7 +164,7 @@ def forwarded(env: Mapping[str, str]) -> dict[str, str]:
 # Reasons
 
 
-class LastWords(NamedTuple):
+class ShellExit(NamedTuple):
     """How ssh (or what it started) ended: its exit code, or the name of a signal; what it said at last."""
 
     code: int
@@ -172,12 +174,12 @@ class LastWords(NamedTuple):
     """The last line that the host printed before the marker."""
 
 
-def why(host: str, words: LastWords, python: str, root: str) -> Failure:
+def explain_failure(host: str, words: ShellExit, python: str, root: str) -> Failure:
     """Why no agent answered on `host`, where `python` was to run the package, which lies in `root` here."""
     last = _last_line(words.stderr)
     if words.signal:
         return Failure(host, f"ssh was ended by {words.signal}", True)
-    if words.code == LOST:
+    if words.code == SSH_ERROR:
         return Failure(host, _of_ssh(host, words.stderr), True)
     if words.code == _NOT_FOUND and "shared librar" not in last:
         return Failure(host, f"has no interpreter {python} (--python, or python= in the host file)")

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from runtime.errors import ConfigError
 from runtime.job_toml import job_from_toml
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import hosts_from_options, names_hosts
+from runtime.launcher.prepare import choose_hosts, has_named_hosts
 from runtime.plan.plan import Facts
 
 
@@ -56,7 +56,7 @@ def _own_command() -> list[str]:
 
 def _sbatch(options: LaunchOptions, facts: Facts) -> list[str]:
     """The command: what follows from the job, then what the user says."""
-    hosts = [h.name for h in hosts_from_options(options, facts)] if names_hosts(options) else []
+    hosts = [h.name for h in choose_hosts(options, facts)] if has_named_hosts(options) else []
     name, nodes, tasks = "runtime", options.nnodes, options.nproc_per_node
     if options.job_file is not None:
         job = job_from_toml(facts.files[options.job_file], options.job_file)

@@ -22,19 +22,19 @@ from typing import IO
 
 from runtime.errors import ConfigError
 from runtime.launcher import ssh
-from runtime.launcher.dial import carried
+from runtime.launcher.dial import build_remote_argv
 from runtime.launcher.link import HostsFailed
-from runtime.launcher.ssh import DialSettings, LastWords
+from runtime.launcher.ssh import DialSettings, ShellExit
 from runtime.plan.hosts import Failure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.watch import Watch
 
 _AT_ONCE = 8
-_OF_SSH = frozenset((126, 127, ssh.LOST))
+_OF_SSH = frozenset((126, 127, ssh.SSH_ERROR))
 
 
-async def copy_to(hosts: Sequence[Host], directory: str, settings: DialSettings) -> None:
+async def sync_directory(hosts: Sequence[Host], directory: str, settings: DialSettings) -> None:
     """Copy `directory` to each of `hosts` that is not this machine.
 
     Raises `ConfigError` when there is no such directory here, `HostsFailed` for all hosts that do not get it.
@@ -51,14 +51,14 @@ async def copy_to(hosts: Sequence[Host], directory: str, settings: DialSettings)
 
     ended = await asyncio.gather(*map(copy, remote))
     if failures := [failure for failure in ended if failure is not None]:
-        raise HostsFailed.of(failures)
+        raise HostsFailed.from_failures(failures)
 
 
 async def _copy(host: Host, folder: str, settings: DialSettings) -> Failure | None:
     done = await _by_rsync(host, folder, settings)
     # Without rsync over there, or where a login shell prints into its protocol; and it does not always say what
     # was wrong.
-    if done is None or done.returncode not in (0, ssh.LOST):
+    if done is None or done.returncode not in (0, ssh.SSH_ERROR):
         try:
             done = await _by_tar(host, folder, settings)
         except OSError as error:
@@ -72,13 +72,13 @@ _Done = subprocess.CompletedProcess[bytes]
 async def _by_rsync(host: Host, folder: str, settings: DialSettings) -> _Done | None:
     if settings.carrier != "ssh" or shutil.which("rsync") is None:
         return None
-    argv = rsync_argv(host, folder, settings)
+    argv = build_rsync_argv(host, folder, settings)
     return await _run(argv)
 
 
-def rsync_argv(host: Host, folder: str, settings: DialSettings) -> list[str]:
+def build_rsync_argv(host: Host, folder: str, settings: DialSettings) -> list[str]:
     """The command that makes `folder` on the host have what it has here."""
-    words = ssh.ssh_words(host, settings, settings.timeout_s)
+    words = ssh.build_ssh_prefix(host, settings, settings.timeout_s)
     name = host.addr or host.name
     target = f"[{name}]" if ":" in name else name
     there = f"mkdir -p {shlex.quote(folder)} && rsync"
@@ -89,8 +89,8 @@ def rsync_argv(host: Host, folder: str, settings: DialSettings) -> list[str]:
 
 
 async def _by_tar(host: Host, folder: str, settings: DialSettings) -> _Done:
-    source = inspect.getsource(stamps)
-    code = f"exec({source!r}); import json; print(json.dumps(stamps({folder!r})))"
+    source = inspect.getsource(collect_stamps)
+    code = f"exec({source!r}); import json; print(json.dumps(collect_stamps({folder!r})))"
     listed = await _there(host, code, settings)
     if listed.returncode:
         return listed
@@ -98,7 +98,7 @@ async def _by_tar(host: Host, folder: str, settings: DialSettings) -> _Done:
         there = json.loads(listed.stdout.splitlines()[-1])
     except (ValueError, IndexError):
         raise OSError("what its login shell prints hides what is there") from None
-    if not (changed := changed_files(await asyncio.to_thread(stamps, folder), there)):
+    if not (changed := list_changed_files(await asyncio.to_thread(collect_stamps, folder), there)):
         return listed
     with tempfile.TemporaryFile() as archive:
         with tarfile.open(fileobj=archive, mode="w") as tar:
@@ -111,7 +111,7 @@ async def _by_tar(host: Host, folder: str, settings: DialSettings) -> _Done:
         return await _there(host, code, settings, archive)
 
 
-def stamps(folder: str) -> dict[str, list[int]]:
+def collect_stamps(folder: str) -> dict[str, list[int]]:
     """Size and time (whole seconds) of each file and link below `folder`, which is made if it is not there.
 
     Its text runs on other hosts, too: it may need nothing of this module.
@@ -131,7 +131,7 @@ def stamps(folder: str) -> dict[str, list[int]]:
     return found
 
 
-def changed_files(
+def list_changed_files(
     here: Mapping[str, Sequence[int]], there: Mapping[str, Sequence[int]]
 ) -> list[str]:
     """The files that are not there as they are here."""
@@ -142,8 +142,8 @@ async def _there(
     host: Host, code: str, settings: DialSettings, stdin: IO[bytes] | None = None
 ) -> _Done:
     """Run Python code on the host, by its interpreter."""
-    command = ssh.remote_command(host.python or settings.python, code, secrets.token_hex(8))
-    argv = carried(host, settings, command, settings.timeout_s)
+    command = ssh.build_remote_command(host.python or settings.python, code, secrets.token_hex(8))
+    argv = build_remote_argv(host, settings, command, settings.timeout_s)
     return await _run(argv, stdin)
 
 
@@ -169,6 +169,8 @@ def _why(host: Host, folder: str, done: _Done, settings: DialSettings) -> Failur
     if done.returncode in _OF_SSH:
         of_ssh = tuple(line for line in lines if not line.startswith("rsync"))
         python = host.python or settings.python
-        return ssh.why(host.name, LastWords(done.returncode, "", of_ssh), python, spawn.ROOT)
+        return ssh.explain_failure(
+            host.name, ShellExit(done.returncode, "", of_ssh), python, spawn.ROOT
+        )
     last = next((line for line in reversed(lines) if line), f"exit {done.returncode}")
     return Failure(host.name, f"cannot copy {folder} there: {last}")

@@ -1,4 +1,4 @@
-"""The terminal around a `Run`: it shows the events and the failure box, and turns signals into `stop()`.
+"""The terminal around a `Launcher`: it shows the events and the failure box, and turns signals into `stop()`.
 
 The first signal asks the job to stop, the second kills it, the third does not even wait for that.
 """
@@ -13,24 +13,24 @@ import sys
 from runtime.base import aio
 from runtime.base.logs import configure_logging
 from runtime.launcher.console import Console
-from runtime.launcher.run import Run
-from runtime.launcher.session import Event
+from runtime.launcher.run import Launcher
+from runtime.launcher.session import LaunchEvent
 from runtime.processes import spawn
 from runtime.status import report
-from runtime.status.records import JobEndpoint
-from runtime.status.screens import lasting
+from runtime.status.records import JobRecord
+from runtime.status.screens import format_duration
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, *spawn.WARNING_SIGNALS)
 _TOLD_EVERY_S = 2.0
 
 
-async def in_terminal(run: Run) -> int:
+async def run_in_terminal(run: Launcher) -> int:
     """Run the job and give its exit code; all that it shows is written by then. On the main thread only."""
     return await _Terminal(run).show()
 
 
 class _Terminal:
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Launcher) -> None:
         self._run, self._console = run, Console()
         self._workers: set[str] = set()
         self._signals, self._warned = 0, False
@@ -51,8 +51,8 @@ class _Terminal:
                 self._console.write("stdout", f"{self._run.job.job_id}\n".encode())
                 self._mention(_detached_text(self._run.job))
                 return 0
-            took = lasting(loop.time() - began)
-            self._say(report.failure_box(outcome, _width(), took))
+            took = format_duration(loop.time() - began)
+            self._say(report.format_failure_box(outcome, _width(), took))
             if not outcome.code:
                 self._mention(_finished_text(outcome, took))
             return outcome.code
@@ -61,7 +61,7 @@ class _Terminal:
                 loop.add_signal_handler(number, self._hurry.set)
             await self._console.close(self._hurry)
 
-    async def _on_event(self, event: Event) -> None:
+    async def _on_event(self, event: LaunchEvent) -> None:
         if event.data:
             self._console.write("stdout" if event.kind == "stdout" else "stderr", event.data)
             await self._console.drain()
@@ -108,7 +108,7 @@ class _Terminal:
         while True:
             await asyncio.sleep(_TOLD_EVERY_S)
             if (left := sorted(self._workers)) and left != told:
-                self._say(f"runtime: {report.waiting_for(told := left)}\n")
+                self._say(f"runtime: {report.describe_waiting(told := left)}\n")
 
     def _mention(self, text: str) -> None:
         """Unless the user said `-q`."""
@@ -127,9 +127,9 @@ def _finished_text(outcome: report.Outcome, took: str) -> str:
     return text + "\n"
 
 
-def _detached_text(endpoint: JobEndpoint) -> str:
+def _detached_text(endpoint: JobRecord) -> str:
     """What a user is to know of a job that goes on by itself."""
-    job, command = endpoint.job_id, report.own_command()
+    job, command = endpoint.job_id, report.get_own_command()
     lines = [
         f"runtime: job {job} runs on {', '.join(endpoint.names)} by itself",
         f"  logs    {endpoint.log_dir}{' on each host' if len(endpoint.hosts) > 1 else ''}",

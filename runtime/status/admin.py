@@ -1,6 +1,6 @@
 """The one door to a job from outside: it runs on a host of the job, and answers from its agent, files and processes.
 
-A command on that host uses `Door` itself; from elsewhere ssh or srun starts `main` (`launcher/admin_client.py`). So asking a job
+A command on that host uses `AdminEndpoint` itself; from elsewhere ssh or srun starts `main` (`launcher/admin_client.py`). So asking a job
 needs no key and no open port: whoever can log in there as its user may ask.
 """
 
@@ -34,19 +34,19 @@ def main() -> None:
 
 
 async def _answer_all() -> None:
-    channel, door = await Channel.open(os.dup(0), os.dup(1)), Door()
+    channel, door = await Channel.open(os.dup(0), os.dup(1)), AdminEndpoint()
     while (frame := await channel.receive()) is not None:
         channel.send_message(Kind.EVENT, await door.answer(frame.message()))
     await door.close()
     await channel.close()
 
 
-class Door:
+class AdminEndpoint:
     """One visit to this host. Each question has an `op`, and the host's `name`, `log_dir`, `job_dir` and `process`.
 
     - outcome{peer}: how the job ended, if that is written down
     - record{job}: the record of the newest job of that id or name, and this machine's name
-    - logs{query, ranks, positions}: a `logfiles.Batch`
+    - logs{query, ranks, positions}: a `logfiles.LogBatch`
     - left{within, kill}: the job's processes that are still there after so many seconds
     - all others go to the agent (`agent/admin_server.py`); {gone} if there is none
 
@@ -106,17 +106,17 @@ class Door:
 def _from_files(question: Mapping[str, Any]) -> dict[str, Any]:
     if question["op"] == "record":
         try:
-            job = jobs.matching(question["job"])[0]
+            job = jobs.find_matching(question["job"])[0]
         except RuntimeFault as error:
             return {"problem": str(error)}
-        return {"record": jobs.to_plain(job), "machine": socket.gethostname()}
+        return {"record": jobs.encode_record(job), "machine": socket.gethostname()}
     folder = find_log_folder(question["log_dir"])
     if question["op"] == "outcome":
-        kept = jobs.kept(folder, question["peer"], os.path.basename(folder))
+        kept = jobs.find_stored_outcome(folder, question["peer"], os.path.basename(folder))
         return {"outcome": asdict(kept.outcome), "at": kept.at} if kept else {}
     if not os.path.isdir(folder):
         return {"problem": f"there is no directory {folder}"}
-    query, ranks = logfiles.Query(*question["query"]), set(map(tuple, question["ranks"]))
+    query, ranks = logfiles.LogQuery(*question["query"]), set(map(tuple, question["ranks"]))
     return logfiles.read(folder, query, question["positions"], ranks)._asdict()
 
 

@@ -4,7 +4,7 @@
 The launcher and each master write it. What others learn of the job's hosts goes into
 `learned.json` beside it, so that they never replace a master's newer file in a shared home.
 A file that is not ours, or that others may write, is not believed, since we run those commands. How a job ended stands
-in `outcome.json`: in its log folder, from its first agent, or beside the endpoint, from whoever heard of it here.
+in `read_outcome.json`: in its log folder, from its first agent, or beside the endpoint, from whoever heard of it here.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.errors import ConfigError, MisuseError
 from runtime.processes.disks import homes
 from runtime.status.outcome import FILE as OUTCOME
-from runtime.status.outcome import keep, read_kept
-from runtime.status.records import Ended, JobEndpoint, JobHost, Way
+from runtime.status.outcome import read_stored_outcome, store_outcome
+from runtime.status.records import JobEnd, JobHost, JobRecord, RemoteShell
 from runtime.status.report import Outcome
 
 _FORMAT = 3
@@ -38,26 +38,26 @@ _LARGEST = 16 * 1024 * 1024
 # Files
 
 
-def folder(job_id: str) -> str:
+def find_folder(job_id: str) -> str:
     """Where a job's file is."""
     places = _folders(job_id)
     found = [path for place in places if os.path.exists(path := f"{place}/{_FILE}")]
     return os.path.dirname(max(found, key=os.path.getmtime)) if found else places[0]
 
 
-def register(endpoint: JobEndpoint, home: str = "") -> None:
+def register(endpoint: JobRecord, home: str = "") -> None:
     """Write a job's file, in one of the `homes`. Raises `OSError`."""
-    _write(os.path.join(_made(endpoint.job_id, home), _FILE), to_plain(endpoint))
+    _write(os.path.join(_made(endpoint.job_id, home), _FILE), encode_record(endpoint))
 
 
-def extend(job: JobEndpoint) -> None:
+def extend(job: JobRecord) -> None:
     """Store what `job` adds to this machine's record of it. Raises `OSError` and `ConfigError`."""
     stored = read(job.job_id)
     if adds_to(stored, job):
-        _write(os.path.join(folder(job.job_id), _LEARNED), to_plain(merge(job, stored)))
+        _write(os.path.join(find_folder(job.job_id), _LEARNED), encode_record(merge(job, stored)))
 
 
-def register_or_extend(job: JobEndpoint, home: str) -> bool:
+def register_or_extend(job: JobRecord, home: str) -> bool:
     """Let the job be found on this machine. Return whether it had no record here before."""
     with suppress(ConfigError):
         if read(job.job_id).peer == job.peer:
@@ -67,7 +67,7 @@ def register_or_extend(job: JobEndpoint, home: str) -> bool:
     return True
 
 
-def merge(job: JobEndpoint, other: JobEndpoint) -> JobEndpoint:
+def merge(job: JobRecord, other: JobRecord) -> JobRecord:
     """Combine two records of a job. Where neither is known to be newer, `job` counts.
 
     Hosts are only appended, and a lost one stays lost: it comes back as a new host.
@@ -80,12 +80,12 @@ def merge(job: JobEndpoint, other: JobEndpoint) -> JobEndpoint:
     return job._replace(hosts=tuple(hosts))
 
 
-def adds_to(job: JobEndpoint, other: JobEndpoint) -> bool:
+def adds_to(job: JobRecord, other: JobRecord) -> bool:
     """Return whether `other` knows of a host, or of the loss of one, that `job` does not."""
     return merge(job, other) != job
 
 
-def claim(job_id: str, home: str) -> IO[bytes] | None:
+def claim_id(job_id: str, home: str) -> IO[bytes] | None:
     """A lock on an id, until it is closed; None if another launcher has it. Raises `OSError`."""
     lock = open(os.path.join(_made(job_id, home), "lock"), "ab")  # noqa: SIM115
     with suppress(OSError):  # a file system without locks
@@ -97,7 +97,7 @@ def claim(job_id: str, home: str) -> IO[bytes] | None:
     return lock
 
 
-def to_plain(endpoint: JobEndpoint) -> dict[str, Any]:
+def encode_record(endpoint: JobRecord) -> dict[str, Any]:
     """What its file holds."""
     return endpoint._asdict() | {
         "format": _FORMAT,
@@ -105,10 +105,10 @@ def to_plain(endpoint: JobEndpoint) -> dict[str, Any]:
     }
 
 
-def from_plain(record: dict[str, Any]) -> JobEndpoint:
-    """Read what `to_plain` made, in today's format or an earlier one."""
-    record = JobEndpoint._field_defaults | _migrate(record)
-    job = JobEndpoint(*(record[key] for key in JobEndpoint._fields))
+def decode_record(record: dict[str, Any]) -> JobRecord:
+    """Read what `encode_record` made, in today's format or an earlier one."""
+    record = JobRecord._field_defaults | _migrate(record)
+    job = JobRecord(*(record[key] for key in JobRecord._fields))
     return job._replace(hosts=tuple(map(_host_from, record["hosts"])))
 
 
@@ -126,12 +126,12 @@ def _migrate(record: dict[str, Any]) -> dict[str, Any]:
 
 
 def _host_from(host: Mapping[str, Any]) -> JobHost:
-    way = host["way"] and Way(host["way"][0], tuple(host["way"][1]))
+    way = host["way"] and RemoteShell(host["way"][0], tuple(host["way"][1]))
     ranks = tuple(map(tuple, host["ranks"]))
     return JobHost(**{**host, "process": tuple(host["process"]), "ranks": ranks, "way": way})
 
 
-def with_nodes(job: JobEndpoint, nodes: Sequence[Mapping[str, Any]]) -> JobEndpoint:
+def apply_nodes(job: JobRecord, nodes: Sequence[Mapping[str, Any]]) -> JobRecord:
     """The record with what the control plane knows of the job's hosts (`control.roster.Node`)."""
     hosts = [*job.hosts, *(_host_from(node["record"]) for node in nodes[len(job.hosts) :])]
     for number, node in enumerate(nodes):
@@ -146,7 +146,7 @@ def with_nodes(job: JobEndpoint, nodes: Sequence[Mapping[str, Any]]) -> JobEndpo
     return job._replace(hosts=tuple(hosts))
 
 
-def open_log(job_id: str, home: str = "") -> IO[bytes]:
+def open_agent_log(job_id: str, home: str = "") -> IO[bytes]:
     """A file in the job's folder, for what has no better place. Raises `OSError`."""
     path = os.path.join(_made(job_id, home), "agent.log")
     return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600), "ab")
@@ -154,19 +154,19 @@ def open_log(job_id: str, home: str = "") -> IO[bytes]:
 
 def forget(job_id: str) -> None:
     """Remove a job's file; its logs stay."""
-    shutil.rmtree(folder(job_id), ignore_errors=True)
+    shutil.rmtree(find_folder(job_id), ignore_errors=True)
 
 
-def read(job_id: str) -> JobEndpoint:
+def read(job_id: str) -> JobRecord:
     """Read a job's record. Raises `ConfigError` saying why it is not believed, or what is wrong."""
-    where = folder(job_id)
+    where = find_folder(job_id)
     job = _read_file(os.path.join(where, _FILE), job_id)
     with suppress(ConfigError):
         return merge(job, _read_file(os.path.join(where, _LEARNED), job_id))
     return job
 
 
-def _read_file(path: str, job_id: str) -> JobEndpoint:
+def _read_file(path: str, job_id: str) -> JobRecord:
     try:
         _refuse_strangers(os.lstat(os.path.dirname(path)), os.path.dirname(path), stat.S_ISDIR)
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -179,7 +179,7 @@ def _read_file(path: str, job_id: str) -> JobEndpoint:
     try:
         record = json.loads(text)
         version = record.get("version", VERSION)
-        endpoint = from_plain(record)
+        endpoint = decode_record(record)
         float(endpoint.started)  # jobs are sorted by it
         if endpoint.job_id != job_id:
             raise ValueError(f"it is of job {endpoint.job_id!r}")
@@ -191,7 +191,7 @@ def _read_file(path: str, job_id: str) -> JobEndpoint:
     return endpoint
 
 
-def known() -> tuple[list[JobEndpoint], list[str]]:
+def list_known() -> tuple[list[JobRecord], list[str]]:
     """Every job that has a file, the newest first; and for each file that is not believed the reason."""
     endpoints, refused = [], []
     for job_id in sorted(_names()):
@@ -202,18 +202,18 @@ def known() -> tuple[list[JobEndpoint], list[str]]:
     return sorted(endpoints, key=lambda e: e.started, reverse=True), refused
 
 
-def matching(which: str | None) -> list[JobEndpoint]:
+def find_matching(which: str | None) -> list[JobRecord]:
     """The job of that id, else those of that name, else the only one whose id begins so; None: all. The newest first.
 
     Raises `MisuseError` when there is none, and `ConfigError` for a file that is not believed."""
     if which is not None and which in _names():
         return [read(which)]
-    endpoints, refused = known()
+    endpoints, refused = list_known()
     meant = [e for e in endpoints if which is None or which == e.name]
     if which is not None and not meant:
         meant = [e for e in endpoints if e.job_id.startswith(which)]
         if len(meant) > 1:
-            raise MisuseError(several(which, meant))
+            raise MisuseError(describe_ambiguity(which, meant))
     if not meant:
         what = f"no job {which!r}" if which is not None else "no job"
         raise MisuseError(
@@ -228,7 +228,7 @@ def matching(which: str | None) -> list[JobEndpoint]:
     return meant
 
 
-def several(which: str | None, endpoints: list[JobEndpoint]) -> str:
+def describe_ambiguity(which: str | None, endpoints: list[JobRecord]) -> str:
     """The text of the error for a `which` that could mean any of these jobs."""
     what = f"{which!r} means several jobs" if which else "several jobs run"
     lines = [f"  {e.job_id}  {e.name}  {e.command}".rstrip() for e in endpoints]
@@ -240,29 +240,29 @@ def is_here(host: JobHost) -> bool:
     return host.machine == socket.gethostname()
 
 
-def outcome(endpoint: JobEndpoint) -> Ended | None:
+def read_outcome(endpoint: JobRecord) -> JobEnd | None:
     """How a job ended; None while it runs, and when nobody was left to say."""
-    return kept(endpoint.log_dir, endpoint.peer, endpoint.job_id)
+    return find_stored_outcome(endpoint.log_dir, endpoint.peer, endpoint.job_id)
 
 
-def kept(log_folder: str, peer: str, job_id: str) -> Ended | None:
+def find_stored_outcome(log_folder: str, peer: str, job_id: str) -> JobEnd | None:
     """The outcome of the job whose first agent was `peer`, from its log folder or from a home."""
-    found = (read_kept(where, peer) for where in (log_folder, *_folders(job_id)))
+    found = (read_stored_outcome(where, peer) for where in (log_folder, *_folders(job_id)))
     return next(filter(None, found), None)
 
 
-def keep_in_home(how: Outcome, peer: str, home: str) -> None:
+def store_outcome_in_home(how: Outcome, peer: str, home: str) -> None:
     """For an outcome that the log folder does not take. Raises `OSError`."""
-    keep(how, peer, _made(how.job_id, home))
+    store_outcome(how, peer, _made(how.job_id, home))
 
 
-def remember(endpoint: JobEndpoint, how: Outcome, at: float | None = None) -> None:
+def remember_outcome(endpoint: JobRecord, how: Outcome, at: float | None = None) -> None:
     """Write down here how a job ended, where its first agent could not, or on another machine; `at`: when, if that
     is not now. On a disk that takes nothing it is not remembered."""
-    if outcome(endpoint) is None:
-        where = folder(endpoint.job_id)
+    if read_outcome(endpoint) is None:
+        where = find_folder(endpoint.job_id)
         with suppress(OSError):
-            keep(how, endpoint.peer, where)
+            store_outcome(how, endpoint.peer, where)
             os.utime(os.path.join(where, OUTCOME), (at, at) if at else None)
 
 

@@ -21,7 +21,7 @@ _SOUGHT_BYTES = 64 * 1024 * 1024
 """So far back the beginning of the last lines is looked for."""
 
 
-class Query(NamedTuple):
+class LogQuery(NamedTuple):
     """Whose output: None means everybody's. `lines`: the last so many of each stream of each rank to begin
     with; None: all of it."""
 
@@ -31,7 +31,7 @@ class Query(NamedTuple):
     lines: int | None = 10
 
 
-class Piece(NamedTuple):
+class LogPiece(NamedTuple):
     """Bytes of one file, next to those read before."""
 
     role: str
@@ -41,10 +41,10 @@ class Piece(NamedTuple):
     data: bytes
 
 
-class Batch(NamedTuple):
+class LogBatch(NamedTuple):
     """What one read gave. `more`: there was more than fits."""
 
-    pieces: list[Piece]
+    pieces: list[LogPiece]
     positions: dict[str, int]
     more: bool
 
@@ -61,17 +61,17 @@ class _File(NamedTuple):
 
 def read(
     folder: str,
-    query: Query,
+    query: LogQuery,
     positions: Mapping[str, int] | None = None,
     ranks: Collection[tuple[str, int]] | None = None,
-) -> Batch:
+) -> LogBatch:
     """Read on from `positions` (None: from where the last lines begin), at most `BATCH_BYTES`. Blocks.
 
-    `ranks`: only the output of these (role, rank), where others write to the same folder.
+    `list_attempts`: only the output of these (role, rank), where others write to the same folder.
     """
     files = sorted(_files(folder, query, ranks), key=lambda file: (file.attempt, file.changed))
     after = _last_lines(folder, files, query.lines) if positions is None else dict(positions)
-    pieces: list[Piece] = []
+    pieces: list[LogPiece] = []
     room, more = BATCH_BYTES, False
     for file in files:
         start = after.get(file.path, 0)
@@ -81,17 +81,19 @@ def read(
             continue
         room -= len(data)
         after[file.path] = start + len(data)
-        pieces.append(Piece(file.role, file.rank, file.attempt, file.stream, data))
-    return Batch(pieces, after, more)
+        pieces.append(LogPiece(file.role, file.rank, file.attempt, file.stream, data))
+    return LogBatch(pieces, after, more)
 
 
-def ranks(folder: str) -> set[tuple[str, int, int]]:
+def list_attempts(folder: str) -> set[tuple[str, int, int]]:
     """(role, rank, attempt) of the output in that folder, whose path may begin with "~"."""
-    found = _files(os.path.expanduser(folder), Query(), None)
+    found = _files(os.path.expanduser(folder), LogQuery(), None)
     return {(file.role, file.rank, file.attempt) for file in found}
 
 
-def _files(folder: str, query: Query, ranks: Collection[tuple[str, int]] | None) -> Iterator[_File]:
+def _files(
+    folder: str, query: LogQuery, ranks: Collection[tuple[str, int]] | None
+) -> Iterator[_File]:
     role = "*" if query.role is None else glob.escape(query.role)
     rank = "*" if query.rank is None else str(query.rank)
     for path in glob.iglob(f"attempt_*/{role}/{rank}/*.log", root_dir=folder):

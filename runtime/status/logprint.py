@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from runtime.processes.output import Lines
-from runtime.status.logfiles import Piece
+from runtime.status.logfiles import LogPiece
 
 _UNFINISHED_INTERVAL_S = 1.0
 _FIRST_COLOUR, _COLOURS = 36, 6
@@ -31,7 +31,7 @@ class LogPrinter:
         """By host, role, rank and name of the stream; the attempt that it is of."""
         self._roles: list[str] = []
 
-    def show(self, host: str, piece: Piece) -> None:
+    def show(self, host: str, piece: LogPiece) -> None:
         """Print the lines that are complete with this piece."""
         key = host, piece.role, piece.rank, piece.stream
         lines, attempt = self._streams.get(key, (None, piece.attempt))

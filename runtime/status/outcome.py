@@ -14,7 +14,7 @@ from typing import Any
 
 from runtime.control.failures import HOST_LOST, TIMED_OUT, USAGE, Death
 from runtime.processes.spawn import signal_name
-from runtime.status.records import Ended
+from runtime.status.records import JobEnd
 from runtime.status.report import Outcome
 
 FILE = "outcome.json"
@@ -22,12 +22,12 @@ FORMAT = 2
 """Of the files about a job. Those without a number are format 1."""
 
 
-def failures_of(end: Mapping[str, Any]) -> list[dict[str, Any]]:
+def list_failures(end: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Of a job's end, the first failure and those after it."""
     return [end["first"], *end["others"]] if end.get("first") else []
 
 
-def outcome_of(
+def build_outcome(
     end: Mapping[str, Any], base: Outcome, added: Iterable[Mapping[str, Any]] = ()
 ) -> Outcome:
     """A job's end (`control.answers.end`) as an outcome. `base` says what is known of the job beside it, `added` are failures
@@ -35,7 +35,7 @@ def outcome_of(
     known = {(failure["name"], failure["incarnation"]): failure for failure in added}
     told = tuple(
         Death.of(known.get((failure["name"], failure["incarnation"]), failure))
-        for failure in failures_of(end)
+        for failure in list_failures(end)
     )
     code, reason = end["code"], end["reason"]
     if code == 0:
@@ -57,7 +57,7 @@ def outcome_of(
     )
 
 
-def from_plain(state: Mapping[str, Any]) -> Outcome:
+def decode_outcome(state: Mapping[str, Any]) -> Outcome:
     """The outcome of which `asdict` has made `state`."""
     values = {key: state[key] for key in Outcome.__dataclass_fields__ if key != "checkpoints"}
     values["failures"] = tuple(map(Death.of, state["failures"]))
@@ -76,7 +76,7 @@ def _migrated(record: dict[str, Any]) -> dict[str, Any]:
     return record | {"summary": record["end"].replace("_", " ")}
 
 
-def keep(outcome: Outcome, peer: str, folder: str = "") -> None:
+def store_outcome(outcome: Outcome, peer: str, folder: str = "") -> None:
     """Write it into the job's log folder, or that `folder`. `peer`: the first agent, which tells this job from an
     earlier one of its id. Raises `OSError`."""
     path = os.path.join(folder or outcome.log_dir, FILE)
@@ -85,8 +85,8 @@ def keep(outcome: Outcome, peer: str, folder: str = "") -> None:
     os.replace(path + ".new", path)
 
 
-def read_kept(folder: str, peer: str) -> Ended | None:
-    """What `keep` wrote there for the job of that first agent, and when. None where there is nothing that can be
+def read_stored_outcome(folder: str, peer: str) -> JobEnd | None:
+    """What `store_outcome` wrote there for the job of that first agent, and when. None where there is nothing that can be
     read."""
     path = os.path.join(folder, FILE)
     try:
@@ -94,6 +94,6 @@ def read_kept(folder: str, peer: str) -> Ended | None:
             record = json.load(file)
             at = os.fstat(file.fileno()).st_mtime
         record = record if "format" in record else _migrated(record)
-        return Ended(from_plain(record), at) if record.pop("peer") == peer else None
+        return JobEnd(decode_outcome(record), at) if record.pop("peer") == peer else None
     except (OSError, ValueError, TypeError, KeyError, AttributeError):
         return None

@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from runtime.job import WITNESS
-from runtime.status.records import HostStatus, JobEndpoint, JobStatus, WorkerStatus
+from runtime.status.records import HostStatus, JobRecord, JobStatus, WorkerStatus
 
 
-def job_status(endpoint: JobEndpoint, job: Mapping[str, Any], now: float) -> JobStatus:
+def build_job_status(endpoint: JobRecord, job: Mapping[str, Any], now: float) -> JobStatus:
     """`job`: an agent's answer to "status". That is what the control plane says and, under "hosts", each host's
     processes, or why it gave none. `now`: seconds since the epoch."""
-    roles = workers_by_role(job)
+    roles = group_workers_by_role(job)
     return JobStatus(
         stage=_stage(job, [w for r in roles.values() for w in r]),
         exit_code=job["code"] if job["stage"] == "ended" else None,
@@ -28,8 +28,8 @@ def job_status(endpoint: JobEndpoint, job: Mapping[str, Any], now: float) -> Job
     )
 
 
-def workers_by_role(job: Mapping[str, Any]) -> dict[str, list[WorkerStatus]]:
-    """The workers of `job`, which is as for `job_status`."""
+def group_workers_by_role(job: Mapping[str, Any]) -> dict[str, list[WorkerStatus]]:
+    """The workers of `job`, which is as for `build_job_status`."""
     quiet = {name: job["quiet_s"].get(node["agent"]) for name, node in _nodes(job).items()}
     answered = {host: said for host, said in job["hosts"].items() if isinstance(said, Mapping)}
     processes = {worker["name"]: worker for said in answered.values() for worker in said["workers"]}

@@ -41,7 +41,7 @@ class ProgressFile:
         self._page[: _HEAD.size + len(record)] = _HEAD.pack(len(record), crc32(record)) + record
 
 
-def read(spec: WorkerSpec) -> dict[str, Any]:
+def read_progress(spec: WorkerSpec) -> dict[str, Any]:
     """`step` and `metrics` of a worker of this host; nothing if it has not reported."""
     with suppress(OSError, struct.error), open(_path(spec), "rb", buffering=0) as file:
         for _ in range(3):
@@ -52,9 +52,9 @@ def read(spec: WorkerSpec) -> dict[str, Any]:
     return {}
 
 
-def reported(specs: Iterable[WorkerSpec]) -> dict[str, int]:
+def read_steps(specs: Iterable[WorkerSpec]) -> dict[str, int]:
     """The steps of those workers, by name, as heartbeats carry them."""
-    steps = {spec.info.name: read(spec).get("step") for spec in specs}
+    steps = {spec.info.name: read_progress(spec).get("step") for spec in specs}
     return {name: step for name, step in steps.items() if step is not None}
 
 

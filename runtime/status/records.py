@@ -10,7 +10,7 @@ from runtime.control.leading import VOTERS
 from runtime.status.report import Outcome
 
 
-class Way(NamedTuple):
+class RemoteShell(NamedTuple):
     """How another host is reached: `words` before a shell's command run that there; `python` is to be its
     interpreter."""
 
@@ -26,7 +26,7 @@ class JobHost(NamedTuple):
     log_dir: str
     process: tuple[int, int] = (0, 0)
     ranks: tuple[tuple[str, int], ...] = ()
-    way: Way | None = None
+    way: RemoteShell | None = None
     machine: str = ""
     """The name that it has for itself."""
     job_dir: str = ""
@@ -37,7 +37,7 @@ class JobHost(NamedTuple):
     """It has a launcher of its own, and perhaps no sshd."""
 
 
-class JobEndpoint(NamedTuple):
+class JobRecord(NamedTuple):
     """Where a job is. `started`: seconds since the epoch."""
 
     job_id: str
@@ -91,7 +91,7 @@ class JobEndpoint(NamedTuple):
         return self.hosts[0].log_dir
 
 
-class Ended(NamedTuple):
+class JobEnd(NamedTuple):
     """How a job ended, and when: seconds since the epoch."""
 
     outcome: Outcome
@@ -106,7 +106,7 @@ class Ended(NamedTuple):
         return "failed" if self.code else "finished"
 
 
-class Missing(NamedTuple):
+class MissingJob(NamedTuple):
     """In place of how a job ended. `stage`: "lost" or "unknown", as in `JobStatus`."""
 
     stage: str

@@ -49,19 +49,19 @@ class Outcome:
         """In one line, why the job did not finish; "" if it did."""
         if self.failures:
             first = self.failures[0]
-            return f"{first.name} on {first.host}: {cause(first)}"
+            return f"{first.name} on {first.host}: {describe_cause(first)}"
         return (self.detail or self.summary) if self.code else ""
 
 
 # Words
 
 
-def own_command() -> str:
+def get_own_command() -> str:
     """Our command, spelt as the user has."""
     return "peer-runtime" if sys.argv[0].endswith("peer-runtime") else "python -m runtime"
 
 
-def cause(failure: Death) -> str:
+def describe_cause(failure: Death) -> str:
     """In a few words how it ended: "KeyError: 'x'", "exit code 3", "SIGKILL", "host unreachable"."""
     if failure.error:
         return _clipped(_exception(failure.error), 200)
@@ -87,18 +87,18 @@ _HINTS = {
 }
 
 
-def waiting_for(names: list[str], limit: int = 8) -> str:
+def describe_waiting(names: list[str], limit: int = 8) -> str:
     """ "waiting for 3 ranks: trainer-0, trainer-1, evaluator-0"; long lists are counted."""
     return f"waiting for {len(names)} rank{'' if len(names) == 1 else 's'}: {listed(names, limit)}"
 
 
-def restarting(event: Mapping[str, Any]) -> str:
+def describe_restart(event: Mapping[str, Any]) -> str:
     """What the event "restarting" says, in words."""
     failure, names = event["failure"], event["names"]
     what = names[0] if len(names) == 1 else f"all {len(names)} of {event['role']}"
     if failure is None:
         return f"restarting {what} on {listed(event['hosts'], 4)}"
-    how = cause(Death.of(failure)) if failure.get("error") else failure["cause"]
+    how = describe_cause(Death.of(failure)) if failure.get("error") else failure["cause"]
     why = "; ".join(filter(None, (how, failure.get("evidence"))))
     return (
         f"{failure['name']} failed ({why}): restarting {what}, "
@@ -109,7 +109,7 @@ def restarting(event: Mapping[str, Any]) -> str:
 # The box
 
 
-def failure_box(outcome: Outcome, width: int = 80, took: str = "") -> str:
+def format_failure_box(outcome: Outcome, width: int = 80, took: str = "") -> str:
     """The text for the end of a job that did not finish; "" for one that did.
 
     Our own words fit `width` (at least 40) columns. Paths and the program's lines stay whole, to be copied.
@@ -120,7 +120,7 @@ def failure_box(outcome: Outcome, width: int = 80, took: str = "") -> str:
     lines = [_rule(f" job {_job_words(outcome)} {outcome.summary} ", width, "═")]
     if outcome.detail:
         lines += _wrapped(outcome.detail, width)
-    lines += checkpoint_lines(outcome)
+    lines += format_checkpoint_lines(outcome)
     if outcome.failures:
         lines += _first(outcome.failures[0], outcome, width)
     elif outcome.log_dir:
@@ -132,7 +132,7 @@ def failure_box(outcome: Outcome, width: int = 80, took: str = "") -> str:
     return "\n".join(lines) + "\n"
 
 
-def checkpoint_lines(outcome: Outcome) -> list[str]:
+def format_checkpoint_lines(outcome: Outcome) -> list[str]:
     """Say whether checkpoints were committed during the stop. Paths stay whole, to be copied."""
     return [f"checkpoint {_whole(line)}" for line in outcome.checkpoints]
 
@@ -172,7 +172,7 @@ def _exception(error: Mapping[str, str]) -> str:
 
 
 def _cause_words(failure: Death) -> str:
-    words = cause(failure)
+    words = describe_cause(failure)
     if failure.signal:
         words = f"killed by {failure.cause} (signal {failure.signal})"
         if not failure.evidence and failure.signal in _HINTS:
@@ -194,7 +194,7 @@ def _follow_ons(failures: Sequence[Death], width: int) -> list[str]:
     if not failures:
         return []
     lines = [
-        f"{failure.name} on {failure.host}: {cause(failure)}"
+        f"{failure.name} on {failure.host}: {describe_cause(failure)}"
         + (f" at {_when(failure)}" if failure.at else "")
         for failure in failures[:MAX_FOLLOW_ONS]
     ]

@@ -14,7 +14,14 @@ from typing import Any, NamedTuple
 
 from runtime.errors import listed
 from runtime.status import report
-from runtime.status.records import Ended, HostStatus, JobEndpoint, JobStatus, Missing, WorkerStatus
+from runtime.status.records import (
+    HostStatus,
+    JobEnd,
+    JobRecord,
+    JobStatus,
+    MissingJob,
+    WorkerStatus,
+)
 
 _COLOURS = {
     "running": 32, "finished": 32, "exited": 32,
@@ -28,15 +35,15 @@ _HOST = ("host", "agent", "heartbeat", "")
 _WORKER = ("worker", "host", "pid", "state", "restarts", "step", "metrics", "cause")
 
 
-class Listed(NamedTuple):
+class ListedJob(NamedTuple):
     """One line of `list`. `stage`: as in `JobStatus`."""
 
-    job: JobEndpoint
+    job: JobRecord
     stage: str
-    end: Ended | None = None
+    end: JobEnd | None = None
 
 
-def start_text(job: JobEndpoint) -> str:
+def describe_start(job: JobRecord) -> str:
     """One line: what starts where, and where its logs are."""
     counts = Counter(role for host in job.hosts for role, _ in host.ranks)
     what = ", ".join(
@@ -47,12 +54,12 @@ def start_text(job: JobEndpoint) -> str:
     return f"job {job.job_id} ({job.name}): starting {what} on {where}; logs in {job.log_dir}"
 
 
-def status_text(status: JobStatus, now: float, width: int = 80, *, colour: bool = False) -> str:
+def format_status(status: JobStatus, now: float, width: int = 80, *, colour: bool = False) -> str:
     """One job: its stage and since when, its hosts, a line for each worker. `now`: seconds since the epoch."""
     name = f" ({status.name})" if status.name and status.name != status.job_id else ""
     stage = _painted(status.stage, status.stage, colour)
     words = "{} ago" if status.stage in ("finished", "failed") else "for {}"
-    since = " " + words.format(lasting(now - status.since)) if status.since else ""
+    since = " " + words.format(format_duration(now - status.since)) if status.since else ""
     lines = [f"job {status.job_id}{name}: {stage}{since}"]
     facts = {
         "started": _when(status.started),
@@ -66,7 +73,12 @@ def status_text(status: JobStatus, now: float, width: int = 80, *, colour: bool 
     if status.roles:
         hosts = [_host_row(host, alone=len(status.hosts) == 1) for host in status.hosts]
         workers = [_worker_row(worker) for role in status.roles.values() for worker in role]
-        lines += ["", *table(_HOST, hosts, width), "", *table(_WORKER, workers, width, colour)]
+        lines += [
+            "",
+            *format_table(_HOST, hosts, width),
+            "",
+            *format_table(_WORKER, workers, width, colour),
+        ]
     return "\n".join(lines) + "\n"
 
 
@@ -95,8 +107,8 @@ def _worker_row(worker: WorkerStatus) -> tuple[str, ...]:
     )
 
 
-def list_text(
-    listed: Sequence[Listed], now: float, width: int = 80, *, colour: bool = False
+def format_job_list(
+    listed: Sequence[ListedJob], now: float, width: int = 80, *, colour: bool = False
 ) -> str:
     """Jobs, a line each."""
     rows = [
@@ -104,17 +116,17 @@ def list_text(
             item.job.job_id,
             item.job.name,
             item.stage,
-            lasting(now - item.job.started) + " ago",
+            format_duration(now - item.job.started) + " ago",
             item.job.names[0] + (f" +{more}" if (more := len(set(item.job.names)) - 1) else ""),
             "" if item.end is None else str(item.end.code),
             " ".join(item.job.command.split()),
         )
         for item in listed
     ]
-    return "\n".join(table(_LISTED, rows, width, colour)) + "\n"
+    return "\n".join(format_table(_LISTED, rows, width, colour)) + "\n"
 
 
-def table(
+def format_table(
     titles: Sequence[str], rows: Iterable[Sequence[str]], width: int, colour: bool = False
 ) -> list[str]:
     """Columns as wide as they need to be, left out where they are empty, and no wider in all than `width` if that
@@ -156,7 +168,7 @@ def _when(seconds: float) -> str:
     return datetime.fromtimestamp(seconds).strftime("%Y-%m-%d %H:%M:%S") if seconds else ""
 
 
-def lasting(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """A time in words: "12 s", "3 min 5 s", "2 h 10 min", "4 d 3 h"."""
     whole = max(0, int(seconds))
     for unit, size, part, smaller in (("d", 86400, "h", 3600), ("h", 3600, "min", 60)):
@@ -165,9 +177,9 @@ def lasting(seconds: float) -> str:
     return f"{whole // 60} min {whole % 60} s" if whole >= 60 else f"{whole} s"
 
 
-def ended_status(job: JobEndpoint, end: Ended | Missing) -> JobStatus:
+def build_ended_status(job: JobRecord, end: JobEnd | MissingJob) -> JobStatus:
     """What is known of a job that does not answer."""
-    known = end if isinstance(end, Ended) else None
+    known = end if isinstance(end, JobEnd) else None
     return JobStatus(
         stage=end.stage,
         exit_code=known and known.code,
@@ -178,30 +190,32 @@ def ended_status(job: JobEndpoint, end: Ended | Missing) -> JobStatus:
         started=job.started,
         since=known.at if known else 0.0,
         hosts=tuple(HostStatus(name, None, None) for name in dict.fromkeys(job.names)),
-        reason=end.reason if isinstance(end, Missing) else end.outcome.reason or end.outcome.detail,
+        reason=end.reason
+        if isinstance(end, MissingJob)
+        else end.outcome.reason or end.outcome.detail,
         log_dir=job.log_dir,
     )
 
 
-def ended_text(
-    job: JobEndpoint, end: Ended | Missing, now: float, width: int = 80, *, colour: bool = False
+def format_ended(
+    job: JobRecord, end: JobEnd | MissingJob, now: float, width: int = 80, *, colour: bool = False
 ) -> str:
     """The same as text, with what an attached launcher would have said at last."""
-    status, box = ended_status(job, end), ""
-    if isinstance(end, Ended) and end.outcome.failures:
+    status, box = build_ended_status(job, end), ""
+    if isinstance(end, JobEnd) and end.outcome.failures:
         status = status._replace(reason="", exit_code=None)  # both are in the box
-        box = "\n" + report.failure_box(end.outcome, min(width, _WIDEST_BOX))
-    elif isinstance(end, Ended):
-        box = "".join(f"{line}\n" for line in report.checkpoint_lines(end.outcome))
-    return status_text(status, now, width, colour=colour) + box
+        box = "\n" + report.format_failure_box(end.outcome, min(width, _WIDEST_BOX))
+    elif isinstance(end, JobEnd):
+        box = "".join(f"{line}\n" for line in report.format_checkpoint_lines(end.outcome))
+    return format_status(status, now, width, colour=colour) + box
 
 
-def plain(value: Any) -> Any:
+def to_json_data(value: Any) -> Any:
     """A record as JSON can hold it."""
     if hasattr(value, "_asdict"):
-        return {key: plain(part) for key, part in value._asdict().items()}
+        return {key: to_json_data(part) for key, part in value._asdict().items()}
     if isinstance(value, Mapping):
-        return {key: plain(part) for key, part in value.items()}
+        return {key: to_json_data(part) for key, part in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(part) for part in value]
+        return [to_json_data(part) for part in value]
     return str(value) if isinstance(value, float) and not isfinite(value) else value

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from runtime.launcher.ssh import marked_version, remote_command
+from runtime.launcher.ssh import build_remote_command, parse_marker
 from tests.support import processes
 from tests.support.hosts import Hosts
 from tests.support.job import ROOT
@@ -101,10 +101,10 @@ def wait_for(condition: Callable[[], Any], what: str, timeout: float = 10.0) -> 
 
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 def test_a_login_shell_runs_the_interpreter_and_hears_the_marker_first(shell: str) -> None:
-    command = remote_command(sys.executable, "print('it\\'s', sys.argv)", "f00")
+    command = build_remote_command(sys.executable, "print('it\\'s', sys.argv)", "f00")
     done = subprocess.run([shell, "-c", command], capture_output=True, text=True, timeout=30)
     marker, said = done.stdout.splitlines()
-    assert marked_version(marker.encode(), "f00") == sys.version.split()[0]
+    assert parse_marker(marker.encode(), "f00") == sys.version.split()[0]
     assert said == "it's ['-c']"
 
 

@@ -69,15 +69,15 @@ def test_a_program_that_stands_still_keeps_its_groups_and_pipelines(run):
     run("""
     import ctypes, signal, subprocess
     from runtime.dataflow import Environment
-    from runtime.launcher import admin_client, queries
+    from runtime.launcher import admin_client, job_client
     with VirtualCluster([1]) as cluster:
         group = WorkerGroup(cluster, W)
         pipeline = Environment()
         pipeline.from_collection(range(20)).map(lambda n: time.sleep(0.05) or n).sink(str)
         running = pipeline.submit(blocking=False)
         # Shorter than each standstill below, and long enough for an agent on a busy machine.
-        admin_client.ANSWER_S = 3.0
-        queries._WAIT_S = 0.1
+        admin_client.ANSWER_TIMEOUT_S = 3.0
+        job_client._WAIT_S = 0.1
         time.sleep(2.1)  # the question with the usual limits ends
         ctypes.PyDLL(None).usleep(3_500_000)  # this keeps the interpreter lock
         with subprocess.Popen(f"sleep 3.5; while kill -CONT {os.getpid()} && [ ! -e on ]; do sleep 0.1; done", shell=True):

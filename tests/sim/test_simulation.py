@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from runtime.control import answers, failures
-from runtime.status.outcome import failures_of
+from runtime.status.outcome import list_failures
 from tests.sim.job import play
 from tests.sim.mutants import MUTANTS, mutated
 from tests.sim.referee import Violation, demand
@@ -57,7 +57,7 @@ def _compare_with_true_clocks(seed: int) -> None:
     def decide(skew_s: float) -> object:
         roster = play(seed, skew_s).world.roster
         end = answers.end(roster, {})
-        order = [failure["name"] for failure in failures_of(end)]
+        order = [failure["name"] for failure in list_failures(end)]
         return end["code"], end["restarts"], order, roster.roles
 
     demand(decide(0.0) == decide(3600.0), "the clocks decide in seed", seed)

@@ -10,11 +10,11 @@ from runtime.control.directory import NameDirectory
 from runtime.control.membership import Actors
 from runtime.control.shard_leases import Ledger
 from runtime.job import JobSpec
-from runtime.launcher.session import Session
+from runtime.launcher.session import LaunchSession
 from runtime.plan.assignment import Assignment
 from runtime.plan.plan import Host
 from runtime.status import jobs
-from runtime.status.records import JobEndpoint, JobHost
+from runtime.status.records import JobHost, JobRecord
 from tests.sim.mutants import mutated
 from tests.sim.succession import FIRST_HOSTS, ReplicatedJob, get_node
 from tests.unit.launcher.test_session import FakeAgent
@@ -42,10 +42,10 @@ def test_every_machine_goes_on_under_the_next_masters():
 def test_the_last_master_records_the_living_hosts(seed):
     job = ReplicatedJob(seed).play()
     first_hosts = tuple(JobHost(host, "/logs") for host in FIRST_HOSTS)
-    launched = JobEndpoint("job-1", "train", 0.0, first_hosts, "")
+    launched = JobRecord("job-1", "train", 0.0, first_hosts, "")
     changes = [event for event in job.events[job.master_host] if event["kind"] == "hosts"]
 
-    record = jobs.with_nodes(launched, changes[-1]["nodes"])
+    record = jobs.apply_nodes(launched, changes[-1]["nodes"])
 
     assert record.names == job.hosts
     assert [host.name for host in record.hosts if not host.lost] == job.list_living_hosts()
@@ -64,10 +64,10 @@ async def test_the_launcher_of_a_host_that_joined_takes_all_that_its_agent_repor
 
     # Such a launcher knows only its own host.
     joined = Assignment("job-1", JobSpec("train", {}), host, "", "/logs", "/", {}, node_rank=-1)
-    record = JobEndpoint("job-1", "train", 0.0, (JobHost(host, ""),), "")
+    record = JobRecord("job-1", "train", 0.0, (JobHost(host, ""),), "")
     shown = asyncio.Queue()
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(Session([agent], [joined], record, shown.put).run())
+        tasks.create_task(LaunchSession([agent], [joined], record, shown.put).run())
         while (await shown.get()).text != "the last event":
             pass
         assert not agent.exit.done()

@@ -29,8 +29,8 @@ def say(**message: Any) -> None:
 async def watch(link: AgentLink) -> None:
     while await link.channel.receive() is not None:
         pass
-    exit = await link.ended()
-    say(ended=link.host.name, cause=exit.cause, words=link.last_words())
+    exit = await link.wait_for_exit()
+    say(ended=link.host.name, cause=exit.cause, words=link.get_last_stderr_line())
 
 
 async def main() -> None:

@@ -14,10 +14,10 @@ from runtime.launcher import addresses, dial, prepare
 from runtime.plan.plan import Host
 
 
-async def _choose(links, *_) -> addresses.Chosen:
+async def _choose(links, *_) -> addresses.ChosenAddresses:
     own = {link.host.name: f"127.0.0.{n}" for n, link in enumerate(links, 2)}
     # Whoever connects from this machine comes from 127.0.0.1, wherever it goes.
-    return addresses.Chosen(own, dict.fromkeys(own, "lo"), ("127.0.0.1", *own.values()))
+    return addresses.ChosenAddresses(own, dict.fromkeys(own, "lo"), ("127.0.0.1", *own.values()))
 
 
 if __name__ == "__main__":

@@ -7,13 +7,15 @@ import sys
 
 from runtime.launcher.link import HostsFailed
 from runtime.launcher.ssh import DialSettings
-from runtime.launcher.sync import copy_to
+from runtime.launcher.sync import sync_directory
 from runtime.plan.plan import Host
 
 if __name__ == "__main__":
     hosts = [Host(name, local=False) for name in sys.argv[2:]]
     try:
-        asyncio.run(copy_to(hosts, sys.argv[1], DialSettings(sys.executable, "/", timeout_s=5)))
+        asyncio.run(
+            sync_directory(hosts, sys.argv[1], DialSettings(sys.executable, "/", timeout_s=5))
+        )
     except HostsFailed as error:
         print(error)
         sys.exit(error.code)

@@ -13,7 +13,7 @@ import pytest
 from runtime.cli import main
 from runtime.control.failures import Death
 from runtime.status import jobs
-from runtime.status.records import JobEndpoint, JobHost
+from runtime.status.records import JobHost, JobRecord
 from runtime.status.report import Outcome
 
 
@@ -33,10 +33,10 @@ def ended(
         path.write_text(f"one {rank}\ntwo {rank}\n")
     now = datetime.now(UTC).timestamp()
     host = host or JobHost("h", str(logs), ranks=(("t", 0), ("t", 1)), machine=os.uname().nodename)
-    job = JobEndpoint(job_id, "train", now, (host,), "@agent-0.a")
+    job = JobRecord(job_id, "train", now, (host,), "@agent-0.a")
     jobs.register(job)
     if outcome is not None:
-        jobs.remember(job, outcome)
+        jobs.remember_outcome(job, outcome)
 
 
 @pytest.mark.parametrize(
@@ -142,13 +142,13 @@ def test_a_job_whose_hosts_cannot_be_asked_is_unknown(
 
 def test_old_jobs_are_forgotten_and_those_that_may_run_later(tmp_path: Path) -> None:
     ended(tmp_path, None, "old")
-    jobs.remember(jobs.read("old"), Outcome(), at=jobs.read("old").started - 15 * 86400)
+    jobs.remember_outcome(jobs.read("old"), Outcome(), at=jobs.read("old").started - 15 * 86400)
     ended(tmp_path, None, "far", JobHost("h", "/nowhere"))
-    for job in jobs.known()[0]:
+    for job in jobs.list_known()[0]:
         jobs.register(job._replace(started=job.started - 15 * 86400))
     ended(tmp_path, Outcome(), "new")
     assert main(["list"]) == 0
-    assert [job.job_id for job in jobs.known()[0]] == ["new", "far"]
+    assert [job.job_id for job in jobs.list_known()[0]] == ["new", "far"]
 
 
 def test_a_job_that_ran_for_weeks_is_listed_after_its_end(
@@ -162,7 +162,9 @@ def test_a_job_that_ran_for_weeks_is_listed_after_its_end(
 
 
 def test_the_files_of_format_1_are_read(capsys: pytest.CaptureFixture[str]) -> None:
-    folder = Path(shutil.copytree(Path(__file__).parent / "status" / "format1", jobs.folder("j1")))
+    folder = Path(
+        shutil.copytree(Path(__file__).parent / "status" / "format1", jobs.find_folder("j1"))
+    )
     folder.chmod(0o700)
     (folder / "endpoint.json").chmod(0o600)
     assert jobs.read("j1").hosts[0].machine == "node1"

@@ -11,11 +11,11 @@ import sys
 import pytest
 
 from runtime.base.version import VERSION
-from runtime.launcher import queries
-from runtime.launcher.entrance import entrance
+from runtime.launcher import job_client
+from runtime.launcher.host_search import find_admin_host
 from runtime.processes import spawn
 from runtime.status import jobs
-from runtime.status.records import JobEndpoint, JobHost, Way
+from runtime.status.records import JobHost, JobRecord, RemoteShell
 
 LOG_IN = 'export HOME="{}/$1"; [ -d "$HOME" ] || exit 255; exec sh -c "$2"'
 
@@ -31,14 +31,16 @@ class Cluster:
                 name,
                 "~/logs",
                 process=spawn.own_process() if name == runs_on else (os.getpid(), 1),
-                way=Way(sys.executable, ("sh", "-c", LOG_IN.format(self._folder), "--", name)),
+                way=RemoteShell(
+                    sys.executable, ("sh", "-c", LOG_IN.format(self._folder), "--", name)
+                ),
                 machine=name,
                 lost=name in lost,
                 joined=number >= 2,
             )
             for number, name in enumerate(names)
         ]
-        return JobEndpoint("j", "train", 0.0, tuple(hosts), "@agent-0.a", is_open=True)
+        return JobRecord("j", "train", 0.0, tuple(hosts), "@agent-0.a", is_open=True)
 
     async def boot(self, name, record=None):
         """Switch a host on, with the job's logs and perhaps a record."""
@@ -59,7 +61,7 @@ async def test_the_records_of_masters_lead_to_the_host_that_runs_the_job(cluster
     await cluster.boot("h1", cluster.make_job("h1", "h2", "h3"))
     await cluster.boot("h3", cluster.make_job("h1", "h2", "h3", "h4", lost=["h1"], runs_on="h4"))
     await cluster.boot("h4")
-    assert (await entrance(launched)).name == "h4"
+    assert (await find_admin_host(launched)).name == "h4"
     stored = await asyncio.to_thread(jobs.read, "j")
     assert stored.names == ["h1", "h2", "h3", "h4"]
 
@@ -68,19 +70,19 @@ async def test_a_job_is_lost_only_when_every_host_that_could_have_it_has_answere
     launched = cluster.make_job("h1", "h2")
     await cluster.boot("h1", cluster.make_job("h1", "h2", "h3"))
     await cluster.boot("h2")
-    seen = await queries.look(launched)
+    seen = await job_client.query_state(launched)
     assert seen.stage == "unknown"
     assert "h3 cannot be asked" in seen.reason
     assert "status j --host HOST" in seen.reason
 
     await cluster.boot("h3", cluster.make_job("h1", "h2", "h3"))
-    assert (await queries.look(launched)).stage == "lost"
+    assert (await job_client.query_state(launched)).stage == "lost"
 
 
 async def test_a_first_host_that_has_lost_its_record_proves_nothing(cluster):
     await cluster.boot("h1")
     await cluster.boot("h2")
-    seen = await queries.look(cluster.make_job("h1", "h2"))
+    seen = await job_client.query_state(cluster.make_job("h1", "h2"))
     assert seen.stage == "unknown"
     assert "the job's files are gone on h1" in seen.reason
 
@@ -88,11 +90,13 @@ async def test_a_first_host_that_has_lost_its_record_proves_nothing(cluster):
 async def test_a_job_that_nobody_has_joined_is_lost_with_its_first_host(cluster):
     launched = cluster.make_job("h1", "h2")
     await cluster.boot("h1", launched)
-    assert (await queries.look(launched)).stage == "lost"
+    assert (await job_client.query_state(launched)).stage == "lost"
 
 
 async def test_a_running_job_of_another_version_is_named_as_such(cluster):
     await cluster.boot("h1")
-    seen = await queries.look(cluster.make_job("h1", runs_on="h1")._replace(version="0.1.0"))
+    seen = await job_client.query_state(
+        cluster.make_job("h1", runs_on="h1")._replace(version="0.1.0")
+    )
     assert seen.stage == "unknown"
     assert f"job j on h1 has peer-runtime 0.1.0, but this program has {VERSION}" in seen.reason

@@ -13,20 +13,20 @@ from runtime.processes.channel import Kind
 
 async def test_what_another_host_says_cannot_steer_our_terminal() -> None:
     script = r"printf 'first\n\033[2Jno \033]0;x\a\tway\n\n' >&2"
-    link = await AgentLink.through(Host("h1", local=False), ["sh", "-c", script])
-    await link.ended(5)
+    link = await AgentLink.start_through(Host("h1", local=False), ["sh", "-c", script])
+    await link.wait_for_exit(5)
     await link.close()
     assert link.stderr == ("first", "no  ]0;x way")
 
 
 async def test_an_agent_whose_job_does_not_come_in_time_ends() -> None:
     argv = [sys.executable, "-c", spawn.guarded_agent(1)]
-    link = await AgentLink.through(Host("h1", local=False), argv)
+    link = await AgentLink.start_through(Host("h1", local=False), argv)
     link.channel.send_message(Kind.COMMAND, {"op": "greet"})
     async with asyncio.timeout(20):
         hello = await link.channel.receive()
         assert hello is not None
         assert hello.message()["event"] == "hello"
         assert await link.channel.receive() is None
-    assert await link.ended(5) == spawn.Exit()
+    assert await link.wait_for_exit(5) == spawn.Exit()
     await link.close()

@@ -71,7 +71,7 @@ async def linked(host: Host, addresses: Sequence[str], body=agent) -> AsyncItera
 
 async def chosen(
     iface: tuple[str, ...] = (), ports: tuple[int, int] | None = None, **hosts: str
-) -> addresses.Chosen:
+) -> addresses.ChosenAddresses:
     async with AsyncExitStack() as stack:
         links = [
             await stack.enter_async_context(linked(Host(name, local=False), text.split()))

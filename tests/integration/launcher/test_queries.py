@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from runtime.launcher import admin_client, queries
+from runtime.launcher import admin_client, job_client
 from runtime.processes import spawn
 from runtime.status import admin
-from runtime.status.logfiles import Piece, Query
-from runtime.status.outcome import keep
-from runtime.status.records import Ended, JobEndpoint, JobHost, Missing, Way
+from runtime.status.logfiles import LogPiece, LogQuery
+from runtime.status.outcome import store_outcome
+from runtime.status.records import JobEnd, JobHost, JobRecord, MissingJob, RemoteShell
 from runtime.status.report import Outcome
 
-SHELL = Way(sys.executable, ("sh", "-c"))
+SHELL = RemoteShell(sys.executable, ("sh", "-c"))
 TREE = """
 import os, signal, sys, time
 parent = os.getpid()
@@ -33,14 +33,14 @@ while sys.argv[1] == "stays" or os.getppid() == parent:
 @pytest.fixture(autouse=True)
 def quick(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(queries, "_WAIT_S", 0.5)
+    monkeypatch.setattr(job_client, "_WAIT_S", 0.5)
 
 
-def job(*hosts: JobHost) -> JobEndpoint:
-    return JobEndpoint("j1", "train", 0.0, hosts, "@agent-0.a")
+def job(*hosts: JobHost) -> JobRecord:
+    return JobRecord("j1", "train", 0.0, hosts, "@agent-0.a")
 
 
-def host(name: str, folder: Path | str, rank: int = 0, way: Way | None = SHELL) -> JobHost:
+def host(name: str, folder: Path | str, rank: int = 0, way: RemoteShell | None = SHELL) -> JobHost:
     return JobHost(name, str(folder), (os.getpid(), 1), (("t", rank),), way)
 
 
@@ -50,31 +50,31 @@ def log(folder: Path, rank: int) -> None:
     path.write_text(f"one {rank}\ntwo {rank}\n")
 
 
-async def read(made: JobEndpoint, query: Query) -> dict[str, bytes | str]:
+async def read(made: JobRecord, query: LogQuery) -> dict[str, bytes | str]:
     found: dict[str, bytes | str] = {}
 
     async def show(name, item):
-        found[name] = item.data if isinstance(item, Piece) else str(item)
+        found[name] = item.data if isinstance(item, LogPiece) else str(item)
 
-    await queries.logs(made, query, show)
+    await job_client.read_logs(made, query, show)
     return found
 
 
 async def test_a_host_says_how_the_job_ended_and_when(tmp_path: Path) -> None:
     outcome = Outcome(69, "lost a host", "j1", log_dir=str(tmp_path), detail="h3 is gone")
-    keep(outcome, "@agent-0.a")
+    store_outcome(outcome, "@agent-0.a")
     os.utime(tmp_path / "outcome.json", (1000.5, 1000.5))
-    assert await queries.look(job(host("h1", tmp_path))) == Ended(outcome, 1000.5)
+    assert await job_client.query_state(job(host("h1", tmp_path))) == JobEnd(outcome, 1000.5)
 
 
 async def test_a_host_without_an_outcome_says_whether_the_agent_lives(tmp_path: Path) -> None:
-    keep(Outcome(0, "finished", log_dir=str(tmp_path)), "@agent-0.of-an-earlier-job")
+    store_outcome(Outcome(0, "finished", log_dir=str(tmp_path)), "@agent-0.of-an-earlier-job")
     gone = host("h1", tmp_path)
-    found = await queries.look(job(gone))
-    assert isinstance(found, Missing)
+    found = await job_client.query_state(job(gone))
+    assert isinstance(found, MissingJob)
     assert (found.stage, "h1" in found.reason) == ("lost", True)
-    found = await queries.look(job(gone._replace(process=spawn.own_process())))
-    assert isinstance(found, Missing)
+    found = await job_client.query_state(job(gone._replace(process=spawn.own_process())))
+    assert isinstance(found, MissingJob)
     assert found.stage == "unknown"
     assert f"process {os.getpid()} on h1) lives" in found.reason
 
@@ -91,9 +91,11 @@ async def test_a_host_without_an_outcome_says_whether_the_agent_lives(tmp_path: 
 async def test_a_host_that_cannot_be_asked_is_said_to_be(
     words: tuple[str, ...], reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admin_client, "ANSWER_S", 0.5 if "0.5" in reason else 10)
-    found = await queries.look(job(host("h1", tmp_path, way=Way(sys.executable, words))))
-    assert isinstance(found, Missing)
+    monkeypatch.setattr(admin_client, "ANSWER_TIMEOUT_S", 0.5 if "0.5" in reason else 10)
+    found = await job_client.query_state(
+        job(host("h1", tmp_path, way=RemoteShell(sys.executable, words)))
+    )
+    assert isinstance(found, MissingJob)
     assert found.stage == "unknown"
     assert reason in found.reason
 
@@ -103,11 +105,11 @@ async def test_all_hosts_give_their_logs_and_one_that_cannot_be_asked_its_reason
 ) -> None:
     for rank in (0, 1):
         log(tmp_path / "h1", rank)
-    lost = host("h2", tmp_path / "h2", 1, Way(sys.executable, ("sh", "-c", "exit 255")))
+    lost = host("h2", tmp_path / "h2", 1, RemoteShell(sys.executable, ("sh", "-c", "exit 255")))
     empty = host("h3", tmp_path / "h3", 2)
     (tmp_path / "h1" / "attempt_0" / "t" / "1").rename(tmp_path / "another's")
     first = host("h1", tmp_path / "h1")._replace(ranks=(("t", 0), ("t", 5)))
-    found = await read(job(first, lost, empty), Query(lines=1))
+    found = await read(job(first, lost, empty), LogQuery(lines=1))
     assert found["h1"] == b"two 0\n"
     assert found["h2"] == "ssh gave up without a word"
     assert found["h3"] == f"there is no directory {tmp_path / 'h3'}"
@@ -116,9 +118,9 @@ async def test_all_hosts_give_their_logs_and_one_that_cannot_be_asked_its_reason
 async def test_what_lies_here_is_not_fetched(tmp_path: Path) -> None:
     for rank in (0, 1):
         log(tmp_path, rank)
-    no_way = Way(sys.executable, ("false",))
+    no_way = RemoteShell(sys.executable, ("false",))
     shared = [host(f"h{rank}", tmp_path, rank, no_way) for rank in (0, 1)]
-    found = await read(job(*shared), Query(lines=1))
+    found = await read(job(*shared), LogQuery(lines=1))
     assert found == {"h0": b"two 0\n", "h1": b"two 1\n"}
 
 
@@ -133,29 +135,29 @@ async def test_an_agent_that_hangs_is_killed_with_what_it_started(
         JobHost("h1", "", (agent.pid, agent.started), (), SHELL, os.uname().nodename * local)
     )
     reaped = asyncio.to_thread(os.waitpid, agent.pid, 0)
-    left, (_, status) = await asyncio.gather(queries.stop(made, "", force=True), reaped)
+    left, (_, status) = await asyncio.gather(job_client.stop(made, "", force=True), reaped)
     assert left == {"h1": []}
     assert os.WTERMSIG(status) == signal.SIGKILL
     assert not any(info.state != "Z" for info in [spawn.look_at(below)] if info)
-    assert await queries.stop(made, "", force=True) == {"h1": []}, (
+    assert await job_client.stop(made, "", force=True) == {"h1": []}, (
         "there is nothing to kill any more"
     )
 
 
 async def test_stop_waits_while_a_checkpoint_may_be_written(monkeypatch) -> None:
-    monkeypatch.setattr(queries, "_STOP_MARGIN_S", 0.0)
+    monkeypatch.setattr(job_client, "_STOP_MARGIN_S", 0.0)
     agent = await asyncio.to_thread(stopped, "goes")
     made = job(JobHost("h1", "", (agent.pid, agent.started), (), SHELL, os.uname().nodename))
     made = made._replace(shutdown_timeout_s=0.0, drain_timeout_s=60.0)
     asyncio.get_running_loop().call_later(1.5, os.kill, agent.pid, signal.SIGKILL)
-    assert await queries.stop(made, "", force=False) == {"h1": []}
+    assert await job_client.stop(made, "", force=False) == {"h1": []}
     await asyncio.to_thread(os.waitpid, agent.pid, 0)
 
 
 async def test_another_process_of_that_number_is_left_alone() -> None:
     agent = await asyncio.to_thread(stopped, "goes")
     made = job(JobHost("h1", "", (agent.pid, agent.started - 1), (), SHELL))
-    assert await queries.stop(made, "", force=True) == {"h1": []}
+    assert await job_client.stop(made, "", force=True) == {"h1": []}
     info = spawn.look_at(agent.pid)
     assert info is not None
     assert info.state == "T"

@@ -9,7 +9,7 @@ import pytest
 
 from runtime.launcher.link import HostsFailed
 from runtime.launcher.ssh import DialSettings
-from runtime.launcher.sync import copy_to
+from runtime.launcher.sync import sync_directory
 from runtime.plan.plan import Host
 
 
@@ -22,4 +22,6 @@ def test_an_answer_that_is_no_list_of_files_is_a_failure_of_the_host(
     ssh.chmod(0o700)
     monkeypatch.setenv("PATH", str(tmp_path))  # no rsync either
     with pytest.raises(HostsFailed, match=r"host h1: cannot copy .* its login shell"):
-        asyncio.run(copy_to([Host("h1", local=False)], str(tmp_path), DialSettings("python", "/")))
+        asyncio.run(
+            sync_directory([Host("h1", local=False)], str(tmp_path), DialSettings("python", "/"))
+        )

@@ -16,7 +16,7 @@ from runtime.config import Config, Coordinator
 from runtime.control.admission import GATHER_S
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
-from runtime.status.outcome import failures_of
+from runtime.status.outcome import list_failures
 from tests.sim.network import MemoryNetwork
 from tests.unit.control.rig import spread
 
@@ -41,7 +41,7 @@ class Hands:
             (worker,) = role["workers"]
             self.told.append({**role, **worker, "op": worker["want"].replace("run", "start")})
         if wanted["end"] and not self.ended.done():
-            for failure in failures_of(wanted["end"]):
+            for failure in list_failures(wanted["end"]):
                 if failure["name"] == f"w-{self.rank}":
                     failure["log_dir"] = f"/on/host/{self.rank}"
             self.ended.set_result(dict(wanted["end"]))
@@ -147,7 +147,7 @@ async def test_what_a_host_adds_to_its_failure_is_with_the_first_agent_at_the_en
             await job.exits(rank, code=0, signal=15, cause="SIGTERM")
         await job.followers[1].last_word(job.hands[1].ended.result())
         end = await job.conductor.last_word(job.hands[0].ended.result())
-        added = [(f["name"], f["code"], f["log_dir"]) for f in failures_of(end)]
+        added = [(f["name"], f["code"], f["log_dir"]) for f in list_failures(end)]
         assert added == [("w-1", 3, "/on/host/1")]
 
 

@@ -4,17 +4,17 @@ import pickle
 from types import SimpleNamespace
 
 from runtime.config import Config
-from runtime.launcher.assigning import assign
+from runtime.launcher.assigning import build_assignments
 from runtime.launcher.options import parse_options
-from runtime.launcher.prepare import prepare
+from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 
 
 def assignments(hosts):
     options, facts = parse_options(["--hosts", f"h[001-{hosts:03}]:8", "t.py"], {}), Facts("j")
-    plan = prepare(options, facts)
+    plan = prepare_plan(options, facts)
     links = [SimpleNamespace(local=False, hello=None, ahead_s=0.0) for _ in plan.hosts]
-    return assign(options, plan, Config(), links, None, facts)
+    return build_assignments(options, plan, Config(), links, None, facts)
 
 
 def test_only_the_first_agent_is_told_of_the_other_hosts():

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from runtime.errors import ConfigError
 from runtime.job import Entry
-from runtime.launcher.flags import BY_NAME, FLAGS, Streams
-from runtime.launcher.options import LaunchOptions, help_text, parse_options
+from runtime.launcher.flags import FLAGS, FLAGS_BY_NAME, StreamSelection
+from runtime.launcher.options import LaunchOptions, format_help, parse_options
 
 
 def options(line: str, **env: str) -> LaunchOptions:
@@ -69,9 +69,9 @@ def test_the_program_begins_where_options_end(line: str, entry: Entry) -> None:
             "rdzv_conf",
             {"timeout": "3", "join_timeout": "4"},
         ),
-        ("-r 3", "redirects", Streams(3)),
-        ("--redirects 0:1,1:2", "redirects", Streams(0, {0: 1, 1: 2})),
-        ("-t 2", "tee", Streams(2)),
+        ("-r 3", "redirects", StreamSelection(3)),
+        ("--redirects 0:1,1:2", "redirects", StreamSelection(0, {0: 1, 1: 2})),
+        ("-t 2", "tee", StreamSelection(2)),
         ("--local-ranks-filter 0,2", "local_ranks_filter", frozenset({0, 2})),
         ("-x A=1 --env B=x=y", "env", {"A": "1", "B": "x=y"}),
         ("-x HOME_TOWN", "env", {"HOME_TOWN": "Ulm"}),
@@ -250,9 +250,9 @@ def test_an_empty_program_name_is_refused() -> None:
 
 def test_help_wins_over_mistakes_and_names_every_flag_within_the_width() -> None:
     assert options("--bogus --help").help
-    text = help_text(80)
+    text = format_help(80)
     assert max(map(len, text.splitlines())) <= 80
-    assert all(name in text for name in BY_NAME)
+    assert all(name in text for name in FLAGS_BY_NAME)
 
 
 def test_no_spelling_is_used_twice_and_every_field_exists() -> None:
@@ -297,7 +297,7 @@ def _is_value(text: str) -> bool:
 
 
 @given(
-    st.lists(st.text() | st.sampled_from(sorted(BY_NAME)), max_size=6),
+    st.lists(st.text() | st.sampled_from(sorted(FLAGS_BY_NAME)), max_size=6),
     st.dictionaries(st.sampled_from(["RUNTIME_ENV", "PET_NNODES", "RUNTIME_QUIET"]), st.text()),
 )
 def test_any_command_line_is_read_or_refused_in_words(argv: list[str], env: dict[str, str]) -> None:

@@ -8,7 +8,7 @@ from runtime.agent.rendezvous import sealed, unsealed
 from runtime.errors import ConfigError
 from runtime.launcher import per_node
 from runtime.launcher.options import parse_options
-from runtime.launcher.prepare import prepare
+from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
 
 
@@ -23,7 +23,7 @@ def options(line, **env):
 )  # fmt: skip
 def test_nodes_meet_where_torchruns_would(line, at):
     said = options(line, PET_NNODES="1:2")
-    assert (per_node.endpoint(said) if per_node.is_meant(said, {}) else None) == at
+    assert (per_node.get_endpoint(said) if per_node.is_selected(said, {}) else None) == at
 
 
 @pytest.mark.parametrize(
@@ -31,14 +31,14 @@ def test_nodes_meet_where_torchruns_would(line, at):
     [("--spares 1", "", "ab"), ("--spares 1", "a", "cb"), ("--spares 1", "c", "ab"), ("--nnodes 2:3", "b", "ac"), ("--join-timeout 9", "b", "")],
 )  # fmt: skip
 def test_a_job_starts_without_hosts_that_it_can_do_without(line, lost, used):
-    plan = prepare(options(f"--hosts a:1,b:1,c:1 {line}"), Facts("j", lost=frozenset(lost)))
+    plan = prepare_plan(options(f"--hosts a:1,b:1,c:1 {line}"), Facts("j", lost=frozenset(lost)))
     assert "".join(launch.info.host for launch in plan.launches) == used
 
 
 @pytest.mark.parametrize("line", ["", "--nnodes 2:3", "--spares 1", "--spares 3"])
 def test_it_does_not_start_with_too_few(line):
     with pytest.raises(ConfigError):
-        prepare(options(f"--hosts a:1,b:1,c:1 {line}"), Facts("j", lost=frozenset("ab")))
+        prepare_plan(options(f"--hosts a:1,b:1,c:1 {line}"), Facts("j", lost=frozenset("ab")))
 
 
 @given(st.integers(0, 84), st.binary(max_size=4))
@@ -66,7 +66,7 @@ def test_what_would_not_become_one_job_is_refused_on_every_node(line, words):
         files={"j.toml": '[roles.t]\nentry="t.py"\nkind="elastic"\nnnodes="1:2"\nnproc_per_node=1'},
     )
     with pytest.raises(ConfigError, match=words):
-        prepare(parse_options(f"--rdzv-endpoint a {line}".split(), {}), facts)
+        prepare_plan(parse_options(f"--rdzv-endpoint a {line}".split(), {}), facts)
 
 
 @pytest.mark.parametrize(

@@ -15,15 +15,15 @@ import pytest
 
 from runtime.config import Config, Coordinator
 from runtime.job import JobSpec
-from runtime.launcher.session import Session
+from runtime.launcher.session import LaunchSession
 from runtime.plan.assignment import Assignment
 from runtime.plan.plan import Host
 from runtime.processes.channel import Frame, Kind
 from runtime.processes.spawn import Exit
 from runtime.status import jobs
-from runtime.status.outcome import outcome_of
-from runtime.status.records import JobEndpoint, JobHost
-from runtime.status.report import Outcome, failure_box
+from runtime.status.outcome import build_outcome
+from runtime.status.records import JobHost, JobRecord
+from runtime.status.report import Outcome, format_failure_box
 from tests.unit.status.test_outcome import BASE, end, failure
 
 pytestmark = pytest.mark.looptime
@@ -77,15 +77,15 @@ class FakeAgent:
 
     async def close(self, timeout: float = 1.0) -> None: ...
 
-    def last_words(self) -> str:
+    def get_last_stderr_line(self) -> str:
         return self.words
 
     def kill(self) -> None:
         self.dies(Exit(signal=9))
 
-    let_go = kill
+    disown = kill
 
-    async def ended(self, timeout: float = 2.0) -> Exit:
+    async def wait_for_exit(self, timeout: float = 2.0) -> Exit:
         await asyncio.wait({self.exit}, timeout=timeout)
         self.kill()
         return await self.exit
@@ -94,14 +94,14 @@ class FakeAgent:
 class Played:
     """A session and its agents."""
 
-    def __init__(self, agents: list[FakeAgent], session: Session) -> None:
+    def __init__(self, agents: list[FakeAgent], session: LaunchSession) -> None:
         self.agents, self.session = agents, session
         self.outcome: Outcome | None = None
 
     @property
     def box(self) -> str:
         assert self.outcome is not None
-        return failure_box(self.outcome, 200)
+        return format_failure_box(self.outcome, 200)
 
     @property
     def code(self) -> int:
@@ -112,7 +112,7 @@ class Played:
         self, code: int, *failures: dict[str, Any], reason: str = "", lost: Sequence[int] = ()
     ) -> None:
         """What the first agent says at the end."""
-        outcome = outcome_of(end(code, *failures, reason=reason), BASE)
+        outcome = build_outcome(end(code, *failures, reason=reason), BASE)
         self.agents[0].says(
             "end", decides=True, outcome=asdict(outcome), lost_hosts=list(lost), undecided=False
         )
@@ -149,14 +149,14 @@ async def play(
     agents = [FakeAgent(host) for host in hosts]
     for agent in agents if started else ():
         agent.says("pong")
-    record = JobEndpoint(
+    record = JobRecord(
         "job-1",
         "train",
         0.0,
         tuple(JobHost(name, "", ranks=(("a", n),)) for n, name in enumerate(names)),
         "",
     )
-    session = Session(agents, assignments, record, asyncio.Queue().put)
+    session = LaunchSession(agents, assignments, record, asyncio.Queue().put)
     played = Played(agents, session)
     async with asyncio.TaskGroup() as group:
         running = group.create_task(session.run())
@@ -197,7 +197,7 @@ async def test_all_hosts_get_their_job_and_hear_where_the_control_plane_is() -> 
     assert registered.peer == "@agent-0.x"
     assert registered.names == ["h1", "h2", "h3"]
     assert registered.hosts[0][1:3] == ("/logs/job-1", (7, 99))
-    ended = await asyncio.to_thread(jobs.outcome, registered)
+    ended = await asyncio.to_thread(jobs.read_outcome, registered)
     assert ended is not None, "the launcher says so where it cannot read the logs"
     assert ended.stage == "finished"
 
@@ -365,13 +365,13 @@ async def test_what_one_host_refuses_ends_the_job_with_its_name() -> None:
 async def test_a_joined_host_that_becomes_master_goes_on_and_announces_no_start() -> None:
     agent, events = FakeAgent(Host("h2", 1, local=True)), asyncio.Queue[Any]()
     joined = Assignment("job-1", JobSpec("train", {}), "h2", "", "/logs", "/", {}, node_rank=-1)
-    record = JobEndpoint("job-1", "train", 0.0, (JobHost("h2", ""),), "")
+    record = JobRecord("job-1", "train", 0.0, (JobHost("h2", ""),), "")
     first_hosts = [{"name": name, "record": {}, "started": {}, "state": "lost"} for name in "ab"]
     agent.says("master", view=1, node=-1)
     agent.says("hosts", nodes=first_hosts, placed={})
     agent.says("begun")
     agent.says("message", text="the master is on h2 now")
-    running = asyncio.create_task(Session([agent], [joined], record, events.put).run())
+    running = asyncio.create_task(LaunchSession([agent], [joined], record, events.put).run())
     assert (await events.get()).kind == "message"
     agent.dies()
     await running
@@ -388,4 +388,4 @@ async def test_a_job_that_may_go_on_at_hosts_that_joined_is_not_written_down_as_
         for agent in job.agents:
             agent.dies(Exit(code=255))
     assert "The job may go on at h3, h4" in " ".join(job.box.split())
-    assert await asyncio.to_thread(jobs.outcome, job.session.job) is None
+    assert await asyncio.to_thread(jobs.read_outcome, job.session.job) is None

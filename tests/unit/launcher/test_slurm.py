@@ -11,7 +11,7 @@ from runtime.errors import ConfigError
 from runtime.job import Entry
 from runtime.launcher import slurm
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import dial_settings, hosts_from_options, prepare
+from runtime.launcher.prepare import build_dial_settings, choose_hosts, prepare_plan
 from runtime.plan.plan import Facts, Host, Start, worker_env
 
 BATCH = {
@@ -28,7 +28,7 @@ def options(**given: object) -> LaunchOptions:
 
 def hosts(env: dict[str, str], **given: object) -> list[tuple[str, int | None, bool]]:
     facts = Facts("job", own_names=("gpu01",), env=env)
-    return [(h.name, h.slots, h.local) for h in hosts_from_options(options(**given), facts)]
+    return [(h.name, h.slots, h.local) for h in choose_hosts(options(**given), facts)]
 
 
 # Which hosts
@@ -48,18 +48,18 @@ def test_the_nodes_of_the_allocation_are_the_hosts(named: str | None) -> None:
 )
 def test_who_says_where_is_not_overruled(given: dict[str, object]) -> None:
     assert [local for _, _, local in hosts(BATCH, **given)] == [True]
-    assert slurm.is_meant(options(**given), TASK) is False
+    assert slurm.uses_allocation(options(**given), TASK) is False
 
 
 def test_a_host_file_goes_before_the_allocation() -> None:
-    assert slurm.is_meant(RUN, BATCH)
-    assert not slurm.is_meant(options(hostfile="hosts.txt"), BATCH)
+    assert slurm.uses_allocation(RUN, BATCH)
+    assert not slurm.uses_allocation(options(hostfile="hosts.txt"), BATCH)
 
 
 def test_who_is_in_an_allocation_submits_nothing() -> None:
-    assert slurm.is_to_submit(options(launcher="slurm"), {})
-    assert not slurm.is_to_submit(options(launcher="slurm"), BATCH)
-    assert not slurm.is_to_submit(RUN, {})
+    assert slurm.needs_submission(options(launcher="slurm"), {})
+    assert not slurm.needs_submission(options(launcher="slurm"), BATCH)
+    assert not slurm.needs_submission(RUN, {})
 
 
 def test_hosts_slurm_outside_an_allocation_is_refused() -> None:
@@ -95,7 +95,7 @@ def test_nnodes_takes_the_first_nodes() -> None:
 def test_slots_are_gpus_or_the_tasks_that_were_asked_for(
     env: dict[str, str], slots: list[int | None]
 ) -> None:
-    found = slurm.allocated(RUN, {**BATCH, **env})
+    found = slurm.list_allocated_hosts(RUN, {**BATCH, **env})
     assert [host.slots for host in found] == slots
 
 
@@ -108,7 +108,7 @@ def test_workers_per_node_that_are_said_are_not_held_to_slurms_tasks() -> None:
 def test_task_counts_that_do_not_fit_the_nodes_are_refused(text: str) -> None:
     env = {**BATCH, "SLURM_NTASKS": "4", "SLURM_TASKS_PER_NODE": text}
     with pytest.raises(ConfigError, match=r"SLURM_TASKS_PER_NODE=.* nodes, but .*login names 4"):
-        slurm.allocated(RUN, env)
+        slurm.list_allocated_hosts(RUN, env)
 
 
 # One launcher in each task
@@ -128,7 +128,7 @@ def test_a_task_with_a_share_of_its_node_reaches_even_that_by_srun() -> None:
 
 def test_a_worker_does_not_hear_which_task_its_agent_is() -> None:
     facts = Facts("job", own_names=("gpu01",), env=TASK)
-    plan = prepare(RUN, facts)
+    plan = prepare_plan(RUN, facts)
     env = worker_env(
         plan.launches[0].env, {**TASK, "PMI_RANK": "2", "SLURM_CPUS_PER_TASK": "4"}, Start()
     )
@@ -158,7 +158,7 @@ def test_srun_carries_what_is_in_the_allocation_unless_ssh_is_wanted(
     facts = Facts("job", own_names=("gpu01",), env=env)
     chosen = options(**given)
     assert (
-        dial_settings(chosen, hosts_from_options(chosen, facts), facts, Config()).carrier == carrier
+        build_dial_settings(chosen, choose_hosts(chosen, facts), facts, Config()).carrier == carrier
     )
 
 
@@ -166,11 +166,11 @@ def test_a_job_that_srun_carries_cannot_be_left_alone() -> None:
     facts = Facts("job", own_names=("gpu01",), env=BATCH)
     chosen = options(detach=True)
     with pytest.raises(ConfigError, match="--detach: what srun starts ends with the launcher"):
-        dial_settings(chosen, hosts_from_options(chosen, facts), facts, Config())
+        build_dial_settings(chosen, choose_hosts(chosen, facts), facts, Config())
 
 
 def test_an_agent_is_a_step_of_one_task_with_all_of_its_node() -> None:
-    argv = slurm.srun_argv(Host("gpu02", local=False), "exec sh -c 'x y'")
+    argv = slurm.build_srun_argv(Host("gpu02", local=False), "exec sh -c 'x y'")
     assert argv[-4:] == ["--nodelist=gpu02", "sh", "-c", "exec sh -c 'x y'"]
     command = argv[argv.index("srun") :]
     assert {"--nodes=1", "--ntasks=1", "--overlap", "--mpi=none", "--export=ALL"} <= set(command)
@@ -189,5 +189,5 @@ def test_a_step_has_its_own_nodes_but_the_shell_of_salloc_is_none():
 
 
 def test_a_dry_run_gives_a_host_without_slots_one_worker():
-    plan = prepare(options(hosts="a,b:2"), Facts("job"))
+    plan = prepare_plan(options(hosts="a,b:2"), Facts("job"))
     assert [launch.info.host for launch in plan.launches] == ["a", "b", "b"]

@@ -11,19 +11,19 @@ import pytest
 from runtime.launcher.ssh import (
     DialSettings,
     Failure,
-    LastWords,
-    forwarded,
+    ShellExit,
+    build_remote_command,
+    build_ssh_argv,
+    explain_failure,
     is_busy,
-    marked_version,
-    remote_command,
-    ssh_argv,
-    why,
+    parse_marker,
+    select_forwarded_env,
 )
 from runtime.plan.plan import Host
 
 
 def argv(host: Host, **settings: Any) -> list[str]:
-    return ssh_argv(host, DialSettings("python", "/", **settings), "command", 12.7)
+    return build_ssh_argv(host, DialSettings("python", "/", **settings), "command", 12.7)
 
 
 def options(words: list[str]) -> list[str]:
@@ -61,11 +61,11 @@ def test_a_name_that_looks_like_an_option_is_none() -> None:
 
 
 def test_the_command_starts_with_exec_and_finds_the_home_there() -> None:
-    words = shlex.split(remote_command("/opt/my python", "pass", "f00"))
+    words = shlex.split(build_remote_command("/opt/my python", "pass", "f00"))
     assert words[:6] == ["exec", "sh", "-c", 'exec "$0" "$@"', "/opt/my python", "-c"]
-    words = shlex.split(remote_command("~/my py", "pass", "f00"))
+    words = shlex.split(build_remote_command("~/my py", "pass", "f00"))
     assert words[:5] == ["exec", "sh", "-c", 'exec "$HOME/$0" "$@"', "my py"]
-    words = shlex.split(remote_command("python", "pass", "f00", [("PYTHONPATH", "/my libs")]))
+    words = shlex.split(build_remote_command("python", "pass", "f00", [("PYTHONPATH", "/my libs")]))
     assert words[:5] == ["exec", "env", "PYTHONPATH=/my libs", "sh", "-c"]
 
 
@@ -82,7 +82,7 @@ def test_the_command_starts_with_exec_and_finds_the_home_there() -> None:
 def test_the_marker_is_found_after_noise_on_its_line_and_by_its_token(
     line: bytes, version: str | None
 ) -> None:
-    assert marked_version(line, "f00") == version
+    assert parse_marker(line, "f00") == version
 
 
 def test_the_environment_is_forwarded_by_the_list_of_prefixes() -> None:
@@ -95,11 +95,11 @@ def test_the_environment_is_forwarded_by_the_list_of_prefixes() -> None:
         "SSH_AUTH_SOCK": "x", "SSH_CONNECTION": "x", "SLURM_PROCID": "1", "DISPLAY": ":0",
         "HOME": "/home/me", "SECRET_TOKEN": "x", "PATHS": "x", "CUDA_VISIBLE_DEVICES": "0", "HFX": "x",
     }  # fmt: skip
-    assert forwarded({**passed, **kept_back}) == passed
+    assert select_forwarded_env({**passed, **kept_back}) == passed
 
 
-def words(code: int, *stderr: str, signal: str = "", noise: str = "") -> LastWords:
-    return LastWords(code, signal, stderr, noise)
+def words(code: int, *stderr: str, signal: str = "", noise: str = "") -> ShellExit:
+    return ShellExit(code, signal, stderr, noise)
 
 
 _CHANGED = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @"
@@ -133,9 +133,9 @@ _CHANGED = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @"
     ],
 )  # fmt: skip
 def test_every_ending_has_its_reason_in_one_line(
-    ending: LastWords, reason: str, unreachable: bool
+    ending: ShellExit, reason: str, unreachable: bool
 ) -> None:
-    assert why("h1", ending, "/py", "/src") == Failure("h1", reason, unreachable)
+    assert explain_failure("h1", ending, "/py", "/src") == Failure("h1", reason, unreachable)
 
 
 @pytest.mark.parametrize(

@@ -16,11 +16,11 @@ from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import (
-    dial_settings,
-    hosts_from_options,
-    needed_files,
+    build_dial_settings,
+    choose_hosts,
+    list_needed_files,
     parse_env_file,
-    prepare,
+    prepare_plan,
 )
 from runtime.launcher.ssh import DialSettings
 from runtime.plan.place import Room, place
@@ -41,7 +41,7 @@ FACTS = Facts("j1", "/work", "/usr/bin/python3", ("box.example", "10.0.0.7"), cp
 
 
 def planned(line: str, **facts: Any) -> Plan:
-    return prepare(parse_options(line.split(), {}), replace(FACTS, **facts))
+    return prepare_plan(parse_options(line.split(), {}), replace(FACTS, **facts))
 
 
 def refused(line: str, **facts: Any) -> str:
@@ -135,7 +135,7 @@ def test_a_host_file_and_a_job_file_are_named_in_their_errors() -> None:
 
 
 def hosts_of(line: str, **facts: Any) -> tuple[Host, ...]:
-    return hosts_from_options(parse_options(line.split(), {}), replace(FACTS, **facts))
+    return choose_hosts(parse_options(line.split(), {}), replace(FACTS, **facts))
 
 
 def test_slots_that_only_a_host_can_say_are_left_open_until_it_was_asked() -> None:
@@ -161,7 +161,7 @@ def test_a_job_of_few_nodes_uses_the_first_hosts() -> None:
 
 def dialled(line: str, **facts: Any) -> DialSettings:
     options, found = parse_options(line.split(), {}), replace(FACTS, **facts)
-    return dial_settings(options, hosts_from_options(options, found), found, Config())
+    return build_dial_settings(options, choose_hosts(options, found), found, Config())
 
 
 def test_what_the_job_needs_on_other_hosts_is_asked_for_there() -> None:
@@ -180,7 +180,7 @@ def test_what_the_job_needs_on_other_hosts_is_asked_for_there() -> None:
 
 def test_the_files_that_options_name_are_asked_for() -> None:
     def files(line: str) -> tuple[str, ...]:
-        return needed_files(parse_options(line.split(), {}))
+        return list_needed_files(parse_options(line.split(), {}))
 
     assert files("-H hosts --env-file a --env-file b t.py") == ("hosts", "a", "b")
     assert files("--job j.toml") == ("j.toml",)

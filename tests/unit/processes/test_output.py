@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.errors import ConfigError
-from runtime.launcher.flags import Streams, shown_streams
+from runtime.launcher.flags import StreamSelection, select_console_streams
 from runtime.processes.disks import make_log_folder
 from runtime.processes.output import (
     LONGEST_LINE,
@@ -144,22 +144,22 @@ BOTH: frozenset[str] = frozenset(("stdout", "stderr"))
     ("redirects", "tee", "only", "shown"),
     [
         (None, None, None, BOTH),
-        (Streams(3), None, None, frozenset()),
-        (Streams(1), None, None, frozenset(("stderr",))),
-        (Streams(3), Streams(1), None, frozenset(("stdout",))),
-        (Streams(0, {0: 2}), None, None, frozenset(("stdout",))),
-        (Streams(0, {1: 3}), None, None, BOTH),
+        (StreamSelection(3), None, None, frozenset()),
+        (StreamSelection(1), None, None, frozenset(("stderr",))),
+        (StreamSelection(3), StreamSelection(1), None, frozenset(("stdout",))),
+        (StreamSelection(0, {0: 2}), None, None, frozenset(("stdout",))),
+        (StreamSelection(0, {1: 3}), None, None, BOTH),
         (None, None, frozenset((1,)), frozenset()),
         (None, None, frozenset((0,)), BOTH),
     ],
 )
 def test_torchruns_options_narrow_the_console(
-    redirects: Streams | None,
-    tee: Streams | None,
+    redirects: StreamSelection | None,
+    tee: StreamSelection | None,
     only: frozenset[int] | None,
     shown: frozenset[str],
 ) -> None:
-    assert shown_streams(0, redirects, tee, only) == shown
+    assert select_console_streams(0, redirects, tee, only) == shown
 
 
 def test_settings_without_a_choice_show_everything() -> None:

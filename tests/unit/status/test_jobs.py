@@ -11,8 +11,8 @@ import pytest
 
 from runtime.errors import ConfigError, MisuseError
 from runtime.status import jobs
-from runtime.status.outcome import keep
-from runtime.status.records import Ended, JobEndpoint, JobHost, Way
+from runtime.status.outcome import store_outcome
+from runtime.status.records import JobEnd, JobHost, JobRecord, RemoteShell
 from runtime.status.report import Outcome
 
 
@@ -22,18 +22,18 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / ".runtime" / "jobs"
 
 
-def endpoint(job_id: str = "j1", **more: object) -> JobEndpoint:
+def endpoint(job_id: str = "j1", **more: object) -> JobRecord:
     values: dict[str, object] = {
         "name": "train",
         "started": 100.0,
         "hosts": (JobHost("h1", "/nowhere/logs"), JobHost("h2", "~/logs")),
         "peer": "@agent-0.ab",
     }
-    return JobEndpoint(job_id, **{**values, **more})  # type: ignore[arg-type]
+    return JobRecord(job_id, **{**values, **more})  # type: ignore[arg-type]
 
 
 def test_a_registered_job_is_read_back_as_it_was(home: Path) -> None:
-    way = Way("/py", ("ssh", "--", "h2"))
+    way = RemoteShell("/py", ("ssh", "--", "h2"))
     host = JobHost("h2", "~/logs", (7, 99), (("t", 0), ("t", 1)), way)
     written = endpoint(detached=True, shutdown_timeout_s=3.0, hosts=(host,))
     jobs.register(written)
@@ -48,16 +48,16 @@ def test_a_file_that_others_can_read_or_write_is_refused(home: Path, mode: int) 
     os.chmod(home / "j1" / "endpoint.json", mode)
     with pytest.raises(ConfigError, match=f"mode is {mode:04o}"):
         jobs.read("j1")
-    assert jobs.known()[0] == []
+    assert jobs.list_known()[0] == []
     with pytest.raises(MisuseError, match="not believed"):
-        jobs.matching(None)
+        jobs.find_matching(None)
 
 
 def test_a_folder_that_others_can_look_into_is_refused(home: Path) -> None:
     jobs.register(endpoint())
     os.chmod(home / "j1", 0o755)
     with pytest.raises(ConfigError, match="mode is 0755"):
-        jobs.matching("j1")
+        jobs.find_matching("j1")
 
 
 def test_a_link_is_not_followed(home: Path, tmp_path: Path) -> None:
@@ -84,13 +84,13 @@ def test_a_pipe_in_the_place_of_a_file_is_not_waited_for(home: Path) -> None:
 def test_what_an_agent_says_before_it_has_a_log_is_for_this_user_only(
     home: Path, tmp_path: Path
 ) -> None:
-    jobs.open_log("j1").close()
+    jobs.open_agent_log("j1").close()
     assert (home / "j1" / "agent.log").stat().st_mode & 0o777 == 0o600
     assert (home / "j1").stat().st_mode & 0o777 == 0o700
     (home / "j1" / "agent.log").unlink()
     (home / "j1" / "agent.log").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(OSError, match="symbolic"):
-        jobs.open_log("j1")
+        jobs.open_agent_log("j1")
     assert not (tmp_path / "elsewhere").exists()
 
 
@@ -114,13 +114,13 @@ def test_a_file_that_is_no_endpoint_says_so(home: Path, text: str | None) -> Non
 def test_jobs_are_found_by_id_by_prefix_and_by_name_the_newest_first() -> None:
     for number, job_id in enumerate(("a", "ab", "cd")):
         jobs.register(endpoint(job_id, started=number, name=f"n{number % 2}"))
-    found = [[job.job_id for job in jobs.matching(which)] for which in ("a", "c", "n0", None)]
+    found = [[job.job_id for job in jobs.find_matching(which)] for which in ("a", "c", "n0", None)]
     assert found == [["a"], ["cd"], ["cd", "a"], ["cd", "ab", "a"]]
 
 
 def test_without_any_job_it_says_so() -> None:
     with pytest.raises(MisuseError, match="no job was launched"):
-        jobs.matching(None)
+        jobs.find_matching(None)
 
 
 def test_how_a_job_ended_is_found_in_its_logs_or_beside_its_endpoint(
@@ -128,26 +128,28 @@ def test_how_a_job_ended_is_found_in_its_logs_or_beside_its_endpoint(
 ) -> None:
     job = endpoint(hosts=(JobHost("h1", str(tmp_path)),))
     jobs.register(job)
-    assert jobs.outcome(job) is None
-    keep(Outcome(69, "lost a host", "j1", log_dir=str(home / "j1")), job.peer)
-    ended = jobs.outcome(job)
+    assert jobs.read_outcome(job) is None
+    store_outcome(Outcome(69, "lost a host", "j1", log_dir=str(home / "j1")), job.peer)
+    ended = jobs.read_outcome(job)
     assert ended is not None
     assert (ended.code, ended.stage) == (69, "failed")
-    keep(Outcome(0, "finished", "j1", log_dir=str(tmp_path)), job.peer)
-    ended = jobs.outcome(job)
+    store_outcome(Outcome(0, "finished", "j1", log_dir=str(tmp_path)), job.peer)
+    ended = jobs.read_outcome(job)
     assert ended is not None
     assert (ended.code, ended.stage) == (0, "finished")
     again = job._replace(peer="@agent-0.cd")
     jobs.register(again)
-    assert jobs.outcome(again) is None, "that was an earlier job of the id"
+    assert jobs.read_outcome(again) is None, "that was an earlier job of the id"
 
 
 def test_what_a_host_told_of_the_end_is_remembered_with_its_time(home: Path) -> None:
     job = endpoint()
     jobs.register(job)
-    jobs.remember(job, Outcome(69, "lost a host", "j1", log_dir="/there"), 1234.5)
-    jobs.remember(job, Outcome(0, "finished"), 2345.0)
-    assert jobs.outcome(job) == Ended(Outcome(69, "lost a host", "j1", log_dir="/there"), 1234.5)
+    jobs.remember_outcome(job, Outcome(69, "lost a host", "j1", log_dir="/there"), 1234.5)
+    jobs.remember_outcome(job, Outcome(0, "finished"), 2345.0)
+    assert jobs.read_outcome(job) == JobEnd(
+        Outcome(69, "lost a host", "j1", log_dir="/there"), 1234.5
+    )
 
 
 def test_a_home_that_cannot_be_written_is_named(tmp_path: Path) -> None:
@@ -159,7 +161,7 @@ def test_a_home_that_cannot_be_written_is_named(tmp_path: Path) -> None:
 def test_output_belongs_to_the_host_of_its_attempt_once_the_record_knows_the_worker() -> None:
     first = JobHost("h1", "", ranks=(("t", 0),))
     later = JobHost("h2", "", ranks=(("t", 0),), since={"t-0": 2})
-    job = JobEndpoint("j", "train", 0.0, (first, later), "")
+    job = JobRecord("j", "train", 0.0, (first, later), "")
     assert [job.host_of("t", 0, attempt) for attempt in range(4)] == ["h1", "h1", "h2", "h2"]
     assert job.host_of("t", 1, 0) is None
 

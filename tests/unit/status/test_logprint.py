@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 
-from runtime.status.logfiles import Piece
+from runtime.status.logfiles import LogPiece
 from runtime.status.logprint import LogPrinter
 
 
-def piece(data: bytes, rank: int = 0, attempt: int = 0, stream: str = "stdout") -> Piece:
-    return Piece("t", rank, attempt, stream, data)
+def piece(data: bytes, rank: int = 0, attempt: int = 0, stream: str = "stdout") -> LogPiece:
+    return LogPiece("t", rank, attempt, stream, data)
 
 
 def test_lines_are_whole_whatever_the_pieces_are() -> None:

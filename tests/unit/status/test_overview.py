@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from runtime.errors import Timeout
-from runtime.status.overview import job_status
-from runtime.status.records import JobEndpoint, JobHost, JobStatus
+from runtime.status.overview import build_job_status
+from runtime.status.records import JobHost, JobRecord, JobStatus
 
 HOSTS = (JobHost("h1", "/logs/j"), JobHost("h2", "/logs/j"))
-JOB = JobEndpoint("j", "train", 100.0, HOSTS, "@agent-0.a")
+JOB = JobRecord("j", "train", 100.0, HOSTS, "@agent-0.a")
 
 
 def member(name: str, state: str = "starting", **more: Any) -> dict[str, Any]:
@@ -32,7 +32,7 @@ def seen(*members: dict[str, Any], stage: str = "running", **more: Any) -> JobSt
     job |= {"members": members, "nodes": nodes, "quiet_s": {"h1": 0.1, "h2": 2.0}}
     job["steps"] = {member["name"]: member["step"] for member in members}
     job["hosts"] = {"h2": Timeout("does not answer"), **answers}
-    return job_status(JOB, job, 200.0)
+    return build_job_status(JOB, job, 200.0)
 
 
 def test_a_worker_with_a_process_runs_whether_or_not_it_knows_of_us() -> None:

@@ -17,10 +17,10 @@ from runtime.processes.spawn import Exit, signal_name
 from runtime.status.report import (
     MAX_FOLLOW_ONS,
     Outcome,
-    cause,
-    failure_box,
-    restarting,
-    waiting_for,
+    describe_cause,
+    describe_restart,
+    describe_waiting,
+    format_failure_box,
 )
 
 TRACEBACK = """\
@@ -57,7 +57,7 @@ KILLED = died("trainer", 0, "node1", 4241, "12:03:45", signal=9)
 
 def body(outcome: Outcome, width: int = 80) -> str:
     """The box without its rules."""
-    return "\n".join(failure_box(outcome, width).splitlines()[1:-1])
+    return "\n".join(format_failure_box(outcome, width).splitlines()[1:-1])
 
 
 def test_the_box_tells_the_first_failure_in_full_and_what_followed_in_one_line_each() -> None:
@@ -65,7 +65,7 @@ def test_the_box_tells_the_first_failure_in_full_and_what_followed_in_one_line_e
     outcome = Outcome(
         1, "failed after 1 restart", "j1", "sft", (RAISED, KILLED, follow_on), restarts=1
     )
-    assert failure_box(outcome, 72) == (
+    assert format_failure_box(outcome, 72) == (
         "══ job j1 (sft) failed after 1 restart ═════════════════════════════════\n"
         "first      trainer rank 1 on node1, pid 4242, at 12:03:44.000\n"
         "cause      ValueError: the loss is nan\n"
@@ -125,7 +125,7 @@ def test_long_things_are_cut_with_a_mark_and_never_in_silence() -> None:
 
 
 def test_a_job_that_finished_has_no_box() -> None:
-    assert failure_box(Outcome()) == ""
+    assert format_failure_box(Outcome()) == ""
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_a_job_that_finished_has_no_box() -> None:
     ],
 )
 def test_each_death_has_its_words_and_its_exit_code(failure, words, code):
-    assert (cause(failure), failure.exit_code) == (words, code)
+    assert (describe_cause(failure), failure.exit_code) == (words, code)
 
 
 def test_other_facts_of_the_end_are_told() -> None:
@@ -162,10 +162,10 @@ def test_signals_have_names(number: int, name: str) -> None:
 
 
 def test_progress_names_who_is_waited_for() -> None:
-    assert waiting_for(["trainer-0"]) == "waiting for 1 rank: trainer-0"
-    assert waiting_for(["a-0", "a-1", "b-0"]) == "waiting for 3 ranks: a-0, a-1, b-0"
+    assert describe_waiting(["trainer-0"]) == "waiting for 1 rank: trainer-0"
+    assert describe_waiting(["a-0", "a-1", "b-0"]) == "waiting for 3 ranks: a-0, a-1, b-0"
     many = [f"a-{rank}" for rank in range(100)]
-    assert waiting_for(many, limit=2) == "waiting for 100 ranks: a-0, a-1 and 98 more"
+    assert describe_waiting(many, limit=2) == "waiting for 100 ranks: a-0, a-1 and 98 more"
 
 
 def shown_width(line: str) -> int:
@@ -204,7 +204,7 @@ _FAILURE = st.builds(
 def test_no_line_is_wider_than_the_terminal_and_nothing_controls_it(
     outcome: Outcome, width: int
 ) -> None:
-    text = failure_box(outcome, width)
+    text = format_failure_box(outcome, width)
     lines = [line for line in text.split("\n") if not line.startswith("logs ")]
     assert all(shown_width(line) <= max(40, width) for line in lines)
     assert all(c.isprintable() or c == "\n" for c in text)
@@ -214,12 +214,12 @@ def test_lines_that_torch_gave_the_rank_to_are_not_shown_twice() -> None:
     error = error_of("boom", "Traceback:\n  File x\nValueError: boom", "ValueError")
     lines = ("[rank0]: Traceback:", "[rank0]:   File x", "[rank0]: ValueError: boom")
     failure = died("trainer", 0, code=1, error=error, last_lines=lines)
-    assert "last lines" not in failure_box(Outcome(1, "failed", failures=(failure,)))
+    assert "last lines" not in format_failure_box(Outcome(1, "failed", failures=(failure,)))
 
 
 def test_a_line_of_any_length_leaves_room_for_the_others() -> None:
     error = error_of("x", "ValueError: " + "x" * 200_000, "ValueError")
-    box = failure_box(Outcome(1, "failed", failures=(died("a", 0, code=1, error=error),)))
+    box = format_failure_box(Outcome(1, "failed", failures=(died("a", 0, code=1, error=error),)))
     assert len(box.splitlines()) < 40
     assert "198012 more" in box
 
@@ -227,7 +227,7 @@ def test_a_line_of_any_length_leaves_room_for_the_others() -> None:
 def test_exit_codes_of_shells_and_the_path_of_the_logs_can_be_read() -> None:
     folder = "/a/" + "long/" * 40
     failure = died("a", 0, code=143, log_dir=folder)
-    box = failure_box(Outcome(1, "failed", failures=(failure,)), 60)
+    box = format_failure_box(Outcome(1, "failed", failures=(failure,)), 60)
     assert "exit code 143 (128 + SIGTERM)" in box
     assert folder in box
 
@@ -235,11 +235,11 @@ def test_exit_codes_of_shells_and_the_path_of_the_logs_can_be_read() -> None:
 def test_a_restart_is_told_in_a_line() -> None:
     failure = {"name": "trainer-1", "cause": "exit 3"}
     event = {"role": "trainer", "names": ["trainer-0", "trainer-1"], "attempt": 1, "max": 3}
-    assert restarting({**event, "failure": failure}) == (
+    assert describe_restart({**event, "failure": failure}) == (
         "trainer-1 failed (exit 3): restarting all 2 of trainer, attempt 1 of 3"
     )
     alone = {**event, "names": ["trainer-0"], "failure": failure}
-    assert "restarting trainer-0," in restarting(alone)
+    assert "restarting trainer-0," in describe_restart(alone)
 
 
 def test_text_that_is_no_unicode_is_escaped() -> None:

@@ -15,12 +15,12 @@ from typing import NamedTuple, TypeVar
 from runtime.control.failures import HOST_LOST
 from runtime.control.leading import VOTERS
 from runtime.errors import ConfigError, RuntimeFault, listed
-from runtime.launcher.admin_client import Ask, visit
-from runtime.launcher.dial import way_like
+from runtime.launcher.admin_client import AdminConnection, connect_admin
+from runtime.launcher.dial import derive_remote_shell
 from runtime.processes.disks import on_disk
 from runtime.status import jobs
-from runtime.status.logfiles import Query
-from runtime.status.records import JobEndpoint, JobHost, Missing
+from runtime.status.logfiles import LogQuery
+from runtime.status.records import JobHost, JobRecord, MissingJob
 
 _ENOUGH_ANSWERS = 8
 """Voters are the first hosts that are up. If so many of those have no agent, the job has ended."""
@@ -41,7 +41,7 @@ class _Found(NamedTuple):
     """Why the job may run all the same."""
 
 
-async def entrance(job: JobEndpoint, gate: asyncio.Semaphore | None = None) -> JobHost:
+async def find_admin_host(job: JobRecord, gate: asyncio.Semaphore | None = None) -> JobHost:
     """Return a host whose agent runs or that knows the job's end, or else one that answers.
 
     Raises `RuntimeFault` if none does.
@@ -49,14 +49,14 @@ async def entrance(job: JobEndpoint, gate: asyncio.Semaphore | None = None) -> J
     return (await _search(job, gate)).host
 
 
-async def at_entrance(
-    job: JobEndpoint,
-    work: Callable[[JobHost, Ask], Awaitable[T]],
+async def run_on_admin_host(
+    job: JobRecord,
+    work: Callable[[JobHost, AdminConnection], Awaitable[T]],
     gate: asyncio.Semaphore | None = None,
-) -> T | Missing:
+) -> T | MissingJob:
     """Return what `work` gives at the entrance.
 
-    If it fails or finds the job `Missing`, only that host may be lost, so the next one is tried.
+    If it fails or finds the job `MissingJob`, only that host may be lost, so the next one is tried.
     """
     found = await _search(job, gate)
     tried: list[tuple[str, tuple[int, int]]] = []
@@ -64,11 +64,11 @@ async def at_entrance(
         tried.append((found.host.name, found.host.process))
         result: T | RuntimeFault
         try:
-            async with visit(found.host, gate) as ask:
+            async with connect_admin(found.host, gate) as ask:
                 result = await work(found.host, ask)
         except RuntimeFault as error:
             result = error
-        if not isinstance(result, Missing | RuntimeFault):
+        if not isinstance(result, MissingJob | RuntimeFault):
             return result
 
         if not found.is_exhausted:
@@ -81,18 +81,18 @@ async def at_entrance(
         return _judge(result, found)
 
 
-async def recall(job: JobEndpoint) -> JobEndpoint:
+async def load_learned_hosts(job: JobRecord) -> JobRecord:
     """Return the record with the hosts that commands on this machine have learned of since."""
     with suppress(OSError, ConfigError):
         return jobs.merge(job, await on_disk(jobs.read, job.job_id, limit=_FILES_S))
     return job
 
 
-async def learn(job: JobEndpoint, told: JobEndpoint) -> JobEndpoint:
+async def store_learned_hosts(job: JobRecord, told: JobRecord) -> JobRecord:
     """Store the hosts of a record that another machine has `told`, and return that record."""
     # We run the commands that lead to a host, so we take none from another machine.
     ways = [host.way for host in job.hosts]
-    ways += [way_like(job.hosts[0], host.machine) for host in told.hosts[len(ways) :]]
+    ways += [derive_remote_shell(job.hosts[0], host.machine) for host in told.hosts[len(ways) :]]
     hosts = [host._replace(way=way) for host, way in zip(told.hosts, ways, strict=False)]
     newer = jobs.merge(job._replace(hosts=tuple(hosts)), job)
     if jobs.adds_to(job, newer):
@@ -101,28 +101,28 @@ async def learn(job: JobEndpoint, told: JobEndpoint) -> JobEndpoint:
     return newer
 
 
-async def read_record(job: JobEndpoint, ask: Ask) -> JobEndpoint | None:
+async def fetch_record(job: JobRecord, ask: AdminConnection) -> JobRecord | None:
     """Return the visited host's record of the job, if it has one."""
     with suppress(RuntimeFault):
-        record = jobs.from_plain((await ask("record", job=job.job_id))["record"])
+        record = jobs.decode_record((await ask("record", job=job.job_id))["record"])
         if record.peer == job.peer:  # else it is of another job that had this id
             return record
     return None
 
 
-def _judge(missing: Missing, found: _Found) -> Missing:
+def _judge(missing: MissingJob, found: _Found) -> MissingJob:
     """Say what it means for the job that one host knows nothing of it."""
     if not found.is_exhausted:
         return missing
     if found.doubt:
-        return Missing(
+        return MissingJob(
             "unknown", f"QuorumLost, or else it still runs on other hosts: {found.doubt}"
         )
     return missing._replace(reason=f"QuorumLost (exit code {HOST_LOST}): {missing.reason}")
 
 
-async def _search(job: JobEndpoint, gate: asyncio.Semaphore | None) -> _Found:
-    job = await recall(job)
+async def _search(job: JobRecord, gate: asyncio.Semaphore | None) -> _Found:
+    job = await load_learned_hosts(job)
     if not job.can_move:
         return _Found(job.hosts[0])
     return await _Search(job, gate).run()
@@ -131,7 +131,7 @@ async def _search(job: JobEndpoint, gate: asyncio.Semaphore | None) -> _Found:
 class _Search:
     """One search for a host that knows of the job. Hosts go by their place in the record."""
 
-    def __init__(self, job: JobEndpoint, gate: asyncio.Semaphore | None) -> None:
+    def __init__(self, job: JobRecord, gate: asyncio.Semaphore | None) -> None:
         self._job = job
         self._gate = gate
         self._tried: set[int] = set()
@@ -180,14 +180,14 @@ class _Search:
     async def _try(self, number: int) -> None:
         host = self._job.hosts[number]
         try:
-            async with visit(host, self._gate) as ask:
+            async with connect_admin(host, self._gate) as ask:
                 has_agent = (await ask("left", within=0))["left"]
                 if has_agent or await ask("outcome", peer=self._job.peer):
                     self._knowing.append(number)
                     return
-                record = await read_record(self._job, ask)
+                record = await fetch_record(self._job, ask)
                 if record is not None:
-                    newer = await learn(self._job, record)
+                    newer = await store_learned_hosts(self._job, record)
                     self._job = jobs.merge(newer, self._job)  # another try may have ended meanwhile
                 elif number == 0 or host.joined or not await _has_logs(ask):
                     # The other hosts write a record only when they become master.
@@ -223,10 +223,10 @@ class _Search:
         return listed([self._job.hosts[number].name for number in numbers], 8)
 
 
-async def _has_logs(ask: Ask) -> bool:
+async def _has_logs(ask: AdminConnection) -> bool:
     """Return whether the visited host still has the job's log folder."""
     try:
-        await ask("logs", query=Query(), positions=None, ranks=())
+        await ask("logs", query=LogQuery(), positions=None, ranks=())
     except RuntimeFault:
         return False
     return True

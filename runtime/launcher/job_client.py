@@ -1,6 +1,6 @@
 """What commands and programs ask a job that runs or has ended: find it, its status, its logs, its end.
 
-All of it goes through `visit`. No host waits for another, and one that cannot be asked is named with the reason.
+All of it goes through `connect_admin`. No host waits for another, and one that cannot be asked is named with the reason.
 """
 
 from __future__ import annotations
@@ -19,18 +19,24 @@ from runtime.base import aio
 from runtime.base.version import VERSION
 from runtime.control.failures import STOPPED
 from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault
-from runtime.launcher.admin_client import Ask, visit
-from runtime.launcher.dial import allow_links, way_like, way_to
-from runtime.launcher.entrance import at_entrance, entrance, learn, read_record, recall
+from runtime.launcher.admin_client import AdminConnection, connect_admin
+from runtime.launcher.dial import build_remote_shell, derive_remote_shell, raise_fd_limit
+from runtime.launcher.host_search import (
+    fetch_record,
+    find_admin_host,
+    load_learned_hosts,
+    run_on_admin_host,
+    store_learned_hosts,
+)
 from runtime.launcher.ssh import DialSettings
 from runtime.plan.plan import Host
 from runtime.processes.disks import in_a_home, on_disk
 from runtime.status import jobs, logfiles
-from runtime.status.logfiles import Piece, Query
-from runtime.status.outcome import from_plain
-from runtime.status.overview import job_status
-from runtime.status.records import Ended, JobEndpoint, JobHost, JobStatus, Missing, Way
-from runtime.status.report import Outcome, own_command
+from runtime.status.logfiles import LogPiece, LogQuery
+from runtime.status.outcome import decode_outcome
+from runtime.status.overview import build_job_status
+from runtime.status.records import JobEnd, JobHost, JobRecord, JobStatus, MissingJob, RemoteShell
+from runtime.status.report import Outcome, get_own_command
 
 _LOGINS = 8
 _RECORDS_S = 15.0
@@ -39,10 +45,10 @@ _STOP_MARGIN_S = 8.0
 """What a job may take to end beyond the time that its workers were given."""
 
 T = TypeVar("T")
-Seen = JobStatus | Ended | Missing
+JobState = JobStatus | JobEnd | MissingJob
 
 
-async def records(read: Callable[..., T], *args: Any) -> T:
+async def read_records(read: Callable[..., T], *args: Any) -> T:
     """Read files about jobs. Raises `RuntimeFault` when their disk hangs."""
     try:
         return await on_disk(read, *args, limit=_RECORDS_S)
@@ -58,33 +64,35 @@ async def _if_in_time(work: Callable[..., T], *args: Any) -> T | None:
     return None
 
 
-async def find(which: str | None, *, only: bool = False) -> JobEndpoint:
-    """Of the `jobs.matching`, the newest that runs, or else the newest. Raises as that does, and `MisuseError` for a
+async def find_job(which: str | None, *, only: bool = False) -> JobRecord:
+    """Of the `jobs.find_matching`, the newest that runs, or else the newest. Raises as that does, and `MisuseError` for a
     name that several running jobs have; with `only` also for no name."""
-    meant = await records(jobs.matching, which)
+    meant = await read_records(jobs.find_matching, which)
     if len(meant) == 1 or (
-        which is None and not only and isinstance(await look(meant[0]), JobStatus)
+        which is None and not only and isinstance(await query_state(meant[0]), JobStatus)
     ):
         return meant[0]
-    seen = zip(meant, await look_at_all(meant), strict=True)
+    seen = zip(meant, await query_states(meant), strict=True)
     runs = [job for job, status in seen if isinstance(status, JobStatus)]
     if (which is not None or only) and len(runs) > 1:
-        raise MisuseError(jobs.several(which, runs))
+        raise MisuseError(jobs.describe_ambiguity(which, runs))
     return (runs or meant)[0]
 
 
-async def find_at(which: str | None, name: str, way: Way) -> tuple[JobEndpoint, JobHost | None]:
+async def fetch_job_from(
+    which: str | None, name: str, way: RemoteShell
+) -> tuple[JobRecord, JobHost | None]:
     """Fetch a job's record from the machine `name`. Raises `RuntimeFault`.
 
     Return it with the newest of its hosts that is that machine, if any is.
     """
     asked = JobHost(name, "", way=way, machine=name)
     try:
-        async with visit(asked) as ask:
+        async with connect_admin(asked) as ask:
             answer = await ask("record", job=which)
     except RuntimeFault as error:
         raise RuntimeFault(f"host {name}: {error}") from None
-    job = jobs.from_plain(answer["record"])
+    job = jobs.decode_record(answer["record"])
     machine = answer.get("machine", name)  # the door of 0.1.0 does not say it
 
     # We run the commands that lead to a host, so we take none from another machine.
@@ -95,121 +103,123 @@ async def find_at(which: str | None, name: str, way: Way) -> tuple[JobEndpoint, 
             own_host = host._replace(way=way)
             hosts.append(own_host)
         else:
-            hosts.append(host._replace(way=way_like(asked, host.machine)))
+            hosts.append(host._replace(way=derive_remote_shell(asked, host.machine)))
     return job._replace(hosts=tuple(hosts)), own_host
 
 
-async def find_through(which: str | None, name: str) -> JobEndpoint:
+async def find_job_via(which: str | None, name: str) -> JobRecord:
     """Find a job at one of its hosts, and store its record here. Raises `RuntimeFault`."""
     way = None
     with suppress(RuntimeFault):
-        known = (await records(jobs.matching, which))[0]
-        way = way_like(known.hosts[0], name)  # with the ssh options of its launch
-    way = way or way_to(Host(name), DialSettings(sys.executable, os.getcwd()))
-    job, _ = await find_at(which, name, way)
+        known = (await read_records(jobs.find_matching, which))[0]
+        way = derive_remote_shell(known.hosts[0], name)  # with the ssh options of its launch
+    way = way or build_remote_shell(Host(name), DialSettings(sys.executable, os.getcwd()))
+    job, _ = await fetch_job_from(which, name, way)
     with suppress(OSError, ConfigError):
         await in_a_home(partial(jobs.register_or_extend, job), _WAIT_S)
-    return await recall(job)
+    return await load_learned_hosts(job)
 
 
-async def look_at_all(some: Sequence[JobEndpoint]) -> list[Seen]:
-    """`look` at each."""
+async def query_states(some: Sequence[JobRecord]) -> list[JobState]:
+    """`query_state` at each."""
     gate = asyncio.Semaphore(_LOGINS)
-    return await asyncio.gather(*(look(job, gate=gate) for job in some))
+    return await asyncio.gather(*(query_state(job, gate=gate) for job in some))
 
 
-async def look(
-    job: JobEndpoint,
+async def query_state(
+    job: JobRecord,
     again: Callable[[JobStatus], bool] | None = None,
     every_s: float = 1.0,
     gate: asyncio.Semaphore | None = None,
-) -> Seen:
+) -> JobState:
     """How the job stands. While it runs and `again` says so of its status, it is asked again."""
-    if known := await _if_in_time(jobs.outcome, job):
+    if known := await _if_in_time(jobs.read_outcome, job):
         return known
 
-    async def watch(host: JobHost, ask: Ask) -> Seen:
+    async def watch(host: JobHost, ask: AdminConnection) -> JobState:
         nonlocal job
         if mismatch := job.describe_mismatch(host.name):
             if (await ask("left", within=0))["left"]:
-                return Missing("unknown", mismatch)
+                return MissingJob("unknown", mismatch)
             return await _how_it_ended(job, host, ask)
         while "gone" not in (found := await ask("status")):
-            job = await learn(job, jobs.with_nodes(job, found["nodes"]))
-            status = job_status(job, found, datetime.now(UTC).timestamp())
+            job = await store_learned_hosts(job, jobs.apply_nodes(job, found["nodes"]))
+            status = build_job_status(job, found, datetime.now(UTC).timestamp())
             if again is None or not again(status):
                 return status
             await ask("left", within=every_s)
         return await _how_it_ended(job, host, ask)
 
-    seen: Seen
+    seen: JobState
     try:
-        seen = await at_entrance(job, watch, gate)
+        seen = await run_on_admin_host(job, watch, gate)
     except RuntimeFault as error:
         who = "its hosts" if job.can_move else job.names[0]
         reason = f"{who} cannot be asked ({error}); whether the job runs is not known"
         if mismatch := job.describe_mismatch(job.names[0]):
             reason += f"; {mismatch}"
-        seen = Missing("unknown", reason)
+        seen = MissingJob("unknown", reason)
     if seen.stage == "unknown" and job.is_open and job.version == VERSION:
-        assert isinstance(seen, Missing)
-        command = f"{own_command()} status {job.job_id} --host HOST"
+        assert isinstance(seen, MissingJob)
+        command = f"{get_own_command()} status {job.job_id} --host HOST"
         return seen._replace(reason=f"{seen.reason}. If a host has joined it, ask there: {command}")
     return seen
 
 
-async def _how_it_ended(job: JobEndpoint, first: JobHost, ask: Ask) -> Ended | Missing:
+async def _how_it_ended(
+    job: JobRecord, first: JobHost, ask: AdminConnection
+) -> JobEnd | MissingJob:
     lives = (await ask("left", within=2 * _WAIT_S))["left"]  # it may be ending just now
     if found := await ask("outcome", peer=job.peer):
-        end = Ended(from_plain(found["outcome"]), found["at"])
-        await _if_in_time(jobs.remember, job, *end)
+        end = JobEnd(decode_outcome(found["outcome"]), found["at"])
+        await _if_in_time(jobs.remember_outcome, job, *end)
         return end
     if lives:
         agent = f"process {first.process[0]} on {first.name}"
-        return Missing("unknown", f"its agent ({agent}) lives, but does not answer")
+        return MissingJob("unknown", f"its agent ({agent}) lives, but does not answer")
     where = f"{first.log_dir} on {first.name}"
-    return Missing("lost", f"its control plane is gone; how it ended is not in {where}")
+    return MissingJob("lost", f"its control plane is gone; how it ended is not in {where}")
 
 
-async def until_gone(ask: Ask) -> None:
+async def wait_until_gone(ask: AdminConnection) -> None:
     """Wait until no process of the job is left on the host."""
     while (await ask("left", within=_WAIT_S))["left"]:
         pass
 
 
-async def refreshed(job: JobEndpoint) -> JobEndpoint:
+async def refresh_record(job: JobRecord) -> JobRecord:
     """The job's newest record. Raises `RuntimeFault` when it cannot be asked."""
-    async with visit(await entrance(job)) as ask:
+    async with connect_admin(await find_admin_host(job)) as ask:
         return await _newest(job, ask)
 
 
-async def _newest(job: JobEndpoint, ask: Ask) -> JobEndpoint:
+async def _newest(job: JobRecord, ask: AdminConnection) -> JobRecord:
     """Fetch the newest record from the visited host: hosts may have joined, and workers moved."""
-    newest = jobs.merge(await read_record(job, ask) or job, job)
+    newest = jobs.merge(await fetch_record(job, ask) or job, job)
     if newest.can_move and job.version == VERSION:  # only the master keeps its record up to date
         with suppress(RuntimeFault):
-            newest = jobs.with_nodes(newest, (await ask("nodes")).get("nodes", ()))
-    return await learn(job, newest)
+            newest = jobs.apply_nodes(newest, (await ask("nodes")).get("nodes", ()))
+    return await store_learned_hosts(job, newest)
 
 
-async def wait(job: JobEndpoint) -> Ended | Missing:
+async def wait_for_end(job: JobRecord) -> JobEnd | MissingJob:
     """Wait for the job's end. Raises `RuntimeFault` when it cannot be asked."""
-    if known := await _if_in_time(jobs.outcome, job):
+    if known := await _if_in_time(jobs.read_outcome, job):
         return known
 
-    async def outlast(host: JobHost, ask: Ask) -> Ended | Missing:
-        await until_gone(ask)
+    async def outlast(host: JobHost, ask: AdminConnection) -> JobEnd | MissingJob:
+        await wait_until_gone(ask)
         return await _how_it_ended(job, host, ask)
 
-    return await at_entrance(job, outlast)
+    return await run_on_admin_host(job, outlast)
 
 
-async def restart(job: JobEndpoint, role: str | None) -> None:
+async def restart(job: JobRecord, role: str | None) -> None:
     """Start the workers of a role (None: of all) anew; returns when the old ones are gone. Raises `Closed` when the job ends."""
-    host = await entrance(job)
+    host = await find_admin_host(job)
     if mismatch := job.describe_mismatch(host.name):
         raise MisuseError(mismatch)
-    async with visit(host) as ask:
+    async with connect_admin(host) as ask:
         await ask("restart", role=role)
         while "gone" not in (found := await ask("status")):
             if not any(m["due"] and role in (None, m["role"]) for m in found["members"]):
@@ -218,13 +228,13 @@ async def restart(job: JobEndpoint, role: str | None) -> None:
     raise Closed(f"job {job.job_id} has ended")
 
 
-def stop_limit(job: JobEndpoint, force: bool) -> float:
+def compute_stop_timeout(job: JobRecord, force: bool) -> float:
     """Seconds that the job has to end by itself: first its workers, then the writers of their checkpoints."""
     return _WAIT_S if force else job.shutdown_timeout_s + job.drain_timeout_s + _STOP_MARGIN_S
 
 
 async def stop(
-    job: JobEndpoint, reason: str, *, force: bool, silent: bool = False
+    job: JobRecord, reason: str, *, force: bool, silent: bool = False
 ) -> dict[str, list[str]]:
     """End the job. Gives by host, in words, what is left of it there or why that is not known.
 
@@ -233,18 +243,18 @@ async def stop(
     told: dict[str, Any] = {}
     if not silent:
         with suppress(RuntimeFault) if force else nullcontext():
-            async with visit(await entrance(job)) as ask:
+            async with connect_admin(await find_admin_host(job)) as ask:
                 told = await ask("stop", reason=reason, force=force)
                 job = await _newest(job, ask)
-    job = await recall(job)
+    job = await load_learned_hosts(job)
     lost = told.get("lost", ())
     hosts = [host for number, host in enumerate(job.hosts) if not (host.lost or number in lost)]
     clock, gate = asyncio.get_running_loop().time, asyncio.Semaphore(_LOGINS)
-    until = clock() + stop_limit(job, force)
+    until = clock() + compute_stop_timeout(job, force)
 
     async def left_on(host: JobHost) -> list[str]:
         try:
-            async with visit(host, gate) as ask:
+            async with connect_admin(host, gate) as ask:
                 while (left := (await ask("left", within=_WAIT_S))["left"]) and clock() < until:
                     pass
                 if left and force:
@@ -255,18 +265,20 @@ async def stop(
             return [f"{error}; what is left there is not known"]
         return [f"process {pid} ({name}) is still there" for pid, name in left]
 
-    allow_links(len(hosts))
+    raise_fd_limit(len(hosts))
     left = await asyncio.gather(*map(left_on, hosts))
-    if "gone" not in told and not any(left[:1]) and (await look(job)).stage == "lost":
+    if "gone" not in told and not any(left[:1]) and (await query_state(job)).stage == "lost":
         # We have killed its agent, which therefore could not write down how the job ended.
-        await _if_in_time(jobs.remember, job, Outcome(STOPPED, reason, job.job_id, job.name))
+        await _if_in_time(
+            jobs.remember_outcome, job, Outcome(STOPPED, reason, job.job_id, job.name)
+        )
     return {host.name: words for host, words in zip(hosts, left, strict=True)}
 
 
-async def logs(
-    job: JobEndpoint,
-    query: Query,
-    show: Callable[[str, Piece | RuntimeFault], Awaitable[None]],
+async def read_logs(
+    job: JobRecord,
+    query: LogQuery,
+    show: Callable[[str, LogPiece | RuntimeFault], Awaitable[None]],
     *,
     follow: bool = False,
 ) -> None:
@@ -276,30 +288,30 @@ async def logs(
     readers: dict[tuple[object, ...], JobHost] = {}  # by file: several hosts may see it
     gate = asyncio.Semaphore(_LOGINS)
 
-    async def show_once(host: JobHost, piece: Piece) -> None:
+    async def show_once(host: JobHost, piece: LogPiece) -> None:
         if readers.setdefault(piece[:4], host) is host:
             await show(job.host_of(piece.role, piece.rank, piece.attempt) or host.name, piece)
 
     async def read(host: JobHost) -> None:
         try:
-            async with visit(host, gate) as ask:
+            async with connect_admin(host, gate) as ask:
                 positions, more = None, True
                 while more:
                     more = follow  # before the read: after the job's end there is one more
                     found = await ask("logs", query=query, positions=positions)
                     positions, more = found["positions"], more or found["more"]
-                    for piece in map(Piece._make, found["pieces"]):
+                    for piece in map(LogPiece._make, found["pieces"]):
                         await show_once(host, piece)
                     await asyncio.sleep(_FOLLOW_S if more and not found["more"] else 0)
         except RuntimeFault as error:
             await show(host.name, error)
 
     async def read_new_sources() -> None:
-        allow_links(len(job.hosts))
-        for source in await records(_log_sources, job, query, reading):
+        raise_fd_limit(len(job.hosts))
+        for source in await read_records(_log_sources, job, query, reading):
             tasks.append(await stack.enter_async_context(aio.background(read(source), source.name)))
 
-    async def keep_up(host: JobHost, ask: Ask) -> Ended | Missing | None:
+    async def keep_up(host: JobHost, ask: AdminConnection) -> JobEnd | MissingJob | None:
         nonlocal job
         while True:
             runs = follow and (await ask("left", within=_WAIT_S / 2))["left"]
@@ -313,7 +325,7 @@ async def logs(
     async with AsyncExitStack() as stack:
         await read_new_sources()
         try:
-            if isinstance(end := await at_entrance(job, keep_up), Missing):
+            if isinstance(end := await run_on_admin_host(job, keep_up), MissingJob):
                 await show("the job", RuntimeFault(end.reason))
         except RuntimeFault as error:
             if follow:
@@ -323,11 +335,11 @@ async def logs(
 
 
 def _log_sources(
-    job: JobEndpoint, query: Query, reading: set[tuple[str, str, int]]
+    job: JobRecord, query: LogQuery, reading: set[tuple[str, str, int]]
 ) -> list[JobHost]:
     """The hosts to read from, with those ranks that are not in `reading` yet, to which they are added. This machine
     stands in for all hosts whose files it sees."""
-    seen, shared, sources = logfiles.ranks(job.log_dir), list[tuple[str, int]](), []
+    seen, shared, sources = logfiles.list_attempts(job.log_dir), list[tuple[str, int]](), []
     for host in job.hosts:
         ranks = tuple(
             (role, n)

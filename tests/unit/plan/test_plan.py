@@ -23,19 +23,11 @@ from runtime.launcher.prepare import (
     prepare_plan,
 )
 from runtime.launcher.ssh import DialSettings
+from runtime.plan.dry_run import to_json, to_text
 from runtime.plan.place import Room, place
-from runtime.plan.plan import (
-    Facts,
-    Host,
-    Plan,
-    Start,
-    command_line,
-    make_plan,
-    placed_actors,
-    to_json,
-    to_text,
-    worker_env,
-)
+from runtime.plan.plan import Facts, Host, Plan
+from runtime.plan.planning import command_line, make_plan, placed_actors
+from runtime.plan.worker_env import Start, worker_env
 
 FACTS = Facts("j1", "/work", "/usr/bin/python3", ("box.example", "10.0.0.7"), cpu_count=4)
 

@@ -82,7 +82,7 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
     from runtime.launcher.options import format_help, parse_options
     from runtime.launcher.run import Launcher, plan_launch
     from runtime.launcher.terminal import run_in_terminal
-    from runtime.plan.plan import to_json, to_text
+    from runtime.plan.dry_run import format_as_json, format_as_text
 
     options = parse_options(argv, os.environ)
     if options.help:
@@ -108,7 +108,7 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
         plan = plan_launch(options, facts)
         if waiting := per_node.describe_missing_hosts(options, plan, facts.env):
             sys.stderr.write(f"runtime: {waiting}; this plan knows nothing of the others\n")
-        _print(to_json(plan) + "\n" if options.json else to_text(plan))
+        _print(format_as_json(plan) + "\n" if options.json else format_as_text(plan))
         return 0
     # Not asyncio.run: it would wait for a thread that sits in a stuck disk.
     with closing(asyncio.new_event_loop()) as loop:

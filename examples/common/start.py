@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 from runtime.job import JobSpec
 from runtime.job_toml import job_from_toml
-from runtime.plan.hostinfo import gpu_count
+from runtime.plan.hostinfo import count_gpus
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -38,7 +38,7 @@ def start(
     out = Path(given.pop("out", job.config["out"])).resolve()
     job = replace(job, config={**job.config, **chosen, **given, "out": str(out)})
 
-    if trainers is None and gpu_count() == 1:
+    if trainers is None and count_gpus() == 1:
         print("this machine has one GPU, and NCCL needs one for each trainer: using --trainers 1")
         trainers = 1
     if trainers is not None:

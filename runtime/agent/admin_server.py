@@ -29,7 +29,8 @@ from runtime.calls.endpoint import Endpoint
 from runtime.control.failures import STOPPED
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.assignment import Assignment
-from runtime.plan.plan import WorkerSpec, placed_actors
+from runtime.plan.planning import list_actors
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.channel import Channel, Kind
 from runtime.processes.jobdir import door_socket
 from runtime.processes.ports import Reservations
@@ -94,16 +95,18 @@ class Views(aio.Service):
             case "status":
                 return await self._status()
             case "nodes":
-                return {"nodes": (await self._ask("actors", {"op": "status"}))["nodes"]}
+                return {"nodes": (await self._ask("membership", {"op": "status"}))["nodes"]}
             case "stop":
                 op = "kill" if question["force"] else "stop"
-                nodes = (await self._ask("actors", {"op": "status"}))["nodes"]
-                await self._ask("actors", {"op": op, "reason": question["reason"], "code": STOPPED})
+                nodes = (await self._ask("membership", {"op": "status"}))["nodes"]
+                await self._ask(
+                    "membership", {"op": op, "reason": question["reason"], "code": STOPPED}
+                )
                 return {
                     "lost": [number for number, node in enumerate(nodes) if node["state"] == "lost"]
                 }
             case "restart":
-                await self._ask("actors", {"op": "restart", "role": question["role"]})
+                await self._ask("membership", {"op": "restart", "role": question["role"]})
             case "welcome":
                 return welcome(self._assignment, self._control, self._assignment.env)
             case "attach":
@@ -115,8 +118,8 @@ class Views(aio.Service):
         return {}
 
     async def _attach(self, host: str, owner: bool) -> WorkerSpec:
-        who = await self._ask("actors", {"op": "attach", "host": host, "owner": owner})
-        actors = placed_actors(self._assignment.job, who["layout"]["roles"])
+        who = await self._ask("membership", {"op": "attach", "host": host, "owner": owner})
+        actors = list_actors(self._assignment.job, who["layout"]["roles"])
         spec = basic_spec(self._assignment, self._control, who, actors, who["layout"])
         arena = self._supervisor.arena
         return replace(spec, arena=arena.take() if arena else None)
@@ -127,18 +130,19 @@ class Views(aio.Service):
         if self.running:
             with suppress(RuntimeFault):
                 await self._ask(
-                    "actors", {"op": "exited", "peer": spec.peer, "cause": "its program has left"}
+                    "membership",
+                    {"op": "exited", "peer": spec.peer, "cause": "its program has left"},
                 )
 
     async def _status(self) -> dict[str, Any]:
-        nodes = (await self._ask("actors", {"op": "status"}))["nodes"]
+        nodes = (await self._ask("membership", {"op": "status"}))["nodes"]
         others = [node for node in nodes if node["state"] == "up"]
         hosts = dict(await asyncio.gather(*map(self._processes_of, others)))
         of_master = hosts.get(self._control.address.host)
         return {
             "voters": of_master["voters"] if isinstance(of_master, dict) else [],
             **await self._ask("master", {"op": "heard"}),
-            **await self._ask("actors", {"op": "status"}),
+            **await self._ask("membership", {"op": "status"}),
             "hosts": hosts,
             "master": self._control.address.peer,
         }
@@ -159,7 +163,7 @@ def welcome(assignment: Assignment, control: Control, env: Mapping[str, str]) ->
     """For a host that joins: the first host's versions, and the pickled assignment that it starts from."""
     common = replace(
         assignment, node_rank=-1, control=(control.address.peer, control.address.address), env=env,
-        first=control.address.host, entry={}, stdin={}, ports=(), mask=None, endpoint=None, detached=False, clock_ahead_s=0.0,
+        first_host=control.address.host, entry={}, stdin={}, ports=(), mask=None, endpoint=None, detached=False, clock_ahead_s=0.0,
     )  # fmt: skip
     return {
         "hello": assignment.hello,

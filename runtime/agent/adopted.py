@@ -30,7 +30,7 @@ from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment
-from runtime.plan.plan import WorkerSpec
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import spawn
 from runtime.processes.jobdir import arena_socket, spec_file
 from runtime.status.progress import read_steps
@@ -77,9 +77,9 @@ async def run(
 
 async def _wait_for_other_hosts(tie: Tie, timeout: float) -> None:
     try:
-        await tie.client.ask("actors", {"op": "end", "quiet": True}, timeout)
+        await tie.client.ask("membership", {"op": "end", "quiet": True}, timeout)
     except TimeoutError:
-        members = await tie.client.ask("actors", {"op": "members"})
+        members = await tie.client.ask("membership", {"op": "members"})
         left = [member["name"] for member in members if member["code"] is None]
         logger.warning("the control plane leaves %s behind", ", ".join(left))
 
@@ -166,7 +166,7 @@ class Adopted(aio.Service):
         try:
             async with asyncio.timeout(_TELL_S):
                 told = {"op": "exited", "peer": spec.peer, "cause": cause, "code": code}
-                await self._control.ask("actors", told)
+                await self._control.ask("membership", told)
         except (RuntimeFault, TimeoutError) as error:
             logger.info("the end of %s was not heard: %s", name, error)
         del self._ranks[name]

@@ -13,7 +13,7 @@ from pathlib import PurePath
 from typing import NamedTuple
 
 from runtime.job import Entry, JobSpec
-from runtime.plan.hosts import KEY
+from runtime.plan.hosts import JOB_KEY_VARIABLE
 
 
 class Applicant(NamedTuple):
@@ -57,13 +57,13 @@ def find_refusal(node: Applicant, first: Applicant, *, has_key: bool) -> str:
     if not _is_same_user(node, first):
         return (
             f"the job on {first.host} is another user's. {other_port}; "
-            f"if it is yours, set the same {KEY} on all nodes"
+            f"if it is yours, set the same {JOB_KEY_VARIABLE} on all nodes"
         )
     difference = compare_programs(node, first)
     if difference and node.job_id is None:
         return (
             f"{difference}. {other_port}; if these belong to one job, "
-            f"give all nodes the same --rdzv-id or {KEY}"
+            f"give all nodes the same --rdzv-id or {JOB_KEY_VARIABLE}"
         )
     return ""
 

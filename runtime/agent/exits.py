@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from runtime.control.failures import Death
-from runtime.plan.plan import WorkerSpec
+from runtime.plan.worker_spec import WorkerSpec
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from runtime.agent import probe
 from runtime.base.version import VERSION
 from runtime.errors import WireError
-from runtime.plan.hosts import Failure
+from runtime.plan.hosts import HostFailure
 from runtime.processes import spawn
 from runtime.processes.channel import Channel, Frame, Kind
 from runtime.processes.jobdir import choose_job_dir
@@ -61,8 +61,8 @@ def describe(asked: Mapping[str, Any]) -> Hello:
         runtime=VERSION,
         protocol=frames.VERSION,
         cpu_count=len(os.sched_getaffinity(0)),
-        gpu_count=hostinfo.gpu_count(),
-        addresses=tuple(hostinfo.interfaces()),
+        gpu_count=hostinfo.count_gpus(),
+        addresses=tuple(hostinfo.list_interfaces()),
         problems=tuple(_problems(asked)),
         ssh_client=os.environ.get("SSH_CONNECTION", "").partition(" ")[0],
         process=spawn.own_process(),
@@ -138,7 +138,7 @@ def ahead_s(clock: float, asked: float, heard: float) -> float:
     return min(0.0, clock - asked) + max(0.0, clock - heard)
 
 
-def check(hellos: Mapping[str, Hello], own: Hello) -> list[Failure]:
+def check(hellos: Mapping[str, Hello], own: Hello) -> list[HostFailure]:
     """What does not fit on each host (by name): versions other than the launcher's, things that lack, a machine
     that has another name, too.
 
@@ -154,7 +154,7 @@ def check(hellos: Mapping[str, Hello], own: Hello) -> list[Failure]:
         if hello.addresses and first != name:
             problems.append(f"it is the same machine as {first}: name it once")
         if problems:
-            failures.append(Failure(name, "; ".join(problems)))
+            failures.append(HostFailure(name, "; ".join(problems)))
     return failures
 
 

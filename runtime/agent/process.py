@@ -226,7 +226,7 @@ class _Agent:
 
     async def _told_control(self, assignment: Assignment) -> PeerAddress | None:
         """Where the control plane is, from the launcher. None when that ends the job first."""
-        first = assignment.first
+        first = assignment.first_host
         if assignment.control is not None:
             return PeerAddress(*assignment.control, "@agent", 0, first)
         while (frame := await self._receive()) is not None:

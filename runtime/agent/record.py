@@ -73,7 +73,7 @@ class RecordKeeper(aio.Service):
         async def write() -> None:
             with suppress(RuntimeFault, OSError):
                 record = await self._fetch_shared(ask)
-                status = await ask("actors", {"op": "status"})
+                status = await ask("membership", {"op": "status"})
                 record = jobs.apply_nodes(record, status["nodes"])
                 self._is_sole_writer = await in_a_home(partial(jobs.register_or_extend, record))
 

@@ -29,8 +29,8 @@ from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import ConfigError, RendezvousError, RuntimeFault
 from runtime.plan.assignment import Assignment
-from runtime.plan.hostinfo import source_towards
-from runtime.plan.hosts import KEY, is_local
+from runtime.plan.hostinfo import find_source_address
+from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 from runtime.transport.address import Address, parse
 from runtime.transport.settings import SocketSettings
 from runtime.transport.sockets import SocketTransport, mint
@@ -62,7 +62,7 @@ def unsealed(step: int, line: bytes, key: str) -> dict[str, Any]:
         how = "is set here, but not on the first node"
     else:
         how = "differs between this node and the first one"
-    raise ConfigError(f"{KEY} {how}; set the same on all")
+    raise ConfigError(f"{JOB_KEY_VARIABLE} {how}; set the same on all")
 
 
 def _seal(step: int, body: bytes, key: str) -> bytes:
@@ -85,7 +85,7 @@ class Reception(aio.Service):
     ) -> None:
         super().__init__("reception")
         self._assignment, self._endpoint, self._welcome = assignment, endpoint, welcome
-        self._key = assignment.env.get(KEY, "")
+        self._key = assignment.env.get(JOB_KEY_VARIABLE, "")
         self._first = applicants.describe_applicant(assignment.host, assignment.job)
         self._server: asyncio.Server | None = None
 
@@ -172,7 +172,7 @@ async def knock(
             raise ConfigError(f"{describe_mismatch(job, version)}; install the same on all nodes")
         keys = mint()._replace(allowed=frozenset([bytes.fromhex(offer["key"])]))
         token, got = os.urandom(8).hex(), dict[str, Any]()
-        address = str(Address("tcp", source_towards(offer["ip"])))
+        address = str(Address("tcp", find_source_address(offer["ip"])))
         transport = SocketTransport(
             f"@joining.{token}", address, SocketSettings(security=keys, ports=ports)
         )

@@ -61,7 +61,8 @@ async def _follow(ask: Ask, node: int, want: Callable[[Mapping[str, Any]], None]
     while wanted["end"] is None:
         with suppress(PeerLostError):  # the heartbeat decides when the plane is lost
             wanted = await ask(
-                "actors", {"op": "wanted", "node": node, "since": wanted["version"], "quiet": True}
+                "membership",
+                {"op": "wanted", "node": node, "since": wanted["version"], "quiet": True},
             )
             want(wanted)
 
@@ -170,7 +171,7 @@ class Tie(Service):
             about = self._replica.master.plane.agents.get(agent)
             if about is not None:
                 gone = {"op": "gone", "node": about["node"], "cause": cause}
-                self.spawn(self.ask("actors", gone), "dead agent")
+                self.spawn(self.ask("membership", gone), "dead agent")
 
     async def _on_start(self) -> None:
         await self._service.start()
@@ -191,7 +192,7 @@ class Tie(Service):
             self._moved.set()
             self._moved = asyncio.Event()
             if self.is_master:
-                self.spawn(self.ask("actors", {"op": "moved"}), "moved")
+                self.spawn(self.ask("membership", {"op": "moved"}), "moved")
                 self._declare_dead_agents()
             self._emitted({**event, "node": self.client.address.rank})
         elif event["kind"] == "voters":
@@ -226,12 +227,12 @@ class Tie(Service):
         self.spawn(self._end_cut_off(), "cut off")
         where = {"address": self._address, "ip": self._assignment.address}
         if self._node == 0:
-            await self.ask("actors", {"op": "begin", **entry, **where})
+            await self.ask("membership", {"op": "begin", **entry, **where})
         else:
             # A new master tells only the agents that it knows, and a deposed one does not answer.
             following = self.spawn(self.client.follow(self.client.address), "master")
             self._node = await self.ask(
-                "actors", {"op": "agent", "node": self._node, "joins": entry, **where}
+                "membership", {"op": "agent", "node": self._node, "joins": entry, **where}
             )
             following.cancel()
             if self._assignment.node_rank < 0:
@@ -259,7 +260,7 @@ class Tie(Service):
         for alone in (True, False):
             with suppress(RuntimeFault):
                 return {
-                    **await self.client.ask("actors", {"op": "end", "alone": alone}, _OTHERS_S),
+                    **await self.client.ask("membership", {"op": "end", "alone": alone}, _OTHERS_S),
                     "added": _known_here(end),
                 }
         return dict(end)
@@ -272,7 +273,7 @@ class Tie(Service):
         elif message["op"] in ("stop", "kill") and has_joined and not self._is_alone:
             self.spawn(self._withdraw(message), "withdraw")
         elif message["op"] in ("stop", "kill", "hold", "gone"):
-            asking = self.spawn(self.ask("actors", message), "command")
+            asking = self.spawn(self.ask("membership", message), "command")
             await asyncio.wait({asking}, timeout=0.1)  # no longer: there may be an election
 
     async def _withdraw(self, message: Mapping[str, Any]) -> None:
@@ -318,7 +319,7 @@ class Tie(Service):
 
     async def _end_job(self, reason: str) -> None:
         for op, seconds in (("stop", _LEAVE_GRACE_S), ("kill", _END_S)):
-            self.spawn(self.ask("actors", {"op": op, "code": HOST_LOST, "reason": reason}), op)
+            self.spawn(self.ask("membership", {"op": op, "code": HOST_LOST, "reason": reason}), op)
             await asyncio.sleep(seconds)
         await self._leave(reason, 0.0)  # some host cannot be reached: that is not waited for
 
@@ -344,7 +345,7 @@ class Tie(Service):
         with suppress(RuntimeFault, TimeoutError):
             async with asyncio.timeout(_LAST_WORD_S):
                 if self._node >= 0:  # else it has not joined yet
-                    await self.client.ask("actors", {"op": op, "node": self._node, **words})
+                    await self.client.ask("membership", {"op": op, "node": self._node, **words})
 
     async def _leave(self, reason: str, grace_s: float, **more: Any) -> None:
         ended = self._supervisor.ended
@@ -401,7 +402,7 @@ class Tie(Service):
             await asyncio.sleep(sent + beat.heartbeat_interval_ms / 1000 - clock())
 
     def _lose(self, why: str) -> None:
-        first = self.client.address.host or self._assignment.first
+        first = self.client.address.host or self._assignment.first_host
         what = "its place as master" if self.is_master else f"the control plane on {first}"
         self._cut(f"{self._assignment.host} lost {what}: {why}")
 

@@ -20,8 +20,11 @@ from runtime.base import aio
 from runtime.calls.context import PeerAddress
 from runtime.job import ActorInfo, Entry, RoleSpec
 from runtime.plan.assignment import Assignment
-from runtime.plan.devices import masks
-from runtime.plan.plan import Facts, Start, WorkerSpec, placed_actors, planned_envs, worker_env
+from runtime.plan.devices import compute_masks
+from runtime.plan.plan import Facts
+from runtime.plan.planning import list_actors
+from runtime.plan.worker_env import WorkerStart, make_worker_env, plan_worker_envs
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import child, spawn, zygote
 from runtime.processes.disks import on_disk
 from runtime.processes.output import Capture, Outputs, Source
@@ -82,7 +85,7 @@ class Starting:
         if not added:
             return own
         more, path = pickle.loads(
-            await self._control.ask("actors", {"op": "program", "added": added})
+            await self._control.ask("membership", {"op": "program", "added": added})
         )
         job = replace(job, roles={**job.roles, **more.roles}, config=more.config or job.config)
         return replace(
@@ -103,14 +106,14 @@ class Starting:
             replace(info, local_rank=workers[info.name]["local_rank"])
             if info.name in workers
             else info
-            for info in placed_actors(job, layout["roles"])
+            for info in list_actors(job, layout["roles"])
         ]
-        own = masks(job, {role.name: [("", devices) for devices in wanted["devices"]]})
+        own = compute_masks(job, {role.name: [("", devices) for devices in wanted["devices"]]})
         seen = {
             n: own.get((role.name, w["local_rank"]), assignment.mask) for n, w in workers.items()
         }
         ranks = [info for info in actors if info.role != job.driver_role]
-        envs = planned_envs(job, ranks, seen, Facts(assignment.job_id, env=assignment.env))
+        envs = plan_worker_envs(job, ranks, seen, Facts(assignment.job_id, env=assignment.env))
         address, port = wanted["master"] or (None, None)
         prepared: list[Prepared] = []
         for name, worker in workers.items():
@@ -124,10 +127,10 @@ class Starting:
                 if capture.folder
                 else f"{assignment.job_dir}/{name}.json"
             )
-            start = Start(spec.incarnation, error_file, port and (address or _LOOPBACK), port)
+            start = WorkerStart(spec.incarnation, error_file, port and (address or _LOOPBACK), port)
             spec = replace(
                 spec,
-                env=worker_env(envs[name], assignment.env, start),
+                env=make_worker_env(envs[name], assignment.env, start),
                 workdir=role.workdir or assignment.workdir,
                 error_file=error_file,
                 preload=(*zygote.WARM, *(role.preload or ())),

@@ -1,6 +1,6 @@
 """Starts, watches and ends the workers of one host, so that they match its wanted state.
 
-Who restarts, and when the job ends, is decided in `control/restart.py`. Here "run" becomes environments, pipes and a
+Who restarts, and when the job ends, is decided in `control/membership/restart.py`. Here "run" becomes environments, pipes and a
 process; "stop" becomes SIGTERM, and SIGKILL after a while; an exit, seen through a pidfd, becomes a report with what the
 worker wrote about its error.
 
@@ -30,11 +30,11 @@ from runtime.agent.exits import (
 from runtime.agent.leftovers import Leftovers
 from runtime.agent.starting import Control, Starting
 from runtime.base import aio
-from runtime.control.failures import Death, in_order
+from runtime.control.failures import Death, sort_causes_first
 from runtime.errors import RuntimeFault
 from runtime.job import actor_name
 from runtime.plan.assignment import Assignment
-from runtime.plan.plan import WorkerSpec
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import spawn
 from runtime.processes.disks import on_disk
 from runtime.processes.family import Family
@@ -179,7 +179,7 @@ class Supervisor(aio.Service):
             stop = {"op": "stop", "reason": f"stopped by {number.name}", "code": 128 + number}
             stop |= {"grace_s": self._assignment.notice_s, "by_scheduler": True}
             self._tell_to_stay()
-            self.spawn(self._ask("actors", stop), number.name)
+            self.spawn(self._ask("membership", stop), number.name)
 
     async def leave(self, grace_s: float) -> None:
         """The job is over for this host, for whatever reason: end all workers within `grace_s` seconds and
@@ -232,7 +232,7 @@ class Supervisor(aio.Service):
         self._done[worker["peer"]] = "port"
         try:
             offer = {"op": "port", "peer": worker["peer"], "port": self._ports.choose()}
-            self.spawn(self._ask("actors", offer), "port")
+            self.spawn(self._ask("membership", offer), "port")
         except RuntimeFault as error:
             self._report_unstarted([worker], error)
 
@@ -365,7 +365,7 @@ class Supervisor(aio.Service):
                 continue
             ended = await asyncio.gather(*(_with_error(*end) for end in item))
             processes = {death.name: process for process, death in ended}
-            for death in in_order([death for _, death in ended]):
+            for death in sort_causes_first([death for _, death in ended]):
                 await self._tell(processes[death.name], death)
 
     async def _tell(self, process: _Process, death: Death) -> None:
@@ -397,7 +397,7 @@ class Supervisor(aio.Service):
             await self._send_report(report)
 
     async def _send_report(self, report: dict[str, Any]) -> None:
-        await self._ask("actors", report | {"sent": time.monotonic()})
+        await self._ask("membership", report | {"sent": time.monotonic()})
 
     async def _last_output(self, capture: Capture) -> None:
         await capture.wait(_LAST_OUTPUT_S)
@@ -415,7 +415,7 @@ class Supervisor(aio.Service):
         }
         for worker in workers if self.running and not self._left else ():
             self.spawn(
-                self._ask("actors", {"op": "exited", "peer": worker["peer"], **how}), "report"
+                self._ask("membership", {"op": "exited", "peer": worker["peer"], **how}), "report"
             )
 
     async def _reap(self) -> None:

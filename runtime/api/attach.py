@@ -23,8 +23,8 @@ from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.host_search import find_admin_host
 from runtime.launcher.job_client import wait_until_gone
 from runtime.plan import by_value
-from runtime.plan.hostinfo import source_towards
-from runtime.plan.plan import WorkerSpec
+from runtime.plan.hostinfo import find_source_address
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.jobdir import choose_job_dir, make_job_dir, remove_job_dir
 from runtime.status import jobs
 from runtime.status.records import JobHost, JobRecord
@@ -106,7 +106,7 @@ class Attachment:
     def _start(self, spec: WorkerSpec, stack: ExitStack) -> NodeThread:
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())  # a node changes these two
         stack.callback(gc.set_threshold, *gc.get_threshold())
-        by_value.use(program=True)
+        by_value.enable(program=True)
         # As in a worker, `env` holds the variables of the start: later groups get what has changed.
         set_identity(replace(spec, env=dict(os.environ)))
         stack.callback(set_identity, None)
@@ -120,7 +120,7 @@ class Attachment:
         """On a machine that is no host of the job: by TCP alone, if the job lets it in."""
         with suppress(OSError, StopIteration, RuntimeFault):
             first = next(at for at in parse_all(spec.agent_address) if at.scheme == "tcp")
-            address = source_towards(first.target)
+            address = find_source_address(first.target)
             if address in spec.accept_from or not spec.accept_from:
                 folder = choose_job_dir(os.urandom(4).hex(), os.environ)
                 make_job_dir(folder)

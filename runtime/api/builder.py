@@ -76,7 +76,7 @@ class JobBuilder:
         if not (isinstance(config, Mapping) or is_dataclass(config) or hasattr(config, "__dict__")):
             problems.append(f"config = {config!r:.60}: must be a dict, a dataclass or an OmegaConf")
         try:
-            shipping.pickled(config)
+            shipping.pickle_for_workers(config)
             config = copy.deepcopy(config)
         except (ValueError, TypeError) as error:
             problems.append(f"config: {error}")
@@ -315,7 +315,7 @@ def _entry(given: object) -> Entry | str:
         return given
     if not callable(given):
         raise ValueError(f"{given!r:.60} is no function, class or text; give it without calling it")
-    return shipping.entry_of(given)
+    return shipping.make_entry(given)
 
 
 def _merged(old: Any, new: Any) -> Any:

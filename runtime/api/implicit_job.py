@@ -37,7 +37,7 @@ def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
         raise MisuseError(
             'a worker of a group or pipeline would start one itself; if its module does that, put it under `if __name__ == "__main__":`'
         )
-    by_value.use(program=True)
+    by_value.enable(program=True)
 
 
 def list_supervisors() -> list[Any]:
@@ -70,9 +70,9 @@ def used(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Itera
 
 
 def ask(op: str, *, timeout: float | None = None, **values: Any) -> Any:
-    """Ask the master's machine "actors", and wait for the answer."""
+    """Ask the master's machine "membership", and wait for the answer."""
     message = {"op": op, **values}
-    return blocking(lambda client: client.ask("actors", message, timeout), "asyncio.to_thread")
+    return blocking(lambda client: client.ask("membership", message, timeout), "asyncio.to_thread")
 
 
 def agent_of(node: Mapping[str, Any]) -> context.PeerAddress:

@@ -16,8 +16,8 @@ from runtime.control.public import awaited, blocking
 from runtime.errors import MisuseError
 from runtime.job import JobSpec, validate
 from runtime.plan import shipping
-from runtime.plan.entries import looked_up
-from runtime.plan.plan import shapes
+from runtime.plan.entries import check_entries
+from runtime.plan.job_setup import describe_roles
 
 
 def add_roles(
@@ -65,13 +65,13 @@ def addition(given: JobBuilder | JobSpec) -> dict[str, Any]:
         raise MisuseError(
             f'add_roles takes a builder, as JobBuilder().role("judge").run(Judge), not {given!r:.60}'
         )
-    job = looked_up(
+    job = check_entries(
         given.build() if isinstance(given, JobBuilder) else validate(given), os.getcwd()
     )
     roles = {n: replace(r, workdir=os.path.abspath(r.workdir or "")) for n, r in job.roles.items()}
-    config = None if job.config == {} else shipping.pickled(job.config)
-    program = pickle.dumps((replace(job, roles=roles, config=config), shipping.own_path()))
-    return {"op": "add", "roles": shapes(job), "program": program, "node_num": job.node_num}
+    config = None if job.config == {} else shipping.pickle_for_workers(job.config)
+    program = pickle.dumps((replace(job, roles=roles, config=config), shipping.get_import_path()))
+    return {"op": "add", "roles": describe_roles(job), "program": program, "node_num": job.node_num}
 
 
 def _adding(
@@ -81,7 +81,7 @@ def _adding(
 
     async def add(client: ControlClient) -> RoleGroup:
         await client.ask(
-            "actors", request | {"wait": bool(wait), "exist_ok": bool(exist_ok)}, timeout
+            "membership", request | {"wait": bool(wait), "exist_ok": bool(exist_ok)}, timeout
         )
         await client.refresh()
         return RoleGroup(roles=[shape["name"] for shape in request["roles"]])
@@ -92,6 +92,6 @@ def _adding(
 async def _remove(name: str, client: ControlClient) -> None:
     if not isinstance(name, str):
         raise MisuseError(f"remove_role takes the name of a role, not {name!r:.60}")
-    if not await client.ask("actors", {"op": "remove", "role": name}):
-        await client.ask("actors", {"op": "removed", "role": name})
+    if not await client.ask("membership", {"op": "remove", "role": name}):
+        await client.ask("membership", {"op": "removed", "role": name})
     await client.refresh()

@@ -60,7 +60,7 @@ class Launching:
         self._on_event: Callable[[LaunchEvent], object] | None = given.pop("on_event", None)
         options = replace(_options(given), job=_packed(job, name), driven=driven)
         facts = gather_facts(options)
-        self.run = Launcher(replace(options, path=shipping.own_path()), facts)
+        self.run = Launcher(replace(options, path=shipping.get_import_path()), facts)
         self._pid, self._begun, self._waiting = os.getpid(), False, 0
         self._settled = futures.SafeFuture[None]()
         self._aside = LoopThread(self._live(), "runtime-launch")
@@ -158,7 +158,7 @@ def _packed(job: object, name: str | None) -> JobSpec:
     if not name:
         name = program.find_name() if job.name == _UNNAMED else job.name
     try:
-        return replace(job, name=str(name), config=shipping.pickled(job.config))
+        return replace(job, name=str(name), config=shipping.pickle_for_workers(job.config))
     except ValueError as error:
         raise ConfigError(f"config: {error}") from error
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from runtime.check.records import Check, Finding, HostRecord, Limits, Software, Status
-from runtime.plan.devices import visible
+from runtime.plan.devices import parse_mask
 
 T = TypeVar("T")
 
@@ -144,7 +144,7 @@ def _judge_no_gpus(host: str, own: Software, others_have_gpus: bool) -> Finding:
     if own.mask is not None:
         text += f" with CUDA_VISIBLE_DEVICES={own.mask}"
     # An empty mask, or -1, is the usual way to ask for no GPU.
-    if own.installed_gpus and visible(own.mask or ""):
+    if own.installed_gpus and parse_mask(own.mask or ""):
         advice = "Unset CUDA_VISIBLE_DEVICES, or name GPUs that exist. They are numbered from 0."
         return finding(Status.FAILED, f"{text}, but the host has {own.installed_gpus}", advice)
     if others_have_gpus:

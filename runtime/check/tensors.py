@@ -18,8 +18,8 @@ from runtime.check import machine
 from runtime.check.records import Software
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import RuntimeFault
-from runtime.plan.devices import MASK
-from runtime.plan.hostinfo import gpu_count
+from runtime.plan.devices import MASK_VARIABLE
+from runtime.plan.hostinfo import count_gpus
 from runtime.worker import rank_setup
 from runtime.worker.identity import current_worker
 
@@ -53,10 +53,10 @@ def read_software() -> Software:
         driver=machine.read_driver_version(),
         gpus=[f"{one.name} ({one.total_memory / 2**30:.0f} GiB)" for one in properties],
         gpu_memory=sum(one.total_memory for one in properties),
-        launcher_gpus=gpu_count(),
+        launcher_gpus=count_gpus(),
         installed_gpus=gpu.count_installed(),
         pci_gpus=machine.count_pci_gpus(),
-        mask=os.environ.get(MASK),
+        mask=os.environ.get(MASK_VARIABLE),
         cuda_error=cuda_error,
     )
 

@@ -27,7 +27,7 @@ from runtime.base.futures import SafeFuture, wait_for_any
 from runtime.calls import context
 from runtime.checkpoint import unseen
 from runtime.checkpoint.memory import Memory
-from runtime.control.commits import EVERY_RANK
+from runtime.control.commits.state_machine import EVERY_RANK_ADVICE
 from runtime.errors import CheckpointError, MisuseError, Timeout
 from runtime.processes import descriptors
 from runtime.processes.jobdir import saves_socket
@@ -179,7 +179,7 @@ class Handing:
         while self._last and not wait_for_any([self._last[1]], _SAY_EVERY_S):
             advice = ""
             if own_place().world > 1:
-                advice = f": the storage is slow, or a rank is missing ({EVERY_RANK})"
+                advice = f": the storage is slow, or a rank is missing ({EVERY_RANK_ADVICE})"
             log.warning(
                 "%s: still waiting for step %d to be saved%s", self._path, self._last[0], advice
             )

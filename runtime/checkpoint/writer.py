@@ -28,7 +28,7 @@ from typing import Any
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import part_name, parts_folder
-from runtime.control.commits import Commits
+from runtime.control.commits.state_machine import Commits
 from runtime.control.machine import Call, Reply
 from runtime.errors import CheckpointError
 from runtime.processes import descriptors
@@ -121,7 +121,7 @@ def by_itself(begin: Mapping[str, Any]) -> Ask:
 
 
 class Writing:
-    """One rank's way through a save (`control/commits.py`)."""
+    """One rank's way through a save (`control/commits/state_machine.py`)."""
 
     def __init__(
         self, request: Mapping[str, Any], memory: memoryview, ask: Ask, store: Store

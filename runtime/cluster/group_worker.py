@@ -26,7 +26,7 @@ from runtime.calls.running import current_handler
 from runtime.cluster import compression
 from runtime.cluster.step_gate import StepGate
 from runtime.errors import Closed, MisuseError
-from runtime.plan.devices import MASK, visible
+from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.worker import process_group
 from runtime.worker.identity import current_worker
 from runtime.worker.rank_setup import describe_rank, find_device_type
@@ -34,7 +34,7 @@ from runtime.worker.rank_setup import describe_rank, find_device_type
 log = logging.getLogger(__name__)
 
 _READ_AT_CUDA_START = (
-    MASK,
+    MASK_VARIABLE,
     "CUDA_DEVICE_MAX_CONNECTIONS",
     "CUDA_DEVICE_ORDER",
     "CUDA_LAUNCH_BLOCKING",
@@ -322,8 +322,8 @@ def _select_gpu(device: str) -> None:
         return
     # The user may have replaced or removed the mask.
     count = torch.cuda.device_count()
-    mask = os.environ.get(MASK)
-    devices = [str(index) for index in range(count)] if mask is None else visible(mask)
+    mask = os.environ.get(MASK_VARIABLE)
+    devices = [str(index) for index in range(count)] if mask is None else parse_mask(mask)
     if device in devices:
         gpu.select(devices.index(device))
     else:

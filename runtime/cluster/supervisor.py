@@ -23,8 +23,8 @@ from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.calls import CallPart, GroupCaller, MultiWorkerFuture
+from runtime.control.membership.state import TiedBundles
 from runtime.control.public import blocking
-from runtime.control.roster import TiedBundles
 from runtime.errors import (
     Closed,
     MisuseError,
@@ -35,8 +35,8 @@ from runtime.errors import (
 )
 from runtime.job import ENV_NAME, IDENTITY_ENV, Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.plan import shipping
-from runtime.plan.devices import MASK
-from runtime.plan.entries import looked_up
+from runtime.plan.devices import MASK_VARIABLE
+from runtime.plan.entries import check_entries
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ _ANSWER_S, _RESTART_GRACE_S = 2.0, 0.5
 _GONE = ("failed", "exited")
 _CLEAN_ENDS = ("left", "exit 0", "exit 143", "SIGTERM", "stopped before it was started")
 """The causes of a worker's end that has obeyed the request to stop."""
-_NOT_PASSED_ON = IDENTITY_ENV | {MASK, "MASTER_ADDR", "MASTER_PORT"}
+_NOT_PASSED_ON = IDENTITY_ENV | {MASK_VARIABLE, "MASTER_ADDR", "MASTER_PORT"}
 """Variables of the program that mean something else in a worker."""
 
 
@@ -59,7 +59,7 @@ class WorkerBuilder:
             self.entry = Entry("object", target)
         elif callable(worker_class):
             try:
-                self.entry = shipping.entry_of(worker_class)
+                self.entry = shipping.make_entry(worker_class)
             except ValueError as error:
                 raise MisuseError(f"{worker_class!r} {error}") from None
         else:
@@ -140,7 +140,7 @@ class GroupSupervisor:
             resource=resource,
             restart=Restart("one", 0),
         )
-        found = looked_up(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name]
+        found = check_entries(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name]
         preload = ("torch",) if role.entry.code and "torch" in sys.modules else found.preload or ()
         role = replace(
             role,
@@ -188,7 +188,7 @@ class GroupSupervisor:
         for member in self.members():
             if member["rank"] in ranks:
                 question = {"op": "fate", "peer": member["peer"], "quiet": True}
-                asking = self._node.control.ask("actors", question)
+                asking = self._node.control.ask("membership", question)
                 fate = futures.submit(asking, self._node.loop)
                 fate.add_done_callback(self._on_death)
 
@@ -209,7 +209,7 @@ class GroupSupervisor:
                     "NODE_RANK": list(sizes).index(node),
                     "LOCAL_RANK": before[node],
                     "LOCAL_WORLD_SIZE": sizes[node],
-                    MASK: ",".join(dict.fromkeys(visible)),
+                    MASK_VARIABLE: ",".join(dict.fromkeys(visible)),
                 }
                 before[node] += 1
                 configure = {

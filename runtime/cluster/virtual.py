@@ -1,4 +1,4 @@
-"""`VirtualCluster`: a program's handle on a reservation in the master (`control/reservations.py`)."""
+"""`VirtualCluster`: a program's handle on a reservation in the master (`control/membership/reservations.py`)."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from runtime.base import program
 from runtime.base.checks import seconds, whole
 from runtime.cluster import lifetimes
 from runtime.cluster.bundles import Bundles, PlacementGroup
-from runtime.control.reservations import Assign, Reserve
-from runtime.control.roster import TiedBundles
+from runtime.control.membership.reservations import Assign, Reserve
+from runtime.control.membership.state import TiedBundles
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError, RuntimeFault
 from runtime.plan.hosts import parse_hosts
 

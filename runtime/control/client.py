@@ -105,13 +105,13 @@ class ControlClient(Service):
     async def join(self, address: str, metadata: Mapping[str, Any] | None = None) -> None:
         """Tell the job that this process runs and listens at `address`."""
         await self.ask(
-            "actors", {"op": "join", "address": address, "metadata": dict(metadata or {})}
+            "membership", {"op": "join", "address": address, "metadata": dict(metadata or {})}
         )
 
     async def all_returned(self) -> None:
         """Tell the job that this process's program has returned, and wait until all others have."""
-        await self.ask("actors", {"op": "returned"})
-        await self.ask("actors", {"op": "finished", "quiet": True})
+        await self.ask("membership", {"op": "returned"})
+        await self.ask("membership", {"op": "finished", "quiet": True})
 
     async def leave(self, *, final: bool = False) -> None:
         """Tell the job that this process ends. `final`: it is not started again, and may go on by itself.
@@ -119,14 +119,14 @@ class ControlClient(Service):
         if self._watching is not None:
             self._watching.cancel()  # who has left is not answered any more
         try:
-            await self.ask("actors", {"op": "leave", "final": final}, timeout=_LEAVE_S)
+            await self.ask("membership", {"op": "leave", "final": final}, timeout=_LEAVE_S)
         except (PeerLostError, TimeoutError, Closed) as error:
             logger.info("left without being heard: %s", error)
 
     async def members(self, timeout: float | None = None) -> list[Member]:
         """Every actor of the job, in plan order."""
         steps = (await self.ask("master", {"op": "heard"}, timeout))["steps"]
-        facts = await self.ask("actors", {"op": "members"}, timeout)
+        facts = await self.ask("membership", {"op": "members"}, timeout)
         fields = ("name", "role", "rank", "host", "address", "incarnation", "state", "metadata")
         return [
             Member._make([*(item[key] for key in fields), steps.get(item["name"]), None])
@@ -165,7 +165,7 @@ class ControlClient(Service):
 
     async def refresh(self) -> None:
         """Bring `roles` up to date."""
-        self._take(await self.ask("actors", {"op": "news", "since": self._version}))
+        self._take(await self.ask("membership", {"op": "news", "since": self._version}))
 
     async def resolve(self, name: str) -> PeerAddress:
         """Where an actor is; a role's name alone means its rank 0. See `Directory.resolve`."""
@@ -186,7 +186,7 @@ class ControlClient(Service):
 
     async def _resolve(self, name: str) -> PeerAddress | RuntimeFault:
         try:
-            found = await self.ask("actors", {"op": "resolve", "name": name})
+            found = await self.ask("membership", {"op": "resolve", "name": name})
         except RuntimeFault as error:
             return error
         finally:
@@ -203,7 +203,7 @@ class ControlClient(Service):
         if peer in self._causes:
             return self._causes[peer]
         try:
-            cause: str | None = await self.ask("actors", {"op": "fate", "peer": peer}, _FATE_S)
+            cause: str | None = await self.ask("membership", {"op": "fate", "peer": peer}, _FATE_S)
         except RuntimeFault:
             return None
         return cause
@@ -220,7 +220,7 @@ class ControlClient(Service):
         while True:
             message = {"op": "news", "since": self._version, "wait": True, "quiet": True}
             try:
-                news = await self._asker.ask("actors", message)
+                news = await self._asker.ask("membership", message)
             except MisuseError as error:
                 # We were given up, though we live: what we know of others stays as it is.
                 logger.error("this process is no part of the job any more: %s", error)

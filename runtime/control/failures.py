@@ -26,7 +26,7 @@ _SELF_INFLICTED = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
 _CONSEQUENCES = ("PeerLostError", "BarrierBroken", "WorkerFailureError")
 
 
-class Kind(IntEnum):
+class DeathKind(IntEnum):
     """The kinds of death, from the likeliest cause to the surest consequence."""
 
     HOST_LOST = 0
@@ -99,15 +99,15 @@ class Death:
         return str(self.error.get("type") or self.exit_code)
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> DeathKind:
         """Tell how likely this death is to have caused others."""
         if self.lost:
-            return Kind.HOST_LOST
+            return DeathKind.HOST_LOST
         if self.killed and self.exit_code not in _SELF_INFLICTED:
-            return Kind.KILLED
+            return DeathKind.KILLED
         if self.blames() is not None:
-            return Kind.CONSEQUENCE
-        return Kind.FAILED
+            return DeathKind.CONSEQUENCE
+        return DeathKind.FAILED
 
     def blames(self) -> str | None:
         """The text of an error that tells of somebody else's death; None when it is of its own."""
@@ -116,7 +116,7 @@ class Death:
         return None
 
 
-def in_order(failures: Sequence[Death]) -> list[Death]:
+def sort_causes_first(failures: Sequence[Death]) -> list[Death]:
     """Sort deaths so that causes come before their consequences. Ties keep their order."""
     # The report that travelled fastest tells best how a host's clock relates to the master's.
     # One offset for each host keeps the order of its own deaths exact.
@@ -126,7 +126,7 @@ def in_order(failures: Sequence[Death]) -> list[Death]:
             offset = death.job_time - death.host_time
             offsets[death.host] = min(offset, offsets.get(death.host, offset))
 
-    def find_place(death: Death) -> tuple[Kind, float]:
+    def find_place(death: Death) -> tuple[DeathKind, float]:
         moment = death.job_time
         if death.host_time is not None:
             moment = death.host_time + offsets[death.host]
@@ -137,15 +137,15 @@ def in_order(failures: Sequence[Death]) -> list[Death]:
     return sorted(failures, key=find_place)
 
 
-def first_of(failures: Sequence[Death]) -> Death | None:
+def find_first_failure(failures: Sequence[Death]) -> Death | None:
     """Return the death that is likeliest to have caused the others."""
-    return in_order(failures)[0] if failures else None
+    return sort_causes_first(failures)[0] if failures else None
 
 
-def root_of(current: Sequence[Death], known: Sequence[Death]) -> Death | None:
+def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death | None:
     """The first of `current`; where it only tells of another's death, that one if it is `known`; and
     so on, from consequence to cause."""
-    first, passed = first_of(current), list[Death]()
+    first, passed = find_first_failure(current), list[Death]()
     while first is not None and (blamed := first.blames()) is not None:
         passed.append(first)
         causes = [f for f in known if f not in passed and _names(blamed, f.name)]

@@ -10,7 +10,7 @@ keeps each answer until the client no longer asks for it: every command brings t
 still `open` over there, and whatever is lower and not among them is forgotten and never run again.
 
 What machines emit can concern other machines. These events are handed on in the same entry: "lost"
-(to `lost` of every machine), "member" (as a message to those that listen) and "save" (to "actors").
+(to `lost` of every machine), "member" (as a message to those that listen) and "save" (to "membership").
 A process that was lost is fenced: nothing that it says later is heard.
 """
 
@@ -22,14 +22,14 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from runtime.control.barrier import Barrier
-from runtime.control.commits import Commits
+from runtime.control.commits.state_machine import Commits
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import Kv
 from runtime.control.locks import Locks
 from runtime.control.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
-from runtime.control.membership import Actors
+from runtime.control.membership.state_machine import Membership
 from runtime.control.messages import asked, error_from, error_state, mapping, text, whole
-from runtime.control.shard_leases import Ledger
+from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.errors import MisuseError, listed
 
 _FENCED_KEPT = 4096
@@ -68,13 +68,13 @@ class _Client:
 def standard_machines(visitors: str = "") -> dict[str, Machine]:
     """The machines that every job's control plane has. `visitors`: the role of programs that attach."""
     return {
-        "actors": Actors(visitors),
+        "membership": Membership(visitors),
         "barrier": Barrier(visitors),
         "kv": Kv(),
         "locks": Locks(),
         "directory": NameDirectory(),
         "commits": Commits(),
-        "ledger": Ledger(),
+        "shard_leases": ShardLeases(),
     }
 
 
@@ -312,8 +312,8 @@ class Plane:
         if event.get("kind") == "lost":
             return self._apply_lost(str(event["peer"]), str(event["cause"]), now)
         effects: list[Effect] = []
-        if event.get("kind") == "save" and "actors" in self._machines:
-            effects += self._sift(self._machines["actors"].handle(event, None, now), now)
+        if event.get("kind") == "save" and "membership" in self._machines:
+            effects += self._sift(self._machines["membership"].handle(event, None, now), now)
         if event.get("kind") == "member":
             for name in self._listeners:
                 told = self._machines[name].handle({"op": "member", **event}, None, now)

@@ -24,7 +24,7 @@ from runtime.calls import context
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.machine import Call, Message, Reply
-from runtime.control.shard_leases import Ledger
+from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.coordinator import access
 from runtime.errors import Closed, ConfigError, MisuseError, PeerLostError, RuntimeFault
 from runtime.transport.address import Address
@@ -73,10 +73,10 @@ class Link:
 class OwnLink(Link):
     def __init__(self) -> None:
         super().__init__()
-        self._ledger, self._lock = Ledger(), threading.Lock()
+        self._ledger, self._lock = ShardLeases(), threading.Lock()
 
     def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
-        if machine != "ledger" or (self.world > 1 and message["op"] == "lease"):
+        if machine != "shard_leases" or (self.world > 1 and message["op"] == "lease"):
             raise MisuseError(
                 "several ranks share leases only in a job or at a coordinator: call runtime.init() first"
             )

@@ -11,12 +11,12 @@ from runtime.base.loop_thread import LoopThread
 from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, read_config
 from runtime.control.barrier import Barrier
-from runtime.control.commits import Commits
+from runtime.control.commits.state_machine import Commits
 from runtime.control.machine import Machine, Message
 from runtime.control.master import Master
 from runtime.control.plane import Plane
 from runtime.control.service import ControlService
-from runtime.control.shard_leases import Ledger
+from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.coordinator import access
 from runtime.coordinator.workers import Workers
 from runtime.errors import ConfigError
@@ -64,7 +64,7 @@ class CoordinatorService(Service):
         machines: dict[str, Machine] = {
             "workers": Workers(),
             "barrier": Barrier(),
-            "ledger": Ledger(),
+            "shard_leases": ShardLeases(),
             "commits": Commits(),
         }
         master = Master(Plane(machines), settings.heartbeat_timeout_ms / 1000)

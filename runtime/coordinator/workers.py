@@ -1,4 +1,4 @@
-"""The pure machine "workers": who has registered at a standing coordinator. It stands where a job has "actors".
+"""The pure machine "workers": who has registered at a standing coordinator. It stands where a job has "membership".
 
 The first registration says the world size. When all ranks have come and gone, the next one begins a new run.
 """

@@ -202,7 +202,7 @@ class Dispatcher:
         return Result(self._summed(), self._letters, time.monotonic() - self._begun, restarts)
 
     def _run_nodes(self) -> None:
-        by_value.use()
+        by_value.enable()
         alarms.warn_off_main_thread()
         for queue in (self._reports, *chain(*self._queues.values())):
             queue.create()

@@ -34,7 +34,7 @@ class Host:
     """The entry of such a role."""
 
     def __init__(self) -> None:
-        by_value.use()
+        by_value.enable()
         me, (wiring, factory) = current_worker().actor_info, current_worker().job_info.user_config
         self._task = make_task(factory, wiring, me.rank, me.restart_count)
 
@@ -122,7 +122,9 @@ def request(role: str, wiring: Wiring, factory: TaskFactory) -> dict[str, Any]:
         restart=Restart("one", node.restarts),
     )
     try:
-        shipping.pickled(node.operator)  # which finds out whether workers can import its module
+        shipping.pickle_for_workers(
+            node.operator
+        )  # which finds out whether workers can import its module
         return addition(JobSpec(role, {role: spec}, config=(wiring, factory)))
     except ValueError as error:
         raise MisuseError(f"{node.name} {error}") from None

@@ -117,12 +117,12 @@ def _differs_at_master(link: Link, key: str, digest: str, rank: int) -> bool:
     """Claim a name as `register` does, since the ledger refuses ranks whose claims differ."""
     claim = {"dataset": f"{key} of {config.own_role()}", "facts": digest}
     try:
-        turn = link.ask("ledger", {"op": "claim", "rank": rank, "round": "", **claim})
+        turn = link.ask("shard_leases", {"op": "claim", "rank": rank, "round": "", **claim})
     except MisuseError:
         return True
     if turn == "yours":
         # Without an index nothing is registered. This only ends the turn.
-        link.ask("ledger", {"op": "register", **claim})
+        link.ask("shard_leases", {"op": "register", **claim})
     return False
 
 

@@ -86,7 +86,7 @@ class ShardIterator:
                 return shard
         else:
             while True:
-                if answer := self._dataset.link.ask("ledger", self._make_request()):
+                if answer := self._dataset.link.ask("shard_leases", self._make_request()):
                     return self._note_lease(answer)
                 if not self._dataset.ask("unleased", epoch=self.epoch):
                     break
@@ -102,14 +102,14 @@ class ShardIterator:
             raise StopAsyncIteration
         while True:
             if self._leasing is None:
-                self._leasing = self._dataset.link.submit("ledger", self._make_request())
+                self._leasing = self._dataset.link.submit("shard_leases", self._make_request())
             await asyncio.wait({asyncio.wrap_future(self._leasing)})
             asked = self._leasing
             self._leasing = None
             if answer := asked.result():
                 return self._note_lease(answer)
             unleased = self._dataset.message("unleased", epoch=self.epoch)
-            if not await asyncio.wrap_future(self._dataset.link.submit("ledger", unleased)):
+            if not await asyncio.wrap_future(self._dataset.link.submit("shard_leases", unleased)):
                 self._cursor.next_epoch()
                 raise StopAsyncIteration
 

@@ -54,7 +54,7 @@ class Dynamic(Cursor):
 
     def tasks(self, size: int | None) -> Iterator[Task]:
         step = size or _DEFAULT_TASK_SIZE
-        while answer := self.dataset.link.ask("ledger", self.request()):
+        while answer := self.dataset.link.ask("shard_leases", self.request()):
             task = self.leased(answer)
             for start in range(task.start, task.end, step):
                 yield task._replace(start=start, end=min(task.end, start + step))

@@ -74,7 +74,7 @@ class Registered:
         return {"op": op, "dataset": self.name, "version": self.version, **values}
 
     def ask(self, op: str, **values: Any) -> Any:
-        return self.link.ask("ledger", self.message(op, **values))
+        return self.link.ask("shard_leases", self.message(op, **values))
 
 
 def look_up(dataset_id: str, registry: DatasetRegistry | None) -> Registered:
@@ -274,7 +274,7 @@ class DatasetRegistry:
     def _ask(self, op: str, **values: Any) -> Any:
         # Meanwhile this process may have joined a job, or registered as a worker.
         self._link = link_to(self._url)
-        return self._link.ask("ledger", {"op": op, **values})
+        return self._link.ask("shard_leases", {"op": op, **values})
 
 
 def announce(line: str) -> None:

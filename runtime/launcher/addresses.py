@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from runtime.errors import WireError
 from runtime.launcher.link import AgentLink, HostsFailed
-from runtime.plan.hosts import Failure
+from runtime.plan.hosts import HostFailure
 from runtime.processes.channel import Kind
 
 MOST_CANDIDATES = 16
@@ -116,11 +116,11 @@ async def _candidates_of(link: AgentLink, iface: Sequence[str]) -> tuple[Candida
     return list_candidates(link.hello.addresses, named, iface)
 
 
-def _no_address(link: AgentLink, iface: Sequence[str]) -> Failure:
+def _no_address(link: AgentLink, iface: Sequence[str]) -> HostFailure:
     assert link.hello is not None
     has = ", ".join(f"{address} ({name})" for name, address in link.hello.addresses)
     wanted = f" of --iface {','.join(iface)}" if iface else ""
-    return Failure(link.host.name, f"no address{wanted}; it has {has or 'none at all'}")
+    return HostFailure(link.host.name, f"no address{wanted}; it has {has or 'none at all'}")
 
 
 def _sources(links: Iterable[AgentLink]) -> tuple[str, ...]:
@@ -144,7 +144,7 @@ async def _probe(
     if not targets:
         why = ", ".join(f"{address}: {why}" for address, why in reply["refused"].items())
         reason = f"cannot listen on any of its addresses ({why})"
-        raise HostsFailed.from_failures([Failure(first.host.name, reason, True)])
+        raise HostsFailed.from_failures([HostFailure(first.host.name, reason, True)])
 
     async def trial(link: AgentLink, patience: float) -> dict[str, Candidate | str]:
         assert link.hello is not None
@@ -174,10 +174,10 @@ def _reached(tried: _Tried, target: Candidate) -> dict[str, Candidate]:
     return {host: source for host, source in met.items() if isinstance(source, Candidate)}
 
 
-def _apart(host: str, first: str, targets: Sequence[Candidate], tried: _Tried) -> Failure:
+def _apart(host: str, first: str, targets: Sequence[Candidate], tried: _Tried) -> HostFailure:
     met = ((target, tried[host][target.address]) for target in targets)
     words = (f"{to.address} ({to.interface}): {why}" for to, why in met if isinstance(why, str))
-    return Failure(host, f"it cannot reach {first} at {', '.join(words)}", True)
+    return HostFailure(host, f"it cannot reach {first} at {', '.join(words)}", True)
 
 
 async def _ask(link: AgentLink, command: dict[str, Any]) -> dict[str, Any]:
@@ -192,4 +192,4 @@ async def _ask(link: AgentLink, command: dict[str, Any]) -> dict[str, Any]:
         reason = f"its agent gave no answer within {_REPLY_S:g} s"
     except WireError as error:
         reason = str(error)
-    raise HostsFailed.from_failures([Failure(link.host.name, reason, True)])
+    raise HostsFailed.from_failures([HostFailure(link.host.name, reason, True)])

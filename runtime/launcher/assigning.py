@@ -21,8 +21,9 @@ from runtime.launcher.link import AgentLink
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.ssh import DialSettings, select_forwarded_env
 from runtime.plan.assignment import Assignment
-from runtime.plan.hosts import KEY, is_local
-from runtime.plan.plan import Facts, Host, Launch, Plan, picked_mask
+from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
+from runtime.plan.plan import Facts, Host, Launch, Plan
+from runtime.plan.planning import compute_host_mask
 from runtime.processes.disks import DEFAULT_LOGS
 from runtime.processes.jobdir import choose_job_dir
 from runtime.processes.output import OutputSettings
@@ -65,7 +66,7 @@ def build_assignments(
         name, env = host.name, common.env if link.local else elsewhere
         own = replace(
             common, host=name, node_rank=rank, clock_ahead_s=link.ahead_s,
-            mask=picked_mask(plan.job, host, facts), stdin=common.stdin if link.local else {},
+            mask=compute_host_mask(plan.job, host, facts), stdin=common.stdin if link.local else {},
             ports=tuple(w.env.get("MASTER_PORT", "") for w in firsts if w.info.host == name),
         )  # fmt: skip
         if chosen is not None:
@@ -76,7 +77,7 @@ def build_assignments(
             # The job's folder is removed however the job ends.
             own = replace(own, log_dir=os.path.join(own.job_dir, "logs"))
         assignments.append(own)
-    with_key = options.rdzv_endpoint and facts.env.get(KEY) and is_open(options, plan)
+    with_key = options.rdzv_endpoint and facts.env.get(JOB_KEY_VARIABLE) and is_open(options, plan)
     endpoint = (
         per_node.get_endpoint(options)
         if with_key or per_node.is_selected(options, facts.env)
@@ -135,7 +136,7 @@ def _common(options: LaunchOptions, plan: Plan, settings: Config) -> Assignment:
     return Assignment(
         job_id=plan.job_id,
         job=plan.job,
-        first=plan.hosts[0].name,
+        first_host=plan.hosts[0].name,
         host=plan.hosts[0].name,
         job_dir=choose_job_dir(os.urandom(4).hex(), os.environ),
         log_dir=os.path.abspath(options.log_dir) if options.log_dir else DEFAULT_LOGS,

@@ -20,7 +20,7 @@ from runtime.errors import WireError
 from runtime.launcher import slurm, ssh
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.ssh import DialSettings
-from runtime.plan.hosts import Failure
+from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import Kind
@@ -43,7 +43,7 @@ async def dial_all(
     hosts: Sequence[Host],
     settings: DialSettings,
     own: Callable[[], spawn.LocalAgent] = spawn.start_agent,
-    lost: list[Failure] | None = None,
+    lost: list[HostFailure] | None = None,
 ) -> list[AgentLink]:
     """A link to a greeted agent on each of `hosts`, in their order; each fits what the launcher is.
 
@@ -63,7 +63,7 @@ async def dial_all(
 
 async def survey_hosts(
     hosts: Sequence[Host], settings: DialSettings
-) -> tuple[dict[str, handshake.Hello], list[Failure]]:
+) -> tuple[dict[str, handshake.Hello], list[HostFailure]]:
     """Ask each host what it is, and leave again.
 
     Return the answers by host name, and why a launch would refuse each host that it would refuse.
@@ -122,7 +122,7 @@ class _Dials:
         self._until = asyncio.get_running_loop().time() + settings.timeout_s
         turns = math.ceil(len(hosts) / settings.at_once)
         self._connect_s = settings.timeout_s * _SSH_FIRST / max(_ADDRESSES, turns)
-        self._failures: dict[str, Failure] = {}
+        self._failures: dict[str, HostFailure] = {}
         self.links: dict[str, AgentLink] = {}
 
     async def all(self) -> None:
@@ -135,13 +135,13 @@ class _Dials:
         """Return what each host that has answered says of itself."""
         return {name: link.hello for name, link in self.links.items() if link.hello is not None}
 
-    def failures(self) -> list[Failure]:
+    def failures(self) -> list[HostFailure]:
         """Return why hosts failed or do not fit, in the order of the hosts."""
         unfit = handshake.check(self.hellos(), handshake.describe({}))
         by_name = {failure.host: failure for failure in (*self._failures.values(), *unfit)}
         return [by_name[host.name] for host in self._hosts if host.name in by_name]
 
-    def check(self, lost: list[Failure] | None) -> None:
+    def check(self, lost: list[HostFailure] | None) -> None:
         """Raise `HostsFailed` if any host failed or does not fit."""
         failures = self.failures()
         if lost is not None and self.links and all(failure.unreachable for failure in failures):
@@ -159,7 +159,7 @@ class _Dials:
         if failure is not None:
             self._failures[host.name] = failure
 
-    async def _try(self, host: Host) -> Failure | None:
+    async def _try(self, host: Host) -> HostFailure | None:
         """One way to reach a host: a link to its greeted agent, or why not."""
         attempt = _Attempt(host, self._settings)
         try:
@@ -172,11 +172,11 @@ class _Dials:
         except TimeoutError:
             waited = f"waited for {attempt.stage}{attempt.heard()}"
             reason = f"no answer within {self._settings.timeout_s:g} s ({waited})"
-            failure = Failure(host.name, reason, True)
+            failure = HostFailure(host.name, reason, True)
         except HostsFailed as error:
             (failure,) = error.failures
         except (OSError, WireError) as error:
-            failure = Failure(host.name, str(error), True)
+            failure = HostFailure(host.name, str(error), True)
         except BaseException:
             await attempt.close()
             raise
@@ -213,7 +213,7 @@ class _Attempt:
         here = handshake.minor(sys.version.split()[0])
         if handshake.minor(version) != here:
             reason = f"python {version} there ({self._python}), but {here} here"
-            raise HostsFailed.from_failures([Failure(host.name, reason)])
+            raise HostsFailed.from_failures([HostFailure(host.name, reason)])
 
         self.stage = "the package"
         package, _ = await link.read_marker(token)
@@ -221,7 +221,7 @@ class _Attempt:
             raise await self._ended("")
         if package != VERSION:
             reason = describe_mismatch(self._python + " there", package, "the launcher")
-            raise HostsFailed.from_failures([Failure(host.name, reason)])
+            raise HostsFailed.from_failures([HostFailure(host.name, reason)])
 
     async def greeted(self) -> None:
         """Ask the agent what it is."""

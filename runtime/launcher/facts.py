@@ -10,7 +10,7 @@ from runtime.base.textfile import read_text
 from runtime.errors import ConfigError
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import list_needed_files
-from runtime.plan.hostinfo import gpu_count, own_names
+from runtime.plan.hostinfo import count_gpus, list_own_names
 from runtime.plan.plan import Facts
 from runtime.processes import spawn
 
@@ -32,9 +32,9 @@ def gather_facts(options: LaunchOptions) -> Facts:
         job_id=f"{stamp}-{os.urandom(2).hex()}",
         cwd=cwd,
         python=sys.executable,
-        own_names=own_names(named),
+        own_names=list_own_names(named),
         cpu_count=len(os.sched_getaffinity(0)),
-        gpu_count=gpu_count(),
+        gpu_count=count_gpus(),
         env=dict(os.environ),
         files=files,
     )

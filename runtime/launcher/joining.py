@@ -30,11 +30,12 @@ from runtime.launcher.prepare import build_node, count_workers_on
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
 from runtime.launcher.ssh import DialSettings, select_forwarded_env
 from runtime.plan.assignment import Assignment
-from runtime.plan.devices import MASK
-from runtime.plan.entries import looked_up
-from runtime.plan.hostinfo import source_towards
-from runtime.plan.hosts import KEY, is_local, parse_hosts
-from runtime.plan.plan import Facts, Plan, rooms_of
+from runtime.plan.devices import MASK_VARIABLE
+from runtime.plan.entries import check_entries
+from runtime.plan.hostinfo import find_source_address
+from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local, parse_hosts
+from runtime.plan.plan import Facts, Plan
+from runtime.plan.planning import compute_capacities
 from runtime.processes.ports import is_free
 from runtime.status import jobs
 from runtime.status.records import JobHost, JobRecord
@@ -106,7 +107,7 @@ async def _at_door(options: LaunchOptions, facts: Facts) -> dict[str, Any]:
             )
     roles = pickle.loads(told["assignment"]).job.roles.values()
     asks = any(role.resource.accelerator and not role.resource.implied for role in roles)
-    if (asks or facts.gpu_count) and MASK not in facts.env:
+    if (asks or facts.gpu_count) and MASK_VARIABLE not in facts.env:
         await _refuse_member(list(job.hosts))
     return told
 
@@ -133,7 +134,7 @@ async def _at_endpoint(
     options: LaunchOptions, facts: Facts, me: Applicant, listener: EventListener, held: ExitStack
 ) -> dict[str, Any] | None:
     """Nodes come in any order, and the endpoint's name may not resolve before its own node runs."""
-    at, key = per_node.get_endpoint(options), facts.env.get(KEY, "")
+    at, key = per_node.get_endpoint(options), facts.env.get(JOB_KEY_VARIABLE, "")
     clock = asyncio.get_running_loop().time
     limit = per_node.get_timeout(options, "join_timeout")
     until, say_at = clock() + limit, clock() + 4 * _AGAIN_S
@@ -237,7 +238,7 @@ async def build_session(
     await listener(
         LaunchEvent(
             "message",
-            f"{name} joins job {job.job_id} ({job.name}) of {common.first}; logs in {job.log_dir}",
+            f"{name} joins job {job.job_id} ({job.name}) of {common.first_host}; logs in {job.log_dir}",
         )
     )
     return LaunchSession([link], [own], job, listener)
@@ -249,10 +250,10 @@ def _own_address(link: AgentLink, options: LaunchOptions, common: Assignment) ->
     if not common.address:
         raise ConfigError(f"job {common.job_id} opens no port; {advice}")
     try:
-        source = source_towards(common.address)
+        source = find_source_address(common.address)
     except OSError as error:
         raise ConfigError(
-            f"no route to {common.first} at {common.address}: {error.strerror}"
+            f"no route to {common.first_host} at {common.address}: {error.strerror}"
         ) from None
     if common.accept_from and source not in common.accept_from:
         raise ConfigError(
@@ -274,7 +275,7 @@ def _like_the_first(
     common, name = welcome.common, link.host.name
     scripts = {n: role for n, role in common.job.roles.items() if role.entry.form == "script"}
     # Refused now, since a worker that lacks its script would end the job.
-    looked_up(replace(common.job, roles=scripts), common.workdir)
+    check_entries(replace(common.job, roles=scripts), common.workdir)
     if problems := handshake.describe({"workdir": common.workdir}).problems:
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
     env = {**facts.env, **select_forwarded_env(common.env), **chosen.variables(name)}
@@ -288,7 +289,9 @@ def _like_the_first(
         output=output,
     )
     slots = (options.nproc_per_node and count_workers_on(options, link.host, facts)) or 0
-    (room,) = rooms_of(common.job, [replace(link.host, slots=slots or welcome.slots)], facts)
+    (room,) = compute_capacities(
+        common.job, [replace(link.host, slots=slots or welcome.slots)], facts
+    )
     if common.hello["gpu_count"] and not facts.gpu_count:
         room = room._replace(devices=())
     return own, build_node(room, slots)
@@ -298,11 +301,11 @@ def _refuse_unlike(options: LaunchOptions, plan: Plan, common: Assignment) -> No
     here, there = (", ".join(sorted(job.roles)) for job in (plan.job, common.job))
     if here != there:
         raise ConfigError(
-            f"this node has the roles {here}, but the job on {common.first} has {there}; for several roles give all nodes the same --job"
+            f"this node has the roles {here}, but the job on {common.first_host} has {there}; for several roles give all nodes the same --job"
         )
     for name, role in plan.job.roles.items() if options.job_file else ():
         other = common.job.roles[name]
         if role.kind != other.kind or (role.kind == "simple" and role.total != other.total):
             raise ConfigError(
-                f"role {name} has another kind or total on {common.first}; give all nodes the same --job"
+                f"role {name} has another kind or total on {common.first_host}; give all nodes the same --job"
             )

@@ -23,7 +23,7 @@ from runtime.processes.watch import Watch
 if TYPE_CHECKING:  # jobs of one host do without
     from runtime.agent.handshake import Hello
     from runtime.launcher.ssh import ShellExit
-    from runtime.plan.hosts import Failure
+    from runtime.plan.hosts import HostFailure
 
 UNREACHABLE, REFUSED, _LOST = 69, 2, 255
 _NOISE_BYTES = 1 << 20
@@ -41,13 +41,13 @@ _TAIL_S = 0.5
 class HostsFailed(RuntimeFault):
     """Some hosts cannot be used; the text has a line for each. `.failures`, `.code` of the launcher's exit."""
 
-    def __init__(self, reason: str, failures: Sequence[Failure] = ()) -> None:
+    def __init__(self, reason: str, failures: Sequence[HostFailure] = ()) -> None:
         super().__init__(reason)
         self.failures = tuple(failures)
         self.code = UNREACHABLE if any(f.unreachable for f in failures) else REFUSED
 
     @classmethod
-    def from_failures(cls, failures: Sequence[Failure]) -> HostsFailed:
+    def from_failures(cls, failures: Sequence[HostFailure]) -> HostsFailed:
         return cls("\n".join(f"host {f.host}: {f.reason}" for f in failures), failures)
 
 

@@ -9,7 +9,7 @@ from runtime.errors import ConfigError
 from runtime.job import JobSpec
 from runtime.launcher import slurm
 from runtime.launcher.options import LaunchOptions
-from runtime.plan.hosts import KEY, is_local
+from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 from runtime.plan.plan import Facts, Plan
 
 _RDZV_PORT, _MASTER_PORT = 29400, 29500
@@ -91,8 +91,8 @@ def describe_missing_hosts(options: LaunchOptions, plan: Plan, env: Mapping[str,
     host, port = get_endpoint(options)
     anybody = (
         ""
-        if env.get(KEY) or is_local(host, ())
-        else f". Anybody who reaches that port can join; {KEY} prevents that"
+        if env.get(JOB_KEY_VARIABLE) or is_local(host, ())
+        else f". Anybody who reaches that port can join; {JOB_KEY_VARIABLE} prevents that"
     )
     fewer = f", or {last:g} s after it has {fewest}" * (fewest < most)
     return f"the nodes meet at {host}:{port} for up to {limit:g} s; the job starts when it has {most}{fewer}{anybody}"

@@ -20,10 +20,12 @@ from runtime.job_toml import job_from_toml
 from runtime.launcher import per_node, slurm
 from runtime.launcher.envfile import parse_env_file
 from runtime.launcher.options import LaunchOptions
-from runtime.plan.devices import MASK, visible
+from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.plan.hosts import mark_local, parse_hostfile, parse_hosts, select_hosts
-from runtime.plan.place import Room
-from runtime.plan.plan import Facts, Host, Plan, make_plan, rooms_of, shapes
+from runtime.plan.job_setup import describe_roles
+from runtime.plan.placement import HostCapacity
+from runtime.plan.plan import Facts, Host, Plan
+from runtime.plan.planning import compute_capacities, make_plan
 from runtime.processes.tunables import READ_AT_START
 
 if TYPE_CHECKING:
@@ -63,7 +65,7 @@ def prepare_plan(options: LaunchOptions, facts: Facts) -> Plan:
         )
     facts = replace(facts, job_id=options.job_id or facts.job_id)
     job = build_job(options, hosts, facts)
-    settings, roles = _settings(options, job, facts), shapes(job)
+    settings, roles = _settings(options, job, facts), describe_roles(job)
     if len(hosts) < settings["fewest"] and settings["join_timeout_s"]:
         plan = Plan(facts.job_id, validate(job), hosts, ())
     elif len(hosts) < settings["fewest"] and facts.lost:
@@ -74,7 +76,7 @@ def prepare_plan(options: LaunchOptions, facts: Facts) -> Plan:
         roles[0] |= {"per_host": True, "nnodes": [settings["fewest"], settings["most"]]}
     hosts = (*plan.hosts, *(host for host in everyone if host.spare))
     given = {host.name: host.slots for host in _named_hosts(options, facts)}
-    rooms = rooms_of(job, [replace(h, slots=given.get(h.name)) for h in hosts], facts)
+    rooms = compute_capacities(job, [replace(h, slots=given.get(h.name)) for h in hosts], facts)
     attached = not options.detach and sum(host.local for host in hosts) == 1
     nodes = [
         build_node(room, workers.get(host.name, 0))
@@ -87,7 +89,7 @@ def prepare_plan(options: LaunchOptions, facts: Facts) -> Plan:
     return replace(plan, hosts=hosts, begin=begin)
 
 
-def build_node(room: Room, workers: int) -> dict[str, Any]:
+def build_node(room: HostCapacity, workers: int) -> dict[str, Any]:
     """What the control plane knows of a host (`control.roster.Node`)."""
     return {
         "name": room.name,
@@ -128,7 +130,7 @@ def _settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> dict[str, A
 def choose_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     """The hosts that the job uses, then its spares. A spare stands in for each one that is `Facts.lost`.
 
-    Slots stay None where only the host itself can say them and has not been asked yet (`Facts.found`).
+    Slots stay None where only the host itself can say them and has not been asked yet (`Facts.probed`).
     """
     named = _named_hosts(options, facts)
     if options.spares >= len(named):
@@ -369,11 +371,11 @@ def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | 
         return wanted
     if host.slots is not None:
         return host.slots
-    if not host.local and host.name not in facts.found:
+    if not host.local and host.name not in facts.probed:
         return None
-    cpus, gpus = facts.found.get(host.name, (facts.cpu_count, facts.gpu_count))
-    if MASK in options.env and gpus:
-        gpus = len(visible(options.env[MASK]))
+    cpus, gpus = facts.probed.get(host.name, (facts.cpu_count, facts.gpu_count))
+    if MASK_VARIABLE in options.env and gpus:
+        gpus = len(parse_mask(options.env[MASK_VARIABLE]))
     if wanted is None:
         return (gpus or 1) if has_named_hosts(options) else 1
     if wanted == "gpu" and not gpus:

@@ -25,9 +25,9 @@ from runtime.launcher.prepare import build_dial_settings, choose_hosts, prepare_
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
 from runtime.launcher.ssh import DialSettings
 from runtime.plan import unused
-from runtime.plan.entries import looked_up
-from runtime.plan.hostinfo import interfaces
-from runtime.plan.hosts import Failure
+from runtime.plan.entries import check_entries
+from runtime.plan.hostinfo import list_interfaces
+from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import in_a_home, on_disk
@@ -40,7 +40,7 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """The plan of a launch whose entries are there. Raises `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
-    return replace(plan, job=looked_up(plan.job, facts.cwd))
+    return replace(plan, job=check_entries(plan.job, facts.cwd))
 
 
 class Launcher:
@@ -172,13 +172,13 @@ class Launcher:
         elif (
             len(links) > 1
             or not links[0].local
-            or (not alone and is_open(options, plan) and interfaces())
+            or (not alone and is_open(options, plan) and list_interfaces())
         ):
             from runtime.launcher.addresses import choose_addresses
 
             chosen = await choose_addresses(links, options.iface, options.port_range)
             if options.driven and settings.carrier == "srun":  # no sshd has seen our address
-                own = tuple(address for _, address in interfaces())
+                own = tuple(address for _, address in list_interfaces())
                 chosen = replace(chosen, accept_from=chosen.accept_from + own)
         assignments = build_assignments(options, plan, self.config, links, chosen, self._facts)
         return LaunchSession(
@@ -189,7 +189,7 @@ class Launcher:
         self, hosts: Sequence[Host], settings: DialSettings, listener: EventListener
     ) -> Plan:
         """Other hosts are asked what they have before the job is planned. Those that it does not use are let go."""
-        lost: list[Failure] = []
+        lost: list[HostFailure] = []
         if self.options.sync is not None:
             from runtime.launcher.sync import sync_directory
 
@@ -205,7 +205,7 @@ class Launcher:
         found = {name: (hello.cpu_count, hello.gpu_count) for name, hello in hellos.items()}
         masks = {name: hello.mask for name, hello in hellos.items()}
         self._facts = replace(
-            self._facts, found=found, masks=masks, lost=frozenset(f.host for f in lost)
+            self._facts, probed=found, masks=masks, lost=frozenset(f.host for f in lost)
         )
         try:
             plan = plan_launch(self.options, self._facts)

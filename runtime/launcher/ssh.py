@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
-from runtime.plan.hosts import Failure
+from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 
 SSH_ERROR = 255
@@ -174,24 +174,26 @@ class ShellExit(NamedTuple):
     """The last line that the host printed before the marker."""
 
 
-def explain_failure(host: str, words: ShellExit, python: str, root: str) -> Failure:
+def explain_failure(host: str, words: ShellExit, python: str, root: str) -> HostFailure:
     """Why no agent answered on `host`, where `python` was to run the package, which lies in `root` here."""
     last = _last_line(words.stderr)
     if words.signal:
-        return Failure(host, f"ssh was ended by {words.signal}", True)
+        return HostFailure(host, f"ssh was ended by {words.signal}", True)
     if words.code == SSH_ERROR:
-        return Failure(host, _of_ssh(host, words.stderr), True)
+        return HostFailure(host, _of_ssh(host, words.stderr), True)
     if words.code == _NOT_FOUND and "shared librar" not in last:
-        return Failure(host, f"has no interpreter {python} (--python, or python= in the host file)")
+        return HostFailure(
+            host, f"has no interpreter {python} (--python, or python= in the host file)"
+        )
     if words.code in (_NOT_FOUND, _NOT_EXECUTABLE):
-        return Failure(host, f"cannot run its interpreter {python}: {last or 'not executable'}")
+        return HostFailure(host, f"cannot run its interpreter {python}: {last or 'not executable'}")
     if last.startswith("srun: "):
-        return Failure(host, last.removeprefix("srun: ").removeprefix("error: "), True)
+        return HostFailure(host, last.removeprefix("srun: ").removeprefix("error: "), True)
     if module := re.search(r"No module named '([\w.]+)'", last):
         where = f": neither in {root} nor installed" if module[1] == "runtime" else ""
-        return Failure(host, f"has no package {module[1]}{where} for {python}")
+        return HostFailure(host, f"has no package {module[1]}{where} for {python}")
     told = last or (f"it printed {words.noise!r}" if words.noise else "without a word")
-    return Failure(host, f"its interpreter {python} ended with exit {words.code}: {told}")
+    return HostFailure(host, f"its interpreter {python} ended with exit {words.code}: {told}")
 
 
 _PATTERNS = (
@@ -224,7 +226,7 @@ def _of_ssh(host: str, lines: Sequence[str]) -> str:
     return _last_line(telling or lines).removeprefix("ssh: ") or "ssh gave up without a word"
 
 
-def is_busy(failure: Failure) -> bool:
+def is_busy(failure: HostFailure) -> bool:
     """Whether the host, or a gateway, may just have too many logins at the moment (`MaxStartups` of its sshd)."""
     return failure.unreachable and re.match(_BUSY, failure.reason) is not None
 

@@ -25,7 +25,7 @@ from runtime.launcher import ssh
 from runtime.launcher.dial import build_remote_argv
 from runtime.launcher.link import HostsFailed
 from runtime.launcher.ssh import DialSettings, ShellExit
-from runtime.plan.hosts import Failure
+from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.watch import Watch
@@ -45,7 +45,7 @@ async def sync_directory(hosts: Sequence[Host], directory: str, settings: DialSe
     remote = [host for host in hosts if not host.local]
     gate = asyncio.Semaphore(_AT_ONCE)
 
-    async def copy(host: Host) -> Failure | None:
+    async def copy(host: Host) -> HostFailure | None:
         async with gate:
             return await _copy(host, folder, settings)
 
@@ -54,7 +54,7 @@ async def sync_directory(hosts: Sequence[Host], directory: str, settings: DialSe
         raise HostsFailed.from_failures(failures)
 
 
-async def _copy(host: Host, folder: str, settings: DialSettings) -> Failure | None:
+async def _copy(host: Host, folder: str, settings: DialSettings) -> HostFailure | None:
     done = await _by_rsync(host, folder, settings)
     # Without rsync over there, or where a login shell prints into its protocol; and it does not always say what
     # was wrong.
@@ -62,7 +62,7 @@ async def _copy(host: Host, folder: str, settings: DialSettings) -> Failure | No
         try:
             done = await _by_tar(host, folder, settings)
         except OSError as error:
-            return Failure(host.name, f"cannot copy {folder} there: {error}")
+            return HostFailure(host.name, f"cannot copy {folder} there: {error}")
     return _why(host, folder, done, settings) if done.returncode else None
 
 
@@ -164,7 +164,7 @@ async def _run(argv: list[str], stdin: IO[bytes] | None = None) -> _Done:
         return _Done(argv, watch.exit.shell_code, out.read(), err.read())
 
 
-def _why(host: Host, folder: str, done: _Done, settings: DialSettings) -> Failure:
+def _why(host: Host, folder: str, done: _Done, settings: DialSettings) -> HostFailure:
     lines = [line.strip() for line in done.stderr.decode(errors="replace").splitlines()]
     if done.returncode in _OF_SSH:
         of_ssh = tuple(line for line in lines if not line.startswith("rsync"))
@@ -173,4 +173,4 @@ def _why(host: Host, folder: str, done: _Done, settings: DialSettings) -> Failur
             host.name, ShellExit(done.returncode, "", of_ssh), python, spawn.ROOT
         )
     last = next((line for line in reversed(lines) if line), f"exit {done.returncode}")
-    return Failure(host.name, f"cannot copy {folder} there: {last}")
+    return HostFailure(host.name, f"cannot copy {folder} there: {last}")

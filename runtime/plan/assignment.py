@@ -12,7 +12,7 @@ from runtime.job import ActorInfo, JobSpec
 from runtime.processes.output import OutputSettings
 
 
-class Embedded(NamedTuple):
+class EmbeddedRanks(NamedTuple):
     """The ranks of this host that somebody else has started: their processes by local rank."""
 
     pids: tuple[int, ...]
@@ -53,16 +53,16 @@ class Assignment:
     accept_from: tuple[str, ...] = ()
     security: tuple[bytes, bytes, frozenset[bytes]] | None = field(default=None, repr=False)
     detached: bool = False
-    embedded: Embedded | None = None
+    embedded: EmbeddedRanks | None = None
     drain_timeout_s: float = 60.0
     notice_s: float = 60.0
     """The workers' time after a scheduler's signal."""
     clock_ahead_s: float = 0.0
     path: tuple[str, ...] = ()
-    """The `shipping.own_path` of the program that has started the job."""
+    """The `shipping.get_import_path` of the program that has started the job."""
     stdin: Mapping[str, int] = field(default_factory=dict)
     """By worker, a descriptor of the agent's that is its standard input."""
-    first: str = ""
+    first_host: str = ""
     """The host that has the control plane at first."""
     mask: str | None = None
     """The `plan.picked_mask` of this host."""

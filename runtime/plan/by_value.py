@@ -261,7 +261,7 @@ class _ChildPickler(_Pickler):
         return {name: (digest, None) for name, digest in digests.items() if name in attributes}
 
 
-def use(*, program: bool = False) -> None:
+def enable(*, program: bool = False) -> None:
     """Send code by value from now on. A worker needs to once it has received some."""
     if program:
         values.PICKLER = Pickler
@@ -271,7 +271,7 @@ def use(*, program: bool = False) -> None:
 
 
 def _begin_arrival(late_folders: modules.LateFolders) -> Arrival:
-    use()
+    enable()
     modules.add_folders(late_folders)  # For the `import` statements inside of functions.
     return Arrival(_name_process(os.getpid()), is_program=values.PICKLER is Pickler)
 

@@ -13,15 +13,15 @@ from math import ceil
 
 from runtime.errors import ConfigError
 from runtime.job import JobSpec, RoleSpec
-from runtime.plan.place import Room
+from runtime.plan.placement import HostCapacity
 
-MASK = "CUDA_VISIBLE_DEVICES"
+MASK_VARIABLE = "CUDA_VISIBLE_DEVICES"
 
-Given = dict[str, list[tuple[str, list[str]]]]
+RankPlaces = dict[str, list[tuple[str, list[str]]]]
 """By role and rank: the worker's host, and its devices there."""
 
 
-def visible(mask: str, installed: int | None = None) -> list[str]:
+def parse_mask(mask: str, installed: int | None = None) -> list[str]:
     """The devices that CUDA shows under `mask`: the list ends at the first word that names none, and one that
     names a device twice is empty. `installed`: how many GPUs the host has, if that is known."""
     uuids = mask.startswith(("GPU-", "MIG-"))
@@ -36,12 +36,12 @@ def visible(mask: str, installed: int | None = None) -> list[str]:
     return found if installed and mask.startswith("MIG-") else found[:installed]
 
 
-def asks(role: RoleSpec) -> float:
+def get_device_request(role: RoleSpec) -> float:
     """Devices for each worker. A role that sets the mask itself asks for none."""
-    return 0 if MASK in role.env else role.resource.accelerator
+    return 0 if MASK_VARIABLE in role.env else role.resource.accelerator
 
 
-def divide(job: JobSpec, rooms: Sequence[Room]) -> Given:
+def divide_devices(job: JobSpec, rooms: Sequence[HostCapacity]) -> RankPlaces:
     """Place the roles that ask for devices, and those collocated with them: elastic ones first, then the largest
     groups, each on the first host that has enough left. Raises `ConfigError`."""
     free = {room.name: {d: 1.0 - room.taken.get(d, 0) for d in room.devices} for room in rooms}
@@ -49,23 +49,27 @@ def divide(job: JobSpec, rooms: Sequence[Room]) -> Given:
     units: dict[object, list[RoleSpec]] = {}
     for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
         units.setdefault(sets.get(role.name, role.name), []).append(role)
-    given: Given = {}
+    given: RankPlaces = {}
     for roles in sorted(
         units.values(), key=lambda roles: (roles[0].kind != "elastic", -_size(roles))
     ):
-        hosts = [room.name for room in Room.of_role(rooms, roles[0].name) if room.devices]
+        hosts = [
+            room.name for room in HostCapacity.select_for_role(rooms, roles[0].name) if room.devices
+        ]
         for apart in (True, False) if hosts and _size(roles) else ():
             try:
                 given |= _fit(roles, hosts, rest := dict(free), apart)
                 free = rest
                 break
             except ConfigError:
-                if not apart and any(asks(role) and not role.resource.implied for role in roles):
+                if not apart and any(
+                    get_device_request(role) and not role.resource.implied for role in roles
+                ):
                     raise
     return given
 
 
-def masks(job: JobSpec, given: Given) -> dict[tuple[str, int], str]:
+def compute_masks(job: JobSpec, given: RankPlaces) -> dict[tuple[str, int], str]:
     """Return, by role and rank, what the workers see that were given devices."""
     if job.device_type == "CPU":
         return {}  # Its devices are slots, whose numbers mean nothing to CUDA.
@@ -87,19 +91,19 @@ def masks(job: JobSpec, given: Given) -> dict[tuple[str, int], str]:
 
 def _size(roles: Iterable[RoleSpec]) -> float:
     """Devices for one group of each."""
-    return sum(asks(role) * role.per_group for role in roles)
+    return sum(get_device_request(role) * role.per_group for role in roles)
 
 
 def _fit(
     roles: Sequence[RoleSpec], hosts: Sequence[str], free: dict[str, dict[str, float]], apart: bool
-) -> Given:
+) -> RankPlaces:
     """All groups of one role, or of collocated ones. What they get is taken from `free`. `apart`: no two ranks of an
     elastic role may share a device."""
     first, before = roles[0], dict(free)
     left = first.total // first.per_group
     low, most = first.nnodes or (1, len(hosts))
     evenly = first.kind == "elastic" and (first.nproc_per_node or low > 1 or most < len(hosts))
-    given: Given = {role.name: [] for role in roles}
+    given: RankPlaces = {role.name: [] for role in roles}
     for host in hosts:
         if not left:
             break
@@ -126,7 +130,7 @@ def _groups(
             # NCCL refuses two ranks on one GPU, and collocated roles share with each other, not with themselves.
             avoid = ranks_on[role.name] if role.kind == "elastic" else Counter[str]()
             for _ in range(role.per_group):
-                own = take_devices(asks(role), rest, avoid, near)
+                own = take_devices(get_device_request(role), rest, avoid, near)
                 if own is None or (apart and role.kind == "elastic" and avoid.keys() & own):
                     return groups, free
                 avoid.update(own if role.kind == "elastic" or len(roles) > 1 else ())
@@ -157,13 +161,13 @@ def take_devices(
 
 def _lack(roles: Sequence[RoleSpec], free: Mapping[str, Mapping[str, float]]) -> str:
     asked = " and ".join(
-        f"{r.name} ({r.total} worker{'s' * (r.total > 1)}, accelerator = {asks(r):.3g})"
+        f"{r.name} ({r.total} worker{'s' * (r.total > 1)}, accelerator = {get_device_request(r):.3g})"
         for r in roles
     )
     has = [
         f"{host} {abs(round(sum(own.values()), 2)):g} of {len(own)}" for host, own in free.items()
     ]
     return (
-        f"not enough devices for role {asked}: {sum(r.total * asks(r) for r in roles):.3g} are needed; other roles leave free: {', '.join(has[:8])}{', …' * (len(has) > 8)}. "
+        f"not enough devices for role {asked}: {sum(r.total * get_device_request(r) for r in roles):.3g} are needed; other roles leave free: {', '.join(has[:8])}{', …' * (len(has) > 8)}. "
         "Add hosts or ask for less (fractions and 0 are allowed); a group, and nproc_per_node workers, must fit one host"
     )

@@ -10,13 +10,13 @@ from runtime.job import (
     WITNESS,
     Restart,
 )
-from runtime.plan.devices import MASK
+from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Plan
 
 # Showing a plan
 
 
-def to_json(plan: Plan) -> str:
+def format_as_json(plan: Plan) -> str:
     """What `--dry-run --json` prints: {"job", "hosts", "launches"}. `env` is only what we set."""
     import json
 
@@ -48,7 +48,7 @@ def _plain(value: Any) -> Any:
     return repr(value)
 
 
-def to_text(plan: Plan) -> str:
+def format_as_text(plan: Plan) -> str:
     """What `--dry-run` prints: hosts, roles, and each worker with its command line and environment.
 
     What all workers of a role have alike stands once, under the role.
@@ -82,7 +82,11 @@ def to_text(plan: Plan) -> str:
             lines.append(f"  all: {_env_words(shared)}")
         for launch in mine:
             own = {name: value for name, value in launch.env.items() if name not in shared}
-            gpus = f", GPU {launch.env[MASK] or 'none'}" if MASK in launch.env else ""
+            gpus = (
+                f", GPU {launch.env[MASK_VARIABLE] or 'none'}"
+                if MASK_VARIABLE in launch.env
+                else ""
+            )
             lines.append(f"  {launch.info.name} on {launch.info.host}{gpus}: {_env_words(own)}")
     text = "\n".join(lines) + "\n"
     return text.encode(errors="backslashreplace").decode()  # arguments need not be Unicode

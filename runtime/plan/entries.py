@@ -28,7 +28,7 @@ _SLIPS = {
 }
 
 
-def looked_up(job: JobSpec, cwd: str) -> JobSpec:
+def check_entries(job: JobSpec, cwd: str) -> JobSpec:
     """The job with each role's `preload` filled in. Raises `ConfigError` naming all that is not found."""
     problems, roles = [], dict(job.roles)
     for name, role in job.roles.items():
@@ -64,7 +64,7 @@ def _look_up(role: RoleSpec, folder: str) -> set[str]:
             raise LookupError(f"script {entry.target}: a folder without __main__.py")
         return _until_torch([script], os.path.dirname(script))
     module = entry.target.partition(":")[0]
-    files = files_of(f"{module}.__main__", [folder, *sys.path])
+    files = find_module_files(f"{module}.__main__", [folder, *sys.path])
     in_package = not files or os.path.basename(files[-1]) in ("", "__init__.py")
     if len(files) <= module.count(".") and in_package:
         raise LookupError(
@@ -83,7 +83,7 @@ def _slip(script: str) -> str:
     return ""
 
 
-def files_of(module: str, path: Sequence[str], *, installed: bool = True) -> list[str]:
+def find_module_files(module: str, path: Sequence[str], *, installed: bool = True) -> list[str]:
     """The files that importing `module` from `path` runs, one for each part of its name that is found ("" for a part
     without a file). `installed`: editable installs and built-in modules count, too."""
     files: list[str] = []
@@ -126,7 +126,9 @@ def _steps(files: list[str], folder: str, seen: set[str]) -> Iterator[tuple[str,
                 elif name.partition(".")[0] != "runtime":
                     dots = len(package or "") - len((package or "").lstrip("."))
                     path = [os.path.normpath(file + "/.." * dots)] if dots else _own_path(folder)
-                    inner = _steps(files_of(name.lstrip("."), path, installed=False), folder, seen)
+                    inner = _steps(
+                        find_module_files(name.lstrip("."), path, installed=False), folder, seen
+                    )
                     yield from ((step, surely and too) for step, too in inner)
 
 

@@ -10,20 +10,24 @@ import socket
 import struct
 
 from runtime.base import gpu
-from runtime.plan.devices import MASK, visible
+from runtime.plan.devices import MASK_VARIABLE, parse_mask
 
 _SIOCGIFCONF = 0x8912
 _IFREQ = "16sH2x4s16x"
 _LOOPBACK_NET, _SCOPE_HOST, _SCOPE_LINK = 127, "10", "20"
 
 
-def gpu_count() -> int:
+def count_gpus() -> int:
     """Count the GPUs that CUDA would show to this process, without asking CUDA."""
     installed = gpu.count_installed()
-    return len(visible(os.environ[MASK], installed)) if MASK in os.environ else installed
+    return (
+        len(parse_mask(os.environ[MASK_VARIABLE], installed))
+        if MASK_VARIABLE in os.environ
+        else installed
+    )
 
 
-def own_names(named: str = "") -> tuple[str, ...]:
+def list_own_names(named: str = "") -> tuple[str, ...]:
     """This machine's host name and the addresses of its interfaces.
 
     Its name with a domain is asked for (which may take a resolver's while) only where `named`, the text
@@ -35,11 +39,11 @@ def own_names(named: str = "") -> tuple[str, ...]:
     return (
         name,
         *((socket.getfqdn(),) if meant else ()),
-        *(address for _, address in interfaces()),
+        *(address for _, address in list_interfaces()),
     )
 
 
-def source_towards(address: str) -> str:
+def find_source_address(address: str) -> str:
     """This machine's address on the route to that one. Raises `OSError`."""
     with socket.socket(
         socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM
@@ -48,7 +52,7 @@ def source_towards(address: str) -> str:
         return str(way.getsockname()[0])
 
 
-def interfaces() -> list[tuple[str, str]]:
+def list_interfaces() -> list[tuple[str, str]]:
     """(interface, address) of each that another host might reach: no loopback, link-local ones with scope."""
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:

@@ -36,11 +36,11 @@ _TITLES = r"(?i)sep=|hosts|nodes|hostname|(host|node)(s| ?name)? (slots|gpus)"
 """The first row of a spreadsheet."""
 _SHOWN = 20
 _ALLOWED = "allowed are HOST, HOST:SLOTS and USER@HOST, with ranges as gpu[01-04,07]"
-KEY = "RUNTIME_JOB_KEY"
+JOB_KEY_VARIABLE = "RUNTIME_JOB_KEY"
 """The variable that holds the secret with which a host may join a job."""
 
 
-class Failure(NamedTuple):
+class HostFailure(NamedTuple):
     """Why a host cannot be used, in one line. `unreachable`: we did not even get there."""
 
     host: str

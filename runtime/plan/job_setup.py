@@ -8,10 +8,10 @@ from typing import Any
 from runtime.job import (
     JobSpec,
 )
-from runtime.plan.devices import asks
+from runtime.plan.devices import get_device_request
 
 
-def shapes(job: JobSpec) -> list[dict[str, Any]]:
+def describe_roles(job: JobSpec) -> list[dict[str, Any]]:
     """What the control plane knows of each role (`control.roster.Role`)."""
     sets = {name: "+".join(sorted(together)) for together in job.collocations for name in together}
     return [
@@ -22,7 +22,7 @@ def shapes(job: JobSpec) -> list[dict[str, Any]]:
         | asdict(role.restart)
         | {
             "nnodes": role.nnodes and list(role.nnodes),
-            "accelerator": asks(role),
+            "accelerator": get_device_request(role),
             "implied": role.resource.implied,
             "collocation": sets.get(role.name, ""),
             "join_timeout_s": role.node_group_failover[1] if role.node_group_failover else 0.0,

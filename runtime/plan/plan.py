@@ -2,7 +2,7 @@
 
 Nothing here starts anything or looks at the machine beyond what it is given (`Facts`); a plan can be
 printed (`--dry-run --json`), compared and tested. Which instance goes to which host is decided in
-`place.py`; where options and files become a job and hosts, in `launcher/prepare.py`. Ports and incarnations
+`placement.py`; where options and files become a job and hosts, in `launcher/prepare.py`. Ports and incarnations
 are not in a plan: the agent adds them when it starts a worker (`Start`, `worker_env`, `WorkerSpec`).
 """
 
@@ -72,7 +72,7 @@ class Facts:
     gpu_count: int = 0
     env: Mapping[str, str] = field(default_factory=dict)
     files: Mapping[str, str] = field(default_factory=dict)
-    found: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    probed: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     masks: Mapping[str, str | None] = field(default_factory=dict)
     lost: frozenset[str] = frozenset()
     """Hosts that could not be reached."""

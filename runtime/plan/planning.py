@@ -16,10 +16,17 @@ from runtime.job import (
     ranks_of,
     validate,
 )
-from runtime.plan.devices import MASK, Given, asks, divide, masks, visible
-from runtime.plan.place import Room, place
+from runtime.plan.devices import (
+    MASK_VARIABLE,
+    RankPlaces,
+    compute_masks,
+    divide_devices,
+    get_device_request,
+    parse_mask,
+)
+from runtime.plan.placement import HostCapacity, place_roles
 from runtime.plan.plan import Facts, Host, Launch, Plan
-from runtime.plan.worker_env import planned_envs
+from runtime.plan.worker_env import plan_worker_envs
 
 
 def make_plan(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> Plan:
@@ -30,41 +37,44 @@ def make_plan(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> Plan:
     validate(job)
     used = _enough_hosts(job, hosts)
     _refuse_without_gpus(job, used, facts)
-    job, given = arrange(job, rooms_of(job, used, facts))
-    actors = placed_actors(job, {name: [host for host, _ in given[name]] for name in job.roles})
-    counts, seen = Counter(info.host for info in actors), masks(job, given)
+    job, given = arrange_roles(job, compute_capacities(job, used, facts))
+    actors = list_actors(job, {name: [host for host, _ in given[name]] for name in job.roles})
+    counts, seen = Counter(info.host for info in actors), compute_masks(job, given)
     full = {
         h.name: replace(h, slots=h.slots or job.device_per_node or counts[h.name]) for h in used
     }
-    picked = {host.name: picked_mask(job, host, facts) for host in used}
-    envs = planned_envs(
+    picked = {host.name: compute_host_mask(job, host, facts) for host in used}
+    envs = plan_worker_envs(
         job, actors, {a.name: seen.get((a.role, a.rank), picked[a.host]) for a in actors}, facts
     )
     launches = []
     for info in actors:
         role = job.roles[info.role]
-        argv = command_line(role.entry, role.python or full[info.host].python or facts.python)
+        argv = make_command_line(role.entry, role.python or full[info.host].python or facts.python)
         launches.append(Launch(replace(info, spec=None), argv, envs[info.name]))
     return Plan(facts.job_id, job, tuple(full.values()), tuple(launches))
 
 
-def arrange(job: JobSpec, rooms: Sequence[Room]) -> tuple[JobSpec, Given]:
+def arrange_roles(job: JobSpec, rooms: Sequence[HostCapacity]) -> tuple[JobSpec, RankPlaces]:
     """The job with its elastic roles fitted to the hosts, and every worker's host and devices. Raises `ConfigError`."""
     job = replace(job, roles={name: _fitted(job, role, rooms) for name, role in job.roles.items()})
-    given = divide(job, rooms)
-    placed = place(job, rooms, {role: [host for host, _ in ranks] for role, ranks in given.items()})
+    given = divide_devices(job, rooms)
+    placed = place_roles(
+        job, rooms, {role: [host for host, _ in ranks] for role, ranks in given.items()}
+    )
     return job, {role: given.get(role) or [(host, []) for host in placed[role]] for role in placed}
 
 
-def picked_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
+def compute_host_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
     """What workers see of a host of which `--include` or `--exclude` has picked some devices."""
     return None if host.devices is None else ",".join(_devices(job, host, facts))
 
 
-def rooms_of(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> list[Room]:
+def compute_capacities(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> list[HostCapacity]:
     """The slots and devices that these hosts have for the job. Raises `ConfigError`."""
     rooms = [
-        Room(h.name, h.slots or job.device_per_node, h.role, _devices(job, h, facts)) for h in hosts
+        HostCapacity(h.name, h.slots or job.device_per_node, h.role, _devices(job, h, facts))
+        for h in hosts
     ]
     found = [_gpus(host, facts) for host in hosts]
     if any(found) and job.device_type != "CPU":  # then the slots of a head node are no GPUs
@@ -76,7 +86,7 @@ def _refuse_without_gpus(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> N
     none = all(_gpus(host, facts) == 0 and not host.slots for host in hosts)
     if job.device_type == "GPU" and none and not job.device_per_node:
         name, mask = hosts[0].name, _mask(job, hosts[0], facts)
-        hidden = "" if mask is None else f" ({MASK}={mask})"
+        hidden = "" if mask is None else f" ({MASK_VARIABLE}={mask})"
         raise ConfigError(
             f'device_type = "GPU", but no GPU is found on {name}{hidden}; leave device_type out, or say '
             f"how many it has: --hosts {name}:8"
@@ -85,12 +95,12 @@ def _refuse_without_gpus(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> N
 
 def _gpus(host: Host, facts: Facts) -> int | None:
     """None: the host has not been asked."""
-    return facts.gpu_count if host.local else facts.found.get(host.name, (0, None))[1]
+    return facts.gpu_count if host.local else facts.probed.get(host.name, (0, None))[1]
 
 
 def _mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
-    own = facts.env.get(MASK) if host.local else facts.masks.get(host.name)
-    return job.global_env.get(MASK, own)
+    own = facts.env.get(MASK_VARIABLE) if host.local else facts.masks.get(host.name)
+    return job.global_env.get(MASK_VARIABLE, own)
 
 
 def _enough_hosts(job: JobSpec, hosts: Sequence[Host]) -> Sequence[Host]:
@@ -110,14 +120,15 @@ def _enough_hosts(job: JobSpec, hosts: Sequence[Host]) -> Sequence[Host]:
     return hosts[: job.node_num]
 
 
-def _fitted(job: JobSpec, role: RoleSpec, rooms: Sequence[Room]) -> RoleSpec:
+def _fitted(job: JobSpec, role: RoleSpec, rooms: Sequence[HostCapacity]) -> RoleSpec:
     """An elastic role of MIN:MAX nodes, with no more nodes than there are for it."""
     if role.kind == "simple":
         return role
-    own = Room.of_role(rooms, role.name)
+    own = HostCapacity.select_for_role(rooms, role.name)
     found = len(own)
     may_spread = role.nproc_per_node is None and (
-        job.node_num or any(room.slots or (room.devices and asks(role)) for room in own)
+        job.node_num
+        or any(room.slots or (room.devices and get_device_request(role)) for room in own)
     )
     low, high = role.nnodes or (1, found if may_spread else 1)
     if found < low:
@@ -127,7 +138,7 @@ def _fitted(job: JobSpec, role: RoleSpec, rooms: Sequence[Room]) -> RoleSpec:
     return replace(role, nnodes=(low, nodes), total=total)
 
 
-def command_line(entry: Entry, python: str) -> tuple[str, ...]:
+def make_command_line(entry: Entry, python: str) -> tuple[str, ...]:
     """What a worker runs, as one would type it."""
     match entry.form:
         case "program":
@@ -151,10 +162,10 @@ def _devices(job: JobSpec, host: Host, facts: Facts) -> list[str]:
         return list(map(str, range(slots or 0))) if mask is None else []
     if mask is None:
         devices = list(map(str, range(gpus or host.slots or slots or 0)))
-    elif gpus and MASK not in job.global_env:  # they were counted under this mask
-        devices = visible(mask)[:gpus]
+    elif gpus and MASK_VARIABLE not in job.global_env:  # they were counted under this mask
+        devices = parse_mask(mask)[:gpus]
     else:
-        devices = visible(mask)
+        devices = parse_mask(mask)
     return devices[: host.slots][: job.device_per_node]
 
 
@@ -162,16 +173,16 @@ def _picked(host: str, slots: Sequence[int], mask: str | None) -> list[str]:
     """The devices of `--include host:0,2`, which counts within the host's mask."""
     if mask is None:
         return list(map(str, slots))
-    own = visible(mask)
+    own = parse_mask(mask)
     if max(slots) >= len(own):
         raise ConfigError(
             f"{host} has no slot {max(slots)}: --include and --exclude count the {len(own)} devices of its "
-            f"{MASK}={mask} from 0"
+            f"{MASK_VARIABLE}={mask} from 0"
         )
     return [own[slot] for slot in slots]
 
 
-def placed_actors(job: JobSpec, placed: Mapping[str, Sequence[str]]) -> tuple[ActorInfo, ...]:
+def list_actors(job: JobSpec, placed: Mapping[str, Sequence[str]]) -> tuple[ActorInfo, ...]:
     """Every instance of the job, by role and rank. `placed`: the host of each."""
     return tuple(
         a for name, hosts in placed.items() for a in ranks_of(name, hosts, job.roles.get(name))

@@ -16,16 +16,16 @@ from runtime.plan.code import modules
 _LARGEST_MIB = 64
 
 
-def entry_of(given: Callable[..., Any]) -> Entry:
-    """By name where workers can import it, else by value. Raises as `pickled`."""
+def make_entry(given: Callable[..., Any]) -> Entry:
+    """By name where workers can import it, else by value. Raises as `pickle_for_workers`."""
     module = getattr(given, "__module__", None) or "__main__"
     target = f"{module}:{getattr(given, '__qualname__', type(given).__name__)}"
     if modules.is_importable(given):
         return Entry("object", target)
-    return Entry("object", target, code=pickled(given))
+    return Entry("object", target, code=pickle_for_workers(given))
 
 
-def pickled(value: Any) -> bytes:
+def pickle_for_workers(value: Any) -> bytes:
     """`value` with the code that it needs. Raises `ValueError` saying why it cannot be sent."""
     stream = io.BytesIO()
     try:
@@ -41,7 +41,7 @@ def pickled(value: Any) -> bytes:
     return stream.getvalue()
 
 
-def own_path() -> tuple[str, ...]:
+def get_import_path() -> tuple[str, ...]:
     """This program's `sys.path` with "" in place of Python's own folders, which may differ from host to host."""
     path = (
         folder

@@ -12,12 +12,12 @@ from runtime.job import (
     JobSpec,
     RoleSpec,
 )
-from runtime.plan.devices import MASK
+from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Facts
 from runtime.processes.tunables import tunables
 
 
-class Start(NamedTuple):
+class WorkerStart(NamedTuple):
     """What is known about a worker only when it starts."""
 
     incarnation: int = 0
@@ -26,7 +26,7 @@ class Start(NamedTuple):
     master_port: int | None = None
 
 
-def planned_envs(
+def plan_worker_envs(
     job: JobSpec, actors: Sequence[ActorInfo], seen: Mapping[str, str | None], facts: Facts
 ) -> dict[str, dict[str, str]]:
     """The variables that we set for some of the job's `actors`: those in `seen`, which has the mask of each."""
@@ -42,7 +42,7 @@ def planned_envs(
             **_defaults(on_host[info.host], facts),
             **inherited,
             **job.global_env,
-            **({} if mask is None else {MASK: mask}),
+            **({} if mask is None else {MASK_VARIABLE: mask}),
             **role.env,
             **_identity(role, info, nodes[info.role], facts.job_id),
             "RUNTIME_GLOBAL_RANK": str(number),
@@ -95,8 +95,8 @@ _TASK_ENV = (
 """Which task of `srun` or `mpirun` the launcher or an agent is."""
 
 
-def worker_env(
-    planned: Mapping[str, str], inherited: Mapping[str, str], start: Start
+def make_worker_env(
+    planned: Mapping[str, str], inherited: Mapping[str, str], start: WorkerStart
 ) -> dict[str, str]:
     """The whole environment of a worker: inherited, then planned, then what this start decides.
 

@@ -54,7 +54,7 @@ class WorkerSpec:
     accept_from: tuple[str, ...] = ()
     port_range: tuple[int, int] | None = None
     path: tuple[str, ...] = ()
-    """The `shipping.own_path` of the program that has started the job."""
+    """The `shipping.get_import_path` of the program that has started the job."""
     home: tuple[str, str, float] | None = None
     """If the master can move: this host's agent, which tells where to, its address, and the heartbeat timeout."""
     version: int = 0

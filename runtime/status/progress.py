@@ -12,7 +12,7 @@ from zlib import crc32
 
 import msgpack
 
-from runtime.plan.plan import WorkerSpec
+from runtime.plan.worker_spec import WorkerSpec
 
 _HEAD = struct.Struct("II")
 """Length and checksum of the record: a reader may come while it is written."""

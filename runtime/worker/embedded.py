@@ -28,9 +28,9 @@ from runtime.base.loop_thread import LoopThread
 from runtime.config import read_config
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, actor_name
-from runtime.plan.assignment import Assignment, Embedded
-from runtime.plan.hostinfo import interfaces
-from runtime.plan.plan import WorkerSpec
+from runtime.plan.assignment import Assignment, EmbeddedRanks
+from runtime.plan.hostinfo import list_interfaces
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import spawn
 from runtime.processes.channel import Channel, Kind
 from runtime.processes.jobdir import choose_job_dir, remove_job_dir, spec_file
@@ -208,7 +208,7 @@ def _about_us(outer: ExternalRank, keys: Security | None, way: tuple[str, str]) 
     }
     if keys is not None:
         record |= {"key": keys.public.hex(), "address": way[0], "first": way[1]}
-        record["addresses"] = [address for _, address in interfaces()]
+        record["addresses"] = [address for _, address in list_interfaces()]
     return record
 
 
@@ -240,7 +240,7 @@ def _assignment(
     return Assignment(
         job_id=outer.run_id,
         job=job,
-        first=hosts[0],
+        first_host=hosts[0],
         entry={} if own else _begin(actors, hosts),
         host=ranks[outer.rank]["host"],
         job_dir=choose_job_dir(token_hex(4), os.environ),
@@ -252,7 +252,7 @@ def _assignment(
         port_range=settings.port_range,
         settings=read_config(),
         node_rank=own,
-        embedded=Embedded(tuple(ranks[rank]["pid"] for rank in nodes[own]), actors),
+        embedded=EmbeddedRanks(tuple(ranks[rank]["pid"] for rank in nodes[own]), actors),
     )
 
 

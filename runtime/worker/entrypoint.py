@@ -245,7 +245,7 @@ def load_target(entry: Entry) -> Target:
     if entry.code:
         from runtime.plan import by_value  # few workers need cloudpickle
 
-        by_value.use()
+        by_value.enable()
         # The program itself exports its top-level `@rpc` functions.
         return Target(types.ModuleType("__main__"), pickle.loads(entry.code))
     try:

@@ -17,7 +17,7 @@ from runtime.worker import rank_setup
 from runtime.worker.signals import StopRequest
 
 if TYPE_CHECKING:
-    from runtime.plan.plan import WorkerSpec
+    from runtime.plan.worker_spec import WorkerSpec
     from runtime.status.progress import ProgressFile
 
 logger = logging.getLogger(__name__)

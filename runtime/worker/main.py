@@ -35,7 +35,7 @@ from runtime.worker.identity import Worker, current_worker, set_identity
 if TYPE_CHECKING:
     from runtime.base.threads import ThreadRunner
     from runtime.calls.user_loop import UserLoop
-    from runtime.plan.plan import WorkerSpec
+    from runtime.plan.worker_spec import WorkerSpec
     from runtime.worker.node_thread import NodeThread
 
 logger = logging.getLogger(__name__)
@@ -306,7 +306,7 @@ class _Run:
             and not entrypoint.has_stage(loaded.callable, "run")
             and spec.job.roles[spec.info.role].driver
         ):
-            peer.run(peer.node.control.ask("actors", {"op": "serves"}))
+            peer.run(peer.node.control.ask("membership", {"op": "serves"}))
             self._stop.serves = True
         for function in method.rpc_functions(loaded.module):
             endpoint.export_function(function)

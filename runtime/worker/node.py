@@ -23,7 +23,7 @@ from runtime.job import ActorInfo
 from runtime.transport.base import Transport
 
 if TYPE_CHECKING:
-    from runtime.plan.plan import WorkerSpec
+    from runtime.plan.worker_spec import WorkerSpec
 
 logger = logging.getLogger(__name__)
 

@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Literal
 from runtime.base import gpu
 from runtime.base.imports import get_imported
 from runtime.errors import RendezvousError, RuntimeFault
-from runtime.plan.devices import MASK, visible
+from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.worker import process_group
 
 if TYPE_CHECKING:
     from runtime.job import ActorInfo, JobSpec
-    from runtime.plan.plan import WorkerSpec
+    from runtime.plan.worker_spec import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
@@ -72,9 +72,9 @@ def find_device_type(job: JobSpec) -> Literal["CPU", "GPU"]:
         has_gpus = bool(torch.cuda.is_available())
     else:
         # This question is not worth an import of torch.
-        from runtime.plan.hostinfo import gpu_count
+        from runtime.plan.hostinfo import count_gpus
 
-        has_gpus = gpu_count() > 0
+        has_gpus = count_gpus() > 0
     return "GPU" if has_gpus else "CPU"
 
 
@@ -110,18 +110,18 @@ class HandlerGpu:
 
 def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
     """Warn if this worker's mask names GPUs that its host, which has some, does not have."""
-    mask = spec.env.get(MASK)
+    mask = spec.env.get(MASK_VARIABLE)
     if not mask:
         return
     # The ranks of an elastic role have one mask on a host, so one warning is enough.
     if spec.job.roles[spec.info.role].kind == "elastic" and spec.info.local_rank != 0:
         return
     installed = gpu.count_installed()
-    if installed and visible(mask, installed) != visible(mask):
+    if installed and parse_mask(mask, installed) != parse_mask(mask):
         logger.warning(
             "%s=%s names GPUs that %s does not have: it has %d, numbered from 0. Workers that "
             "are given those see no GPU",
-            MASK,
+            MASK_VARIABLE,
             mask,
             spec.info.host,
             installed,
@@ -163,7 +163,7 @@ def _refuse_shared_gpus(spec: WorkerSpec) -> None:
     """Say in plain words what NCCL would report as "Duplicate GPU detected"."""
     import torch
 
-    if os.environ.get(MASK) != spec.env.get(MASK):
+    if os.environ.get(MASK_VARIABLE) != spec.env.get(MASK_VARIABLE):
         return  # The entry's module has chosen this rank's devices itself.
     ranks = spec.info.local_world_size
     gpus = torch.cuda.device_count()

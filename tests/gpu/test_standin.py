@@ -45,5 +45,5 @@ def test_the_launcher_counts_its_gpus(gpus, mask, found):
     env.pop("CUDA_VISIBLE_DEVICES", None)
     if mask is not None:
         env["CUDA_VISIBLE_DEVICES"] = mask
-    program = "from runtime.plan.hostinfo import gpu_count; print(gpu_count())"
+    program = "from runtime.plan.hostinfo import count_gpus; print(count_gpus())"
     assert int(subprocess.check_output([sys.executable, "-c", program], env=env)) == found

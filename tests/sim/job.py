@@ -7,7 +7,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from runtime.control.reservations import Assign, Release, Reserve
+from runtime.control.membership.reservations import Assign, Release, Reserve
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Violation, demand
 from tests.sim.verdicts import Umpire
 from tests.sim.world import Client, World
@@ -135,7 +135,9 @@ class Job:
     def _settled(self) -> bool:
         roster = self.world.roster
         runs = {peer for peer, process in self.processes.items() if process.client.alive}
-        wanted = {actor.peer for actor in roster.actors() if actor.want == "run" or actor.due}
+        wanted = {
+            actor.peer for actor in roster.actors() if actor.desired == "run" or actor.start_pending
+        }
         return (
             roster.stage in ("running", "ended")
             and runs == wanted
@@ -174,7 +176,7 @@ class Agent:
         self.ask({"op": "exited", "peer": peer, "pid": 7, "cause": str(how), **how, **times})
 
     def ask(self, message: dict[str, Any], done: Any = lambda _: None) -> None:
-        self.client.ask("actors", message, done)
+        self.client.ask("membership", message, done)
 
     def begin(self, message: dict[str, Any]) -> None:
         self.ask({**message, "address": "mem://x", "ip": self.client.peer}, self._begun)
@@ -262,7 +264,7 @@ class Process:
             return
         if name.startswith("t-") and agent.is_failing:
             self.world.later(self.world.random.random() * 0.5, self._dies, {"signal": 9})
-        self.client.ask("actors", {"op": "join", "address": "mem://x"}, self._act)
+        self.client.ask("membership", {"op": "join", "address": "mem://x"}, self._act)
         if self.world.chance(agent.job.fragile):
             self.world.later(self.world.random.expovariate(0.8), self._lives)
 
@@ -279,7 +281,7 @@ class Process:
             self.raises("ValueError", "bad")
             return
         if not how:
-            self.client.ask("actors", {"op": "leave"}, lambda _: None)
+            self.client.ask("membership", {"op": "leave"}, lambda _: None)
         self.failed = bool(how)
         self.ends(how)
 
@@ -332,21 +334,21 @@ class Process:
 
         def assign(answer: Any) -> None:
             if answer[0] == "value":
-                self.client.ask("actors", Assign(key, name).to_message(), add)
+                self.client.ask("membership", Assign(key, name).to_message(), add)
 
         def add(answer: Any) -> None:
             if answer[0] == "value":
                 role = {"name": name, "total": sum(counts), "policy": "one"}
                 role |= {"accelerator": share, "reservation": key}
                 entry = {"op": "add", "roles": [role], "program": b""}
-                self.client.ask("actors", entry, lambda _: None)
+                self.client.ask("membership", entry, lambda _: None)
 
         def release() -> None:
             if self.client.alive:
-                self.client.ask("actors", Release(key).to_message(), lambda _: None)
+                self.client.ask("membership", Release(key).to_message(), lambda _: None)
 
         wish = Reserve(key, key, counts, share, use_gpus=True, wait=random.random() < 0.6)
-        self.client.ask("actors", wish.to_message(), assign)
+        self.client.ask("membership", wish.to_message(), assign)
         if random.random() < 0.5:
             self.world.later(random.random() * 2, release)
 
@@ -373,13 +375,16 @@ class Process:
                 "since": random.choice([0, self.world.referee.version]),
             }
         if kind < 0.8:
-            return "actors", {"op": "resolve", "name": random.choice(["t-0", "t-2", "w-1", "x-0"])}
+            return "membership", {
+                "op": "resolve",
+                "name": random.choice(["t-0", "t-2", "w-1", "x-0"]),
+            }
         if kind < 0.85:
             fate = {"op": "fate", "peer": random.choice(list(self.agent.job.processes))}
             news = {"op": "news", "since": self.world.roster.version, "wait": True}
-            return "actors", random.choice([fate, news, {"op": "removed", "role": "w"}])
+            return "membership", random.choice([fate, news, {"op": "removed", "role": "w"}])
         if kind < 0.9:
-            return "actors", self.agent.job.change_of_roles()
+            return "membership", self.agent.job.change_of_roles()
         return "directory", {
             "op": random.choice(["register", "lookup"]),
             "name": key,

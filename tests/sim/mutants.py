@@ -9,14 +9,14 @@ import inspect
 import textwrap
 from typing import Any
 
-from runtime.control import admission, bad_hosts, placing, restart, stop_order
 from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import Kv
 from runtime.control.master import Master
-from runtime.control.membership import Actors
+from runtime.control.membership import admission, bad_hosts, placement, restart, stop_order
+from runtime.control.membership.state import JobState
+from runtime.control.membership.state_machine import Membership
 from runtime.control.plane import Plane
-from runtime.control.roster import Roster
 
 
 def mutated(function: Any, old: str, new: str) -> Any:
@@ -45,35 +45,35 @@ MUTANTS = {
     "master ignores heartbeats": (Master._own, "self._seen.pop(client, None) is not None", "False"),
     "master wakes one question only": (Master._after, "(topic, ()))", "(topic, ()))[:1]"),
     "a new master gives no leases": (Master.take_over, "seen.get(agent, now)", "0.0"),
-    "a dump forgets requests": (Actors.load, "Roster.of(state)", 'Roster.of(state | {"requests": []})'),
-    "an agent is not told to stop": (Roster.stop, "self.wake(actor.node)", "pass"),
-    "a new role reuses process names": (Roster.incarnate, "self.roles[actor.role].added", "0"),
-    "the port is told to nobody": (Actors._port, "self._job.wake(node)", "pass"),
+    "a dump forgets requests": (Membership.load, "JobState.of(state)", 'JobState.of(state | {"requests": []})'),
+    "an agent is not told to stop": (JobState.stop, "self.wake(actor.node)", "pass"),
+    "a new role reuses process names": (JobState.incarnate, "self.roles[actor.role].added", "0"),
+    "the port is told to nobody": (Membership._port, "self._job.wake(node)", "pass"),
     "the budget is forgotten": (restart._restart, "counter.restarts += 1", "pass"),
     "a lost host uses up a restart": (restart._restart, "actor.displaced", "False"),
     "a gang fails before a loss is known": (restart._stop_gang, "> 1", "> 99"),
-    "a gang does not wait for its ranks": (restart._advance_together, "not role.busy", "True"),
+    "a gang does not wait for its ranks": (restart._advance_together, "not role.has_processes", "True"),
     "one failure restarts all": (restart.ended, '== "gang"', '!= ""'),
     "never is restarted": (restart.ended, '== "never"', "is None"),
     "a lost host is ignored": (restart.lose, "actor.node == number", "False"),
-    "a worker starts on a lost host": (restart._advance_each, "not job.homeless(actor)", "True"),
-    "the job ends before its workers": (restart.advance, "r.busy", "False"),
-    "the first driver ends the job": (restart._maybe_finish, "any(a.due", "all(a.due"),
+    "a worker starts on a lost host": (restart._advance_each, "not job.is_unplaced(actor)", "True"),
+    "the job ends before its workers": (restart.advance, "r.has_processes", "False"),
+    "the first driver ends the job": (restart._maybe_finish, "any(a.start_pending", "all(a.start_pending"),
     "an added service ends the job": (restart._give_up, "not role.added", "True"),
-    "a role is forgotten while it runs": (restart._advance_roles, "not role.busy", "True"),
-    "spares are not used": (placing._fit, 'node.state != "up"', 'node.replaces >= 0 or node.state != "up"'),
-    "new roles take spares": (placing.find_usable_nodes, "not node.spare", "True"),
-    "a move overbooks a device": (placing._fit, "<= 1 + 1e-6", "<= 9"),
-    "an addition overbooks a device": (placing.place_new, "_compute_taken_shares(job, n, on[n])", "{}"),
-    "a role takes reserved devices": (placing._compute_taken_shares, "reserved.node == node", "False"),
-    "a group gives its devices up with its cluster": (placing._is_covered, " in job.reservations", ""),
-    "a reservation outlives its owner": (Roster.drop_claims, "one.owner != peer", "True"),
+    "a role is forgotten while it runs": (restart._advance_roles, "not role.has_processes", "True"),
+    "spares are not used": (placement._fit, 'node.state != "up"', 'node.replaces >= 0 or node.state != "up"'),
+    "new roles take spares": (placement.find_usable_nodes, "not node.spare", "True"),
+    "a move overbooks a device": (placement._fit, "<= 1 + 1e-6", "<= 9"),
+    "an addition overbooks a device": (placement.place_new, "_compute_taken_shares(job, n, on[n])", "{}"),
+    "a role takes reserved devices": (placement._compute_taken_shares, "reserved.node == node", "False"),
+    "a group gives its devices up with its cluster": (placement._is_covered, " in job.reservations", ""),
+    "a reservation outlives its owner": (JobState.drop_claims, "one.owner != peer", "True"),
     "a group outlives its cluster": (restart._remove_orphaned_groups, "not role.removing", "False"),
     "a group waits for a host": (restart._wait_for_host, "if role.reservation:", "if False:"),
-    "a move splits a group": (placing._bundles, "// role.per_group", ""),
-    "a role shrinks below its minimum": (placing.resized, ">= fewest", ">= 1"),
-    "a role does not shrink": (placing.resized, ">= fewest", ">= 99"),
-    "a role grows past its maximum": (placing.resized, "< most", "< 99"),
+    "a move splits a group": (placement._bundles, "// role.per_group", ""),
+    "a role shrinks below its minimum": (placement.resized, ">= fewest", ">= 1"),
+    "a role does not shrink": (placement.resized, ">= fewest", ">= 99"),
+    "a role grows past its maximum": (placement.resized, "< most", "< 99"),
     "an unfit host ends the job": (bad_hosts.is_on_trial, "since is not None", "False"),
     "a rank stays on a failing host": (bad_hosts.count_failures_on_failing_host, "+ _LEAD", "+ 99"),
     "a partner moves while it runs": (restart._leave_failing_hosts, "if running:", "if False:"),

@@ -84,7 +84,7 @@ class Watched:
 
 @dataclass
 class Actor:
-    """What the machine "actors" has said of one. The umpire checks that against the truth."""
+    """What the machine "membership" has said of one. The umpire checks that against the truth."""
 
     role: str
     peer: str
@@ -189,7 +189,7 @@ class Referee:
 
     # -- actors -------------------------------------------------------------------------------
 
-    def _actors_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
+    def _membership_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
         if message["op"] == "resolve":
             demand(
                 effect.value["peer"] not in self.gone,

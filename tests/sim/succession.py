@@ -66,7 +66,7 @@ class ReplicatedJob:
         }
         for number, agent in enumerate(self._replicas):
             op = "agent" if number else "begin"
-            self._ask(agent, "actors", op, node=number, address="a", **begin)
+            self._ask(agent, "membership", op, node=number, address="a", **begin)
         self._programs = [self._save(), self._read(0), self._read(1), self._name(), self._change()]
         self._wait(1.0)
 
@@ -107,7 +107,7 @@ class ReplicatedJob:
         host = f"h{len(self.hosts)}"
         agent = self._add_replica(host)
         node = {"name": host, "record": JobHost(host, "/logs")._asdict()}
-        assert self._ask(agent, "actors", "agent", joins=node, address="a") is not None
+        assert self._ask(agent, "membership", "agent", joins=node, address="a") is not None
         self.seen["a host joins"] += 1
         self._wait(1.0)
 
@@ -123,7 +123,7 @@ class ReplicatedJob:
         old = self._replicas.pop(self._master.me)
         self._wait(_ELECTION_S + 1)
         (self._master,) = (replica for replica in self._replicas.values() if replica.leading)
-        self._ask(self._master.me, "actors", "moved")
+        self._ask(self._master.me, "membership", "moved")
         self._tell_both("lost", old.me, "no power")
         self._wait(1.0)
         for voter in self._master.voters:
@@ -187,7 +187,7 @@ class ReplicatedJob:
             next(program)
 
     def _get_worker(self, rank):
-        return self._twin.plane.machines["actors"]._job.find(f"w-{rank}").peer
+        return self._twin.plane.machines["membership"]._job.find(f"w-{rank}").peer
 
     def _get_newest_agent(self):
         return next(reversed(self._replicas))
@@ -204,7 +204,7 @@ class ReplicatedJob:
 
     def _read(self, rank):
         def ask(op, **fields):
-            return self._ask(self._get_worker(rank), "ledger", op, dataset="d", **fields)
+            return self._ask(self._get_worker(rank), "shard_leases", op, dataset="d", **fields)
 
         while True:
             yield ask("claim", facts="f")
@@ -224,7 +224,7 @@ class ReplicatedJob:
 
     def _change(self):
         def ask(op, **fields):
-            return self._ask(self._get_newest_agent(), "actors", op, **fields)
+            return self._ask(self._get_newest_agent(), "membership", op, **fields)
 
         while True:
             yield ask("add", roles=[role("x", 1, "one")], program=b"p")

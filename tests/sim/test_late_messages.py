@@ -16,8 +16,8 @@ import pytest
 from runtime.calls.caller import Caller
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.fence import Fence
-from runtime.control import answers
-from runtime.control.roster import Roster
+from runtime.control.membership import queries
+from runtime.control.membership.state import JobState
 from runtime.errors import RuntimeFault
 from tests.sim.mutants import mutated
 from tests.sim.network import MemoryNetwork, NetworkSettings
@@ -161,9 +161,9 @@ async def test_no_rollout_goes_back_to_the_weights_of_a_lost_trainer():
 MUTANTS = {
     "a callee refuses nobody": (Fence.find_lost, "sender in self._lost", "False"),
     "a caller names no losses": (Caller._tell_losses, "link.lane is not Lane.CONTROL", "False"),
-    "the master tells no losses": (answers.layout, "if version > since]", "if False]"),
+    "the master tells no losses": (queries.layout, "if version > since]", "if False]"),
     "the master fences who has exited": (
-        Roster.fence,
+        JobState.fence,
         "actor.live = False",
         "self.declare_lost(actor); actor.live = False",
     ),

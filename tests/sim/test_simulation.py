@@ -10,7 +10,8 @@ from collections import Counter
 
 import pytest
 
-from runtime.control import answers, failures
+from runtime.control import failures
+from runtime.control.membership import queries
 from runtime.status.outcome import list_failures
 from tests.sim.job import play
 from tests.sim.mutants import MUTANTS, mutated
@@ -56,7 +57,7 @@ def test_a_seed_decides_everything() -> None:
 def _compare_with_true_clocks(seed: int) -> None:
     def decide(skew_s: float) -> object:
         roster = play(seed, skew_s).world.roster
-        end = answers.end(roster, {})
+        end = queries.end(roster, {})
         order = [failure["name"] for failure in list_failures(end)]
         return end["code"], end["restarts"], order, roster.roles
 
@@ -69,8 +70,8 @@ def test_the_clocks_of_the_hosts_decide_nothing() -> None:
 
 
 def test_a_machine_that_compares_wall_clocks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    wrong = mutated(failures.in_order, "death.host_time + offsets[death.host]", "death.at")
-    monkeypatch.setattr(failures.in_order, "__code__", wrong)
+    wrong = mutated(failures.sort_causes_first, "death.host_time + offsets[death.host]", "death.at")
+    monkeypatch.setattr(failures.sort_causes_first, "__code__", wrong)
     with pytest.raises(Violation, match="the clocks decide"):
         list(map(_compare_with_true_clocks, range(1000)))
 

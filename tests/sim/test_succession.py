@@ -5,10 +5,10 @@ from collections import Counter
 
 import pytest
 
-from runtime.control.commits import Commits
+from runtime.control.commits.state_machine import Commits
 from runtime.control.directory import NameDirectory
-from runtime.control.membership import Actors
-from runtime.control.shard_leases import Ledger
+from runtime.control.membership.state_machine import Membership
+from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.job import JobSpec
 from runtime.launcher.session import LaunchSession
 from runtime.plan.assignment import Assignment
@@ -75,11 +75,11 @@ async def test_the_launcher_of_a_host_that_joined_takes_all_that_its_agent_repor
 
 
 MUTANTS = {
-    "additions": (Actors.load, "(state)", '(state | {"additions": 0})'),
+    "additions": (Membership.load, "(state)", '(state | {"additions": 0})'),
     "names": (NameDirectory.load, 'state["names"]', "{}"),
     "open saves": (Commits.load, "some.items()", "()"),
     "the latest save": (Commits.load, 'state["latest"]', "None"),
-    "leases": (Ledger.load, "**dataset", '**dataset | {"open": {0: {}}}'),
+    "leases": (ShardLeases.load, "**dataset", '**dataset | {"open": {0: {}}}'),
 }
 
 

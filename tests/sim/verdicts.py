@@ -1,4 +1,4 @@
-"""The rules that the machine "actors" must keep. The `Umpire` reads its decisions after each entry, keeps accounts of
+"""The rules that the machine "membership" must keep. The `Umpire` reads its decisions after each entry, keeps accounts of
 its own, and knows what the processes really do.
 """
 
@@ -16,7 +16,7 @@ class Seat(NamedTuple):
 
     peer: str
     node: int
-    want: str
+    desired: str
     unit: tuple[Any, ...]
     """What restarts together."""
 
@@ -24,7 +24,7 @@ class Seat(NamedTuple):
 class Umpire:
     def __init__(self, world: World, processes: dict[str, Any]) -> None:
         self._world, self._processes = world, processes
-        world.check, world.referee.ears["actors"] = self._check, self._heard
+        world.check, world.referee.ears["membership"] = self._check, self._heard
         self.seen: Counter[Any] = Counter()
         """What has happened at all."""
         self._seats: dict[str, Seat] = {}
@@ -56,12 +56,12 @@ class Umpire:
 
     def _heard_end(self, seat: Seat, report: Any) -> None:
         causes = self._causes[seat.unit]
-        if not seat.want or (seat.want != "run" and report.get("stopped")):
+        if not seat.desired or (seat.desired != "run" and report.get("stopped")):
             return
         if report.get("error", {}).get("final"):
             causes.add("unfit")
             return
-        if seat.want == "run" or "unfit" in causes or "partner" in causes:
+        if seat.desired == "run" or "unfit" in causes or "partner" in causes:
             causes.add("failed")
         if report.get("signal") and "failed" in causes:
             causes.add("killed")
@@ -76,10 +76,10 @@ class Umpire:
         self._fresh, self._news = False, news
         for seat in self._seats.values():
             if job.nodes[seat.node].state == "lost":
-                self._causes[seat.unit].add("lost" if seat.want else "was lost")
+                self._causes[seat.unit].add("lost" if seat.desired else "was lost")
         seats = {}
         for role in job.roles.values():
-            own = {a.name: Seat(a.peer, a.node, a.want, _unit(role, a)) for a in role.actors}
+            own = {a.name: Seat(a.peer, a.node, a.desired, _unit(role, a)) for a in role.actors}
             self._check_group(job, role)
             self._check_changes(job, role, own)
             _check_shape(job, role)
@@ -98,7 +98,7 @@ class Umpire:
     def _check_group(self, job: Any, role: Any) -> None:
         if not role.reservation or job.stage != "running":
             return
-        demand(role.until is None, role, "waits for a host, though it cannot move")
+        demand(role.deadline is None, role, "waits for a host, though it cannot move")
         if role.reservation not in job.reservations:
             demand(role.removing, role, "outlives its cluster")
             for actor in role.actors:
@@ -109,7 +109,10 @@ class Umpire:
         for name, seat in seats.items():
             node, old = job.nodes[seat.node], self._seats.get(name)
             demand(
-                not seat.want or (node.state == "up" and not node.spare), seat, "is wanted on", node
+                not seat.desired or (node.state == "up" and not node.spare),
+                seat,
+                "is wanted on",
+                node,
             )
             if old is None or old.peer != seat.peer:
                 demand(
@@ -121,9 +124,9 @@ class Umpire:
                 started.add(seat.unit)
                 self.seen["moved" if old and old.node != seat.node else "started"] += 1
                 self.seen["grown"] += old is None and role.actors[0].incarnation > 0
-            elif old.want:
-                demand(seat.node == old.node or not seat.want, seat, "moves while it runs")
-                stopped = old.want == "run" and seat.want in ("stop", "kill")
+            elif old.desired:
+                demand(seat.node == old.node or not seat.desired, seat, "moves while it runs")
+                stopped = old.desired == "run" and seat.desired in ("stop", "kill")
                 if stopped and _is_leaving_with_a_partner(job, role, seat):
                     self._causes[seat.unit].add("partner")
                 demand(
@@ -151,19 +154,19 @@ class Umpire:
 
     def _check_order_of_stop(self, job: Any) -> None:
         if job.stage != "stopping" or job.code in (None, 69):
-            self._serving = {a.peer for a in job.actors() if a.want == "run"}
+            self._serving = {a.peer for a in job.actors() if a.desired == "run"}
             return
         drivers = [a for role in job.roles.values() if role.driver for a in role.actors]
-        demand(all(a.want != "run" for a in drivers), drivers, "are not asked to stop")
-        has_time = job.now < job.since + job.settings.stop_timeout_s
-        are_needed = has_time and any(a.want == "stop" for a in drivers)
+        demand(all(a.desired != "run" for a in drivers), drivers, "are not asked to stop")
+        has_time = job.now < job.stage_since + job.settings.stop_timeout_s
+        are_needed = has_time and any(a.desired == "stop" for a in drivers)
         for role in job.roles.values():
             for actor in () if role.driver or role.removing else role.actors:
                 if are_needed and actor.peer in self._serving:
-                    demand(actor.want != "stop", actor, "is stopped before the drivers")
+                    demand(actor.desired != "stop", actor, "is stopped before the drivers")
                     self.seen["stayed"] = 1
-                elif not any(a.want for a in drivers):
-                    demand(actor.want != "run", actor, "stays for nobody")
+                elif not any(a.desired for a in drivers):
+                    demand(actor.desired != "run", actor, "stays for nobody")
 
     def _check_start(self, role: Any, unit: Any, seats: dict[str, Seat]) -> None:
         before = [seat for seat in self._seats.values() if seat.unit == unit]
@@ -200,7 +203,7 @@ class Umpire:
             return
         if job.code == 0:
             drivers = [a for role in job.roles.values() if role.driver for a in role.actors]
-            demand(all(a.code == 0 and not a.want for a in drivers), "finished before", drivers)
+            demand(all(a.code == 0 and not a.desired for a in drivers), "finished before", drivers)
         else:
             fatal = (self._is_fatal(job, r) for r in job.roles.values() if r.driver or not r.added)
             demand(any(fatal), "the job fails for nothing:", job.reason, dict(self._causes))
@@ -219,16 +222,16 @@ class Umpire:
                 # A gang of several hosts is judged when all its ranks have ended: one may be on a lost host.
                 and (
                     role.policy != "gang"
-                    or not role.busy
+                    or not role.has_processes
                     or len({a.node for a in role.actors}) == 1
                 )
             ):
                 return True
-        homes = {actor.node for actor in role.actors if not job.homeless(actor)}
+        homes = {actor.node for actor in role.actors if not job.is_unplaced(actor)}
         used = {actor.node for actor in job.actors()}
         empty = any(node.state == "up" and n not in used for n, node in enumerate(job.nodes))
         may_shrink = role.nnodes and role.policy == "gang" and len(homes) >= role.nnodes[0]
-        return any(map(job.homeless, role.actors)) and not empty and not may_shrink
+        return any(map(job.is_unplaced, role.actors)) and not empty and not may_shrink
 
     def told_master(self, peer: str, agent: str, master: Any) -> None:
         """An agent starts a process with this address and port of rank 0."""
@@ -283,7 +286,7 @@ def _check_shape(job: Any, role: Any) -> None:
 def _check_devices(job: Any) -> None:
     taken: Counter[Any] = Counter()
     for reservation in job.reservations.values():
-        owner = job.of_peer(reservation.owner)
+        owner = job.find_by_peer(reservation.owner)
         demand(owner and owner.live, reservation, "outlives its owner")
         for reserved in reservation.nodes:
             for device in reserved.devices:

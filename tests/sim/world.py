@@ -53,7 +53,7 @@ class World:
 
     @property
     def roster(self) -> Any:
-        return self.master.plane.machines["actors"].machine._job
+        return self.master.plane.machines["membership"].machine._job
 
     # -- time ---------------------------------------------------------------------------------
 

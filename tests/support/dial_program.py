@@ -16,7 +16,7 @@ from typing import Any
 from runtime.launcher.dial import dial_all
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.ssh import DialSettings
-from runtime.plan.hostinfo import own_names
+from runtime.plan.hostinfo import list_own_names
 from runtime.plan.hosts import mark_local
 from runtime.plan.plan import Host
 from runtime.processes import spawn
@@ -35,7 +35,7 @@ async def watch(link: AgentLink) -> None:
 
 async def main() -> None:
     spawn.become_subreaper()
-    hosts = mark_local([Host(**fields) for fields in json.loads(sys.argv[1])], own_names())
+    hosts = mark_local([Host(**fields) for fields in json.loads(sys.argv[1])], list_own_names())
     settings = DialSettings(**{"python": sys.executable, "workdir": "/", **json.loads(sys.argv[2])})
     started = time.monotonic()
     try:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
-from runtime.plan.plan import WorkerSpec
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import child
 
 TIMEOUT_S = 30

@@ -174,7 +174,7 @@ _TESTED_WITH_ANOTHER = {
     "runtime/check/judging_jobs.py": "check/test_judging.py",
     "runtime/control/machine.py": "control/test_runner.py",
     "runtime/launcher/flags.py": "launcher/test_options.py",
-    "runtime/plan/place.py": "plan/test_plan.py",
+    "runtime/plan/placement.py": "plan/test_plan.py",
     "runtime/launcher/prepare.py": "plan/test_plan.py",
     "runtime/status/records.py": "status/test_screens.py",
 }

@@ -21,7 +21,7 @@ NAMING_KEYS = {"op", "event", "kind"}
 SENDERS = {"ask", "tell", "order"}
 """These take a message's name, and its fields as keywords."""
 TRAVELLING = {
-    "control/roster.py",
+    "control/membership/state.py",
     "agent/handshake.py",
     "agent/applicants.py",
     "plan/assignment.py",

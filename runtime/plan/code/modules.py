@@ -15,7 +15,7 @@ from typing import Any
 
 import cloudpickle
 
-from runtime.plan.entries import files_of
+from runtime.plan.entries import find_module_files
 
 PYTHONS_FOLDERS = (
     os.path.dirname(os.__file__),
@@ -116,7 +116,7 @@ def _is_off_the_path(module: ModuleType) -> bool:
     if name == "__main__" or not has_run_python_code or is_installed(module):
         return False
     file: str | None = vars(module).get("__file__")
-    found = files_of(name, sys.path)
+    found = find_module_files(name, sys.path)
     if len(found) > name.count("."):
         # The path may lead to another file of the same name.
         if file is None or not os.path.isfile(found[-1]):
@@ -125,7 +125,7 @@ def _is_off_the_path(module: ModuleType) -> bool:
     # A package may make submodules of its own when it is imported.
     is_made_by_package = bool(found) and file is None
     # Workers still have a folder that has left this process's path.
-    was_on_the_path = len(files_of(name, sorted(_FIRST_PATH))) > name.count(".")
+    was_on_the_path = len(find_module_files(name, sorted(_FIRST_PATH))) > name.count(".")
     return not is_made_by_package and not was_on_the_path
 
 

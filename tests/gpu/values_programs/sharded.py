@@ -78,7 +78,7 @@ def check_ways():
     with refused():
         pack({"record": sharded})
     with pytest.raises(ValueError, match="full_tensor"):
-        shipping.pickled({"config": sharded})
+        shipping.pickle_for_workers({"config": sharded})
 
 
 def assert_whole(value, kind=torch.Tensor):
@@ -96,7 +96,7 @@ def check_whole_tensors():
     assert_whole(torch.nn.Parameter(replicated), torch.nn.Parameter)
     assert_whole(sharded.redistribute(placements=[Replicate()], async_op=True))
     assert_whole(collectives.all_reduce(whole / 2, "sum", dist.group.WORLD))
-    assert b"torch.distributed" not in shipping.pickled(replicated)
+    assert b"torch.distributed" not in shipping.pickle_for_workers(replicated)
 
     # On a mesh of one rank, a shard is the whole.
     alone = distribute_tensor(whole.cuda(), DeviceMesh("cuda", [0]), [Shard(0)])

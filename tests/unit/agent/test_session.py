@@ -13,7 +13,7 @@ import pytest
 from runtime.agent.session import Tie
 from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, Coordinator
-from runtime.control.admission import GATHER_S
+from runtime.control.membership.admission import AGENT_TIMEOUT_S
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
 from runtime.status.outcome import list_failures
@@ -68,7 +68,16 @@ def _assignment(rank: int, hosts: int, policy: str) -> Assignment:
         "entry": {} if rank else begin,
     }
     return Assignment(
-        "j", JobSpec("j", {}), f"h{rank + 1}", "", "", "/", {}, node_rank=rank, first="h1", **more
+        "j",
+        JobSpec("j", {}),
+        f"h{rank + 1}",
+        "",
+        "",
+        "/",
+        {},
+        node_rank=rank,
+        first_host="h1",
+        **more,
     )
 
 
@@ -114,7 +123,7 @@ class Several:
         told = self.hands[rank].told[-1]
         report = {"op": "exited", "peer": told["peer"], "stopped": told["op"] != "start"}
         ask = self.followers[rank].ask if rank else self.conductor.ask
-        await ask("actors", report | how)
+        await ask("membership", report | how)
         await asyncio.sleep(0.01)
 
     def part(self, rank: int) -> None:
@@ -154,7 +163,7 @@ async def test_what_a_host_adds_to_its_failure_is_with_the_first_agent_at_the_en
 async def test_a_host_that_does_not_come_ends_the_job_with_its_name() -> None:
     job = Several(3)
     async with job.running(1):
-        await asyncio.sleep(GATHER_S)
+        await asyncio.sleep(AGENT_TIMEOUT_S)
         end = job.hands[0].ended.result()
         assert (end["code"], end["first"]) == (69, None)
         assert end["reason"].startswith("host h3 was lost: nothing of it reached h1")

@@ -9,7 +9,7 @@ from runtime.agent.starting import Control, basic_spec
 from runtime.calls.context import PeerAddress
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
 from runtime.plan.assignment import Assignment
-from runtime.plan.plan import WorkerSpec
+from runtime.plan.worker_spec import WorkerSpec
 
 KEYS = (b"p" * 32, b"s" * 32, frozenset([b"p" * 32]))
 INFO = ActorInfo("w-3", "w", 3, host="h2", node_rank=1, restart_count=2)

@@ -12,7 +12,8 @@ from omegaconf import OmegaConf
 from runtime import ConfigError, DLJobBuilder, JobBuilder, Restart
 from runtime.job import Entry
 from runtime.job_toml import job_from_toml
-from runtime.plan.plan import Facts, Host, make_plan
+from runtime.plan.plan import Facts, Host
+from runtime.plan.planning import make_plan
 
 EVERYTHING = """
 dl_type = "RL"

@@ -24,7 +24,7 @@ from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.tensors import Shard
 from runtime.checkpoint.writer import Writing
 from runtime.cli import main
-from runtime.control import commits
+from runtime.control.commits import state_machine
 from runtime.control.machine import Call, Later
 from runtime.storage import locks
 from runtime.storage.store import Folder
@@ -33,7 +33,7 @@ from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, Recordi
 
 def save(path, *states, step=1, files=None, keep=None):
     """Gives the error, "" for none. `path` and `files` may be lists, by rank."""
-    machine, changed = commits.Commits(), threading.Condition()
+    machine, changed = state_machine.Commits(), threading.Condition()
 
     def one(rank):
         begin = {
@@ -79,7 +79,7 @@ def tiny(monkeypatch):
     for module, name, value in [
         (blobs, "BLOCK", 64),
         (blobs, "SPAN", 128),
-        (commits, "_SMALLEST_EXTENT", 50),
+        (state_machine, "_SMALLEST_EXTENT", 50),
     ]:
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr(locks, "try_lock", lambda fd: None)

@@ -74,7 +74,7 @@ class Job:
     async def exited(self, worker: Worker, cause: str, code: int, *, final: bool) -> None:
         """What the agent says when a worker has ended."""
         report = {"op": "exited", "peer": worker.peer, "cause": cause, "code": code}
-        await ask_own(self.endpoint, "actors", {**report, "error": {"final": final}})
+        await ask_own(self.endpoint, "membership", {**report, "error": {"final": final}})
 
 
 def ask_own(endpoint, *question, **options):
@@ -109,7 +109,7 @@ async def job(
     endpoint = Endpoint(network.transport(AGENT), role="agent", rank=0)
     service = ControlService(endpoint, Master(Plane(standard_machines())), on_emit=events.append)
     async with endpoint, service:
-        await ask_own(endpoint, "actors", begin(plan))
+        await ask_own(endpoint, "membership", begin(plan))
         yield Job(network, service, endpoint, plan, events)
 
 

@@ -1,4 +1,4 @@
-"""The machine "actors", called as a function. What it wants anew of its agents comes back as a list of changes."""
+"""The machine "membership", called as a function. What it wants anew of its agents comes back as a list of changes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import msgpack
 
 from runtime.control.machine import Call, Emit, Fail, Reply
-from runtime.control.membership import Actors
+from runtime.control.membership.state_machine import Membership
 
 KILLED = {"code": 0, "signal": 9, "cause": "SIGKILL"}
 STOPPED = {"signal": 15, "cause": "SIGTERM", "stopped": True}
@@ -29,7 +29,7 @@ class Rig:
     """A machine, a clock, and what it has said. `nodes`: the fields of h0, h1, …"""
 
     def __init__(self, *roles, nodes=None, held=False, **settings) -> None:
-        self.machine, self.now, self.calls = Actors("driver"), 100.0, 0
+        self.machine, self.now, self.calls = Membership("driver"), 100.0, 0
         self.peers, self._wanted, self._ended = {}, {}, False
         self.emitted, self.said = [], []
         nodes = nodes or [{}] * (roles[0].get("nnodes") or [1])[-1]
@@ -53,7 +53,7 @@ class Rig:
         self.emitted += [event for event in events if event["kind"] == "restarting"]
         self.said += [event["text"] for event in events if event["kind"] == "message"]
         state = msgpack.unpackb(msgpack.packb(self.machine.dump()), strict_map_key=False)
-        self.machine = Actors("driver")  # the state survives a copy at every step
+        self.machine = Membership("driver")  # the state survives a copy at every step
         self.machine.load(state)
         changes = {}
         for node in range(len(state["nodes"])):

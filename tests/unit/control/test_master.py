@@ -41,7 +41,7 @@ class Start:
             self.ask(peer, "resolve", name=f"t-{size - 1}")
             self.ask(peer, "arrive", "barrier", name="ready")
 
-    def ask(self, client: str, op: str, machine: str = "actors", **fields: Any) -> None:
+    def ask(self, client: str, op: str, machine: str = "membership", **fields: Any) -> None:
         self.questions += 1
         unanswered, message = self._open.setdefault(client, {}), {"op": op, **fields}
         command = {"op": "ask", "machine": machine, "message": message, "open": list(unanswered)}

@@ -31,11 +31,11 @@ class TestPlane(MachineContract):
             return ask(now, client, number, "ask", machine=machine, message=message, open=[])
 
         return [
-            plane(0, AGENT, 1, "actors", **_BEGIN),
-            plane(1, _B, 1, "actors", "join", address="mem://a"),
+            plane(0, AGENT, 1, "membership", **_BEGIN),
+            plane(1, _B, 1, "membership", "join", address="mem://a"),
             plane(2, _B, 2, "barrier", "arrive", name="x"),
             plane(3, _A, 1, "kv", "put", key="k", value=1, ttl_s=2),
-            plane(5, AGENT, 5, "actors", **_KILLED),
+            plane(5, AGENT, 5, "membership", **_KILLED),
             plane(6, _A, 2, "kv", "delete", key="k"),
         ]
 
@@ -52,7 +52,7 @@ class TestPlane(MachineContract):
 def _plane() -> Plane:
     """Two running trainers."""
     plane = Plane(standard_machines())
-    _ask(plane, "agent", 1, "actors", _BEGIN)
+    _ask(plane, "agent", 1, "membership", _BEGIN)
     return plane
 
 
@@ -160,7 +160,7 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
     plane = _plane()
     _ask(plane, _A, 1, "directory", {"op": "register", "name": "q", "value": 1})
     _ask(plane, _A, 2, "barrier", {"op": "arrive", "name": "x"})
-    effects = _ask(plane, "agent", 2, "actors", _KILLED)
+    effects = _ask(plane, "agent", 2, "membership", _KILLED)
     assert {e.event["kind"] for e in effects if isinstance(e, Emit)} == {"lost", "member"}
     assert _A not in plane.dump()["clients"]
     assert plane.machines["directory"].dump()["names"] == {}
@@ -173,7 +173,7 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
 def test_a_death_reaches_the_barrier_in_the_same_entry() -> None:
     plane = _plane()
     _ask(plane, _B, 1, "barrier", {"op": "arrive", "name": "x"})
-    effects = _ask(plane, "agent", 2, "actors", _KILLED)
+    effects = _ask(plane, "agent", 2, "membership", _KILLED)
     broken = [e for e in effects if isinstance(e, Fail)]
     assert [e.call for e in broken] == [Call(_B, 1)]
     assert isinstance(broken[0].error, BarrierBroken)
@@ -182,7 +182,7 @@ def test_a_death_reaches_the_barrier_in_the_same_entry() -> None:
 def test_unknown_machines_and_operations_are_named() -> None:
     plane = _plane()
     (failed,) = _ask(plane, _A, 1, "queue", {"op": "x"})
-    assert "no machine 'queue'; there are actors, barrier" in str(failed)
+    assert "no machine 'queue'; there are barrier, commits" in str(failed)
     (failed,) = plane.handle({"op": "dance", "id": 1}, Call(_A, 2), 0)
     assert "the plane has no operation 'dance'; it has ask, withdraw" in str(failed)
 
@@ -212,7 +212,7 @@ def test_the_processes_of_a_lost_host_are_news_and_are_never_forgotten() -> None
         plane.lost(f"x.{number}", "exit 0", 0)
     assert plane.refusal(Call("agent", 2))
     assert plane.refusal(Call(_A, 1))
-    (news,) = _ask(plane, "other", 1, "actors", {"op": "news", "since": 0})
+    (news,) = _ask(plane, "other", 1, "membership", {"op": "news", "since": 0})
     assert isinstance(news, Reply)
     assert _A in news.value["lost"]
 

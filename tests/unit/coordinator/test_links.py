@@ -29,7 +29,7 @@ def test_ranks_without_a_control_plane_know_each_other_but_share_no_leases(monke
     link = OwnLink()
     assert link.members(1, "epoch 0", by_hand=False) == (["worker-0", "worker-1"], [])
     with pytest.raises(MisuseError, match="only in a job or at a coordinator"):
-        link.ask("ledger", {"op": "lease"})
+        link.ask("shard_leases", {"op": "lease"})
 
 
 def test_a_worker_without_the_key_names_the_missing_file(key_file, monkeypatch):

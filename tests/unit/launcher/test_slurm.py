@@ -12,7 +12,8 @@ from runtime.job import Entry
 from runtime.launcher import slurm
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import build_dial_settings, choose_hosts, prepare_plan
-from runtime.plan.plan import Facts, Host, Start, worker_env
+from runtime.plan.plan import Facts, Host
+from runtime.plan.worker_env import WorkerStart, make_worker_env
 
 BATCH = {
     "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "gpu[01-03],login", "SLURM_TASKS_PER_NODE": "1(x4)",
@@ -129,8 +130,8 @@ def test_a_task_with_a_share_of_its_node_reaches_even_that_by_srun() -> None:
 def test_a_worker_does_not_hear_which_task_its_agent_is() -> None:
     facts = Facts("job", own_names=("gpu01",), env=TASK)
     plan = prepare_plan(RUN, facts)
-    env = worker_env(
-        plan.launches[0].env, {**TASK, "PMI_RANK": "2", "SLURM_CPUS_PER_TASK": "4"}, Start()
+    env = make_worker_env(
+        plan.launches[0].env, {**TASK, "PMI_RANK": "2", "SLURM_CPUS_PER_TASK": "4"}, WorkerStart()
     )
     assert env.keys() & {*TASK, "PMI_RANK", "SLURM_CPUS_PER_TASK"} == {
         "SLURM_JOB_ID", "SLURM_JOB_NODELIST", "SLURM_TASKS_PER_NODE", "SLURM_CPUS_PER_TASK",

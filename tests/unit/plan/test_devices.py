@@ -8,9 +8,10 @@ from hypothesis import strategies as st
 
 from runtime.errors import ConfigError
 from runtime.job_toml import job_from_table, job_from_toml
-from runtime.plan.devices import MASK, divide, visible
-from runtime.plan.place import Room
-from runtime.plan.plan import Facts, Host, make_plan
+from runtime.plan.devices import MASK_VARIABLE, divide_devices, parse_mask
+from runtime.plan.placement import HostCapacity
+from runtime.plan.plan import Facts, Host
+from runtime.plan.planning import make_plan
 
 TWO = {
     "hosts": [Host("a", local=False), Host("b", local=False)],
@@ -31,7 +32,11 @@ def seen(roles, hosts=None, job=None, **facts):
         spec, hosts or [Host("a")], Facts("j", **{"gpu_count": 4, **facts})
     ).launches
     return [
-        " ".join(f"{w.info.host}:{w.env.get(MASK, 'all')}" for w in launches if w.info.role == name)
+        " ".join(
+            f"{w.info.host}:{w.env.get(MASK_VARIABLE, 'all')}"
+            for w in launches
+            if w.info.role == name
+        )
         for name in roles
     ]
 
@@ -42,7 +47,7 @@ def seen(roles, hosts=None, job=None, **facts):
      ("0,,1", "0"), ("1gpu,02", "1 2"), ("GPU-a,GPU-b,0", "GPU-a GPU-b"), ("MIG-a,MIG-b", "MIG-a MIG-b")],
 )  # fmt: skip
 def test_a_mask_is_read_as_cuda_reads_it(mask, devices):
-    assert (visible(mask, 4), visible(mask, 0)) == (devices.split(), [])
+    assert (parse_mask(mask, 4), parse_mask(mask, 0)) == (devices.split(), [])
 
 
 def test_elastic_workers_see_the_devices_of_their_role_and_simple_ones_their_own():
@@ -56,12 +61,14 @@ def test_the_device_of_the_local_rank_is_the_workers_own():
 
 
 def test_only_what_a_host_may_see_is_given_out():
-    assert seen({"r": role(2)}, env={MASK: "GPU-x,GPU-y"}) == ["a:GPU-x a:GPU-y"]
-    assert seen({"r": role(2)}, job={"global_env": {MASK: "3,1"}}) == ["a:3 a:1"]
-    assert seen({"r": role(2)}, env={MASK: "5"}, masks={"a": "7"}, **TWO) == ["a:7 b:0"]
-    assert seen({"r": role(1, None)}, [Host("a", 1, devices=(1,))], env={MASK: "4,5"}) == ["a:5"]
+    assert seen({"r": role(2)}, env={MASK_VARIABLE: "GPU-x,GPU-y"}) == ["a:GPU-x a:GPU-y"]
+    assert seen({"r": role(2)}, job={"global_env": {MASK_VARIABLE: "3,1"}}) == ["a:3 a:1"]
+    assert seen({"r": role(2)}, env={MASK_VARIABLE: "5"}, masks={"a": "7"}, **TWO) == ["a:7 b:0"]
+    assert seen({"r": role(1, None)}, [Host("a", 1, devices=(1,))], env={MASK_VARIABLE: "4,5"}) == [
+        "a:5"
+    ]
     with pytest.raises(ConfigError, match="no slot 4"):
-        seen({"r": role(1)}, [Host("a", 1, devices=(4,))], env={MASK: "4,5"})
+        seen({"r": role(1)}, [Host("a", 1, devices=(4,))], env={MASK_VARIABLE: "4,5"})
 
 
 def test_roles_go_where_devices_are_left():
@@ -80,7 +87,11 @@ def test_fractions_share_a_device_and_collocated_ranks_share_theirs():
 
 
 def test_a_role_may_choose_for_itself():
-    roles = {"x": role(1, env={MASK: "3"}), "y": role(1, auto_visible_device=False), "z": role(1)}
+    roles = {
+        "x": role(1, env={MASK_VARIABLE: "3"}),
+        "y": role(1, auto_visible_device=False),
+        "z": role(1),
+    }
     assert seen(roles) == ["a:3", "a:all", "a:1"]
 
 
@@ -107,7 +118,9 @@ def test_no_device_is_given_out_more_than_once(shapes, gpus):
         for i, (n, k, each, kind) in enumerate(shapes)
     }
     job, load = job_from_table({"roles": roles}, []), Counter()
-    found = divide(job, [Room(f"h{n}", devices=list(map(str, range(gpus)))) for n in range(12)])
+    found = divide_devices(
+        job, [HostCapacity(f"h{n}", devices=list(map(str, range(gpus)))) for n in range(12)]
+    )
     for name, spec in job.roles.items():
         assert len(found[name]) == spec.total
         for rank, (host, own) in enumerate(found[name]):
@@ -120,9 +133,9 @@ def test_collocation_alone_refuses_no_job():
     job = job_from_table(
         {"roles": {name: role(4, None) for name in "xy"}, "collocation": [["x", "y"]]}, []
     )
-    assert [w.env.get(MASK) for w in make_plan(job, [Host("a", 2)], Facts("j")).launches] == [
-        None
-    ] * 8
+    assert [
+        w.env.get(MASK_VARIABLE) for w in make_plan(job, [Host("a", 2)], Facts("j")).launches
+    ] == [None] * 8
 
 
 def test_a_host_gives_no_more_devices_than_it_has_slots():

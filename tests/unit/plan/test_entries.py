@@ -5,7 +5,7 @@ import pytest
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, RoleSpec, parse_entry
 from runtime.job_toml import job_from_table
-from runtime.plan.entries import looked_up
+from runtime.plan.entries import check_entries
 
 
 def job(**entries):
@@ -35,7 +35,7 @@ def test_torch_is_preloaded_where_the_entry_leads_to_it(tmp_path, entry, files, 
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert looked_up(job(r=entry), str(tmp_path)).roles["r"].preload == ("torch",) * preloads
+    assert check_entries(job(r=entry), str(tmp_path)).roles["r"].preload == ("torch",) * preloads
 
 
 @pytest.mark.parametrize(
@@ -45,12 +45,12 @@ def test_torch_is_preloaded_where_the_entry_leads_to_it(tmp_path, entry, files, 
 def test_slips_in_a_command_line_are_named(tmp_path, script, advice):
     role = RoleSpec("r", "simple", Entry("script", script))
     with pytest.raises(ConfigError, match=advice):
-        looked_up(JobSpec("j", {"r": role}), str(tmp_path))
+        check_entries(JobSpec("j", {"r": role}), str(tmp_path))
 
 
 def test_all_that_is_missing_is_named_at_once(tmp_path):
     with pytest.raises(ConfigError) as raised:
-        looked_up(job(a="no.py", b="nowhere.m:f", c="json.nope:f"), str(tmp_path))
+        check_entries(job(a="no.py", b="nowhere.m:f", c="json.nope:f"), str(tmp_path))
     assert [line.partition(f" in {tmp_path} ")[0] for line in str(raised.value).splitlines()] == [
         "role a: script no.py: no such file",
         "role b: module nowhere.m: no module of that name is found",
@@ -74,4 +74,4 @@ def test_variables_are_seen_however_their_module_is_imported(tmp_path, monkeypat
         (tmp_path / name).write_text(text)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "lib"))
     job = job_from_table({"roles": {"r": {"entry": "t.py"}}}, [])
-    assert looked_up(job, str(tmp_path)).roles["r"].preload == ()
+    assert check_entries(job, str(tmp_path)).roles["r"].preload == ()

@@ -23,11 +23,11 @@ from runtime.launcher.prepare import (
     prepare_plan,
 )
 from runtime.launcher.ssh import DialSettings
-from runtime.plan.dry_run import to_json, to_text
-from runtime.plan.place import Room, place
+from runtime.plan.dry_run import format_as_json, format_as_text
+from runtime.plan.placement import HostCapacity, place_roles
 from runtime.plan.plan import Facts, Host, Plan
-from runtime.plan.planning import command_line, make_plan, placed_actors
-from runtime.plan.worker_env import Start, worker_env
+from runtime.plan.planning import list_actors, make_command_line, make_plan
+from runtime.plan.worker_env import WorkerStart, make_worker_env
 
 FACTS = Facts("j1", "/work", "/usr/bin/python3", ("box.example", "10.0.0.7"), cpu_count=4)
 
@@ -195,7 +195,7 @@ def test_the_files_that_options_name_are_asked_for() -> None:
     ],
 )
 def test_the_command_line_of_a_worker(entry: Entry, argv: tuple[str, ...]) -> None:
-    assert command_line(entry, "py") == argv
+    assert make_command_line(entry, "py") == argv
 
 
 def test_a_worker_has_the_whole_environment_of_torchrun_and_ours() -> None:
@@ -259,7 +259,7 @@ def test_precedence_is_inherited_then_global_then_role() -> None:
     plan = planned(
         "--job j --env-file e -x C=line", files={"j": text, "e": "B=file\nC=file\nD=file"}
     )
-    env = worker_env(plan.launches[0].env, {"A": "inherited", "E": "inherited"}, Start())
+    env = make_worker_env(plan.launches[0].env, {"A": "inherited", "E": "inherited"}, WorkerStart())
     assert [env[name] for name in "ABCDE"] == ["role", "file", "line", "file", "inherited"]
 
 
@@ -272,11 +272,13 @@ def test_what_only_a_start_decides_is_added_and_nothing_of_an_outer_job_is_left(
         "TORCHELASTIC_ERROR_FILE": "x",
         "PATH": "/bin",
     }
-    first = worker_env(launch.env, outer, Start())
+    first = make_worker_env(launch.env, outer, WorkerStart())
     assert (first["RANK"], first["RUNTIME_INCARNATION"], first["PATH"]) == ("1", "0", "/bin")
     assert "MASTER_PORT" not in first
     assert "TORCHELASTIC_ERROR_FILE" not in first
-    again = worker_env(launch.env, outer, Start(2, "/log/error.json", "127.0.0.1", 29511))
+    again = make_worker_env(
+        launch.env, outer, WorkerStart(2, "/log/error.json", "127.0.0.1", 29511)
+    )
     assert {name: again[name] for name in again if again[name] != first.get(name)} == {
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": "29511",
@@ -288,7 +290,9 @@ def test_what_only_a_start_decides_is_added_and_nothing_of_an_outer_job_is_left(
 
 def test_a_master_chosen_by_hand_goes_before_the_rounds() -> None:
     plan = planned("--master-addr 10.0.0.7 --master-port 29500 t.py")
-    env = worker_env(plan.launches[0].env, {}, Start(master_addr="127.0.0.1", master_port=1))
+    env = make_worker_env(
+        plan.launches[0].env, {}, WorkerStart(master_addr="127.0.0.1", master_port=1)
+    )
     assert (env["MASTER_ADDR"], env["MASTER_PORT"]) == ("10.0.0.7", "29500")
     assert "MASTER_PORT" not in planned("--master-port 0 t.py").launches[0].env
 
@@ -344,39 +348,48 @@ def job(*roles: RoleSpec, **fields: Any) -> JobSpec:
     return JobSpec("j", {one.name: one for one in roles}, **fields)
 
 
-def placed(found: JobSpec, *rooms: Room) -> dict[str, str]:
-    return {name: " ".join(hosts) for name, hosts in place(found, rooms).items()}
+def placed(found: JobSpec, *rooms: HostCapacity) -> dict[str, str]:
+    return {name: " ".join(hosts) for name, hosts in place_roles(found, rooms).items()}
 
 
 def test_elastic_roles_fill_hosts_in_order_and_simple_ones_take_what_is_left() -> None:
     found = job(role("eval"), role("train", kind="elastic", total=3, nnodes=(1, 2)))
-    assert placed(found, Room("h1", 2), Room("h2", 4)) == {"train": "h1 h1 h2", "eval": "h2"}
-    assert placed(found, Room("h1"), Room("h2")) == {"train": "h1 h1 h2", "eval": "h2"}
+    assert placed(found, HostCapacity("h1", 2), HostCapacity("h2", 4)) == {
+        "train": "h1 h1 h2",
+        "eval": "h2",
+    }
+    assert placed(found, HostCapacity("h1"), HostCapacity("h2")) == {
+        "train": "h1 h1 h2",
+        "eval": "h2",
+    }
 
 
 def test_members_of_a_group_share_a_host() -> None:
     found = job(role("a", kind="elastic", total=4, per_group=2, nnodes=(1, 2)))
-    assert placed(found, Room("h1", 3), Room("h2", 3)) == {"a": "h1 h1 h2 h2"}
-    assert placed(found, Room("h1"), Room("h2")) == {"a": "h1 h1 h2 h2"}
-    assert placed(job(role("s", total=4, per_group=2)), Room("h1", 3), Room("h2", 2)) == {
-        "s": "h1 h1 h2 h2"
-    }
+    assert placed(found, HostCapacity("h1", 3), HostCapacity("h2", 3)) == {"a": "h1 h1 h2 h2"}
+    assert placed(found, HostCapacity("h1"), HostCapacity("h2")) == {"a": "h1 h1 h2 h2"}
+    assert placed(
+        job(role("s", total=4, per_group=2)), HostCapacity("h1", 3), HostCapacity("h2", 2)
+    ) == {"s": "h1 h1 h2 h2"}
 
 
 def test_simple_roles_spread_over_hosts_whose_slots_are_not_known() -> None:
     roles = (role("roll", total=2), role("reward"), role("judge", total=2, per_group=2))
-    assert placed(job(*roles), Room("h1"), Room("h2"), Room("h3")) == {
+    assert placed(job(*roles), HostCapacity("h1"), HostCapacity("h2"), HostCapacity("h3")) == {
         "roll": "h1 h2",
         "reward": "h3",
         "judge": "h1 h1",
     }
     # Slots that are known and free come first.
-    assert placed(job(*roles[:2]), Room("h1"), Room("h2", 1)) == {"roll": "h2 h1", "reward": "h1"}
+    assert placed(job(*roles[:2]), HostCapacity("h1"), HostCapacity("h2", 1)) == {
+        "roll": "h2 h1",
+        "reward": "h1",
+    }
 
 
 def test_simple_roles_are_never_refused_for_want_of_slots() -> None:
     found = job(role("a", total=4))
-    assert placed(found, Room("h1", 1), Room("h2", 2)) == {"a": "h1 h2 h2 h1"}
+    assert placed(found, HostCapacity("h1", 1), HostCapacity("h2", 2)) == {"a": "h1 h2 h2 h1"}
 
 
 def test_collocated_roles_share_hosts_group_by_group_and_take_no_further_slots() -> None:
@@ -386,7 +399,7 @@ def test_collocated_roles_share_hosts_group_by_group_and_take_no_further_slots()
         role("other"),
         collocations=(frozenset({"actor", "rollout"}),),
     )
-    assert placed(found, Room("h1", 2), Room("h2", 3)) == {
+    assert placed(found, HostCapacity("h1", 2), HostCapacity("h2", 3)) == {
         "actor": "h1 h1 h2 h2",
         "rollout": "h1 h2",
         "other": "h2",
@@ -395,10 +408,10 @@ def test_collocated_roles_share_hosts_group_by_group_and_take_no_further_slots()
 
 def test_hosts_kept_for_a_role_are_used_by_no_other() -> None:
     found = job(role("a", total=2), role("b", total=2))
-    rooms = (Room("h1", 2, "b"), Room("h2", 2))
+    rooms = (HostCapacity("h1", 2, "b"), HostCapacity("h2", 2))
     assert placed(found, *rooms) == {"a": "h2 h2", "b": "h1 h1"}
     with pytest.raises(ConfigError, match="role a: every host is kept for another role"):
-        place(found, [Room("h1", 2, "b")])
+        place_roles(found, [HostCapacity("h1", 2, "b")])
 
 
 @pytest.mark.parametrize(
@@ -411,7 +424,7 @@ def test_hosts_kept_for_a_role_are_used_by_no_other() -> None:
 )  # fmt: skip
 def test_an_elastic_role_that_does_not_fit_is_refused(one: RoleSpec, message: str) -> None:
     with pytest.raises(ConfigError) as raised:
-        place(job(one), [Room("h1", 2), Room("h2", 2)])
+        place_roles(job(one), [HostCapacity("h1", 2), HostCapacity("h2", 2)])
     assert str(raised.value) == message
 
 
@@ -453,7 +466,7 @@ def test_ranks_are_per_role_and_global_ranks_count_through() -> None:
         for w in plan.launches
     ]
     assert rows == [("t-0", "2", "0"), ("t-1", "2", "1"), ("e-0", "1", "2")]
-    actors = placed_actors(plan.job, {"t": ["localhost"] * 2, "e": ["localhost"]})
+    actors = list_actors(plan.job, {"t": ["localhost"] * 2, "e": ["localhost"]})
     assert [actor.name for actor in actors] == ["t-0", "t-1", "e-0"]
     assert (actors[1].local_rank, actors[1].world_size, actors[1].spec) == (
         1,
@@ -469,13 +482,13 @@ def test_ranks_are_per_role_and_global_ranks_count_through() -> None:
 def test_every_rank_gets_a_host_and_groups_stay_together(
     slots: list[int | None], sizes: list[tuple[int, int]]
 ) -> None:
-    rooms = [Room(f"h{number}", count) for number, count in enumerate(slots)]
+    rooms = [HostCapacity(f"h{number}", count) for number, count in enumerate(slots)]
     roles = [
         role(f"r{n}x", total=groups * size, per_group=size)
         for n, (groups, size) in enumerate(sizes)
     ]
     for one in roles:
-        hosts = place(job(*roles), rooms)[one.name]
+        hosts = place_roles(job(*roles), rooms)[one.name]
         assert len(hosts) == one.total
         groups = [set(hosts[at : at + one.per_group]) for at in range(0, one.total, one.per_group)]
         assert all(len(group) == 1 for group in groups)
@@ -486,7 +499,7 @@ def test_every_rank_gets_a_host_and_groups_stay_together(
 
 def test_the_json_form_has_exactly_job_hosts_and_launches() -> None:
     document = json.loads(
-        to_json(planned("--dry-run --hosts h1:2,h2 --nproc-per-node 1 t.py --x 1"))
+        format_as_json(planned("--dry-run --hosts h1:2,h2 --nproc-per-node 1 t.py --x 1"))
     )
     assert list(document) == ["job", "hosts", "launches"]
     assert document["job"]["id"] == "j1"
@@ -506,7 +519,7 @@ def test_the_json_form_has_exactly_job_hosts_and_launches() -> None:
 def test_the_json_form_survives_what_a_users_config_may_hold() -> None:
     found = job(role("a"), role("b"), config={"x": {1: object}}, collocations=(frozenset("ab"),))
     plan = make_plan(found, [Host("localhost")], FACTS)
-    document = json.loads(to_json(plan))
+    document = json.loads(format_as_json(plan))
     assert document["job"]["config"] == {"x": {"1": "<class 'object'>"}}
     assert document["job"]["collocations"] == [["a", "b"]]
 
@@ -524,7 +537,7 @@ def test_the_text_form_reads_well() -> None:
     driver = false
     """
     plan = planned("--job sft.toml", files={"sft.toml": text}, env={"PYTHONUNBUFFERED": "1"})
-    assert to_text(plan) == (
+    assert format_as_text(plan) == (
         "job j1 (sft): 3 workers\n"
         "host localhost: 3 slots, this machine\n"
         "\n"
@@ -551,8 +564,8 @@ def test_the_text_form_reads_well() -> None:
 
 def test_arguments_that_are_no_unicode_are_shown_with_escapes() -> None:
     plan = planned("t.py caf\udce9")
-    assert r"caf\udce9" in to_text(plan)
-    assert r"caf\udce9" in to_json(plan)
+    assert r"caf\udce9" in format_as_text(plan)
+    assert r"caf\udce9" in format_as_json(plan)
 
 
 @pytest.mark.parametrize("kind", ["elastic", "simple"])

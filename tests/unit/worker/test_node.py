@@ -46,7 +46,7 @@ class Host:
             async with ControlService(endpoint, Master(plane)):
                 self.agent = endpoint
 
-                await ask_own(self.agent, "actors", begin(self.actors))
+                await ask_own(self.agent, "membership", begin(self.actors))
                 yield self
 
     def node(self, rank: int, incarnation: int = 0) -> Node:
@@ -69,7 +69,7 @@ class Host:
             yield endpoint
 
     async def state_of(self, rank: int) -> str:
-        members = await ask_own(self.agent, "actors", {"op": "members"})
+        members = await ask_own(self.agent, "membership", {"op": "members"})
         return str(members[rank]["state"])
 
 
@@ -164,7 +164,7 @@ async def test_a_lost_peer_is_told_by_name_and_cause(host: Host) -> None:
             "code": 137,
             "error": {"final": True},
         }
-        await ask_own(host.agent, "actors", {"op": "exited", **gone})
+        await ask_own(host.agent, "membership", {"op": "exited", **gone})
         with pytest.raises(PeerLostError, match="SIGKILL"):
             await node.endpoint.call("trainer-1", "anything")
 

@@ -46,7 +46,7 @@ class _WholeJob(Node):
     async def _on_start(self) -> None:
         await self._agent.start()
         await self._service.start()
-        await ask_own(self._agent, "actors", begin([ME]))
+        await ask_own(self._agent, "membership", begin([ME]))
         await super()._on_start()
 
     async def _on_close(self) -> None:

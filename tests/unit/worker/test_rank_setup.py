@@ -24,7 +24,7 @@ def checked_rank(folder, device_type=None):
 @pytest.mark.parametrize(("count", "found"), [(1, "GPU"), (0, "CPU")])
 def test_without_torch_the_devices_of_the_host_count(tmp_path, monkeypatch, count, found):
     monkeypatch.delitem(sys.modules, "torch", raising=False)
-    monkeypatch.setattr(hostinfo, "gpu_count", lambda: count)
+    monkeypatch.setattr(hostinfo, "count_gpus", lambda: count)
     assert rank_setup.find_device_type(checked_rank(tmp_path).job) == found
     assert "torch" not in sys.modules
 
@@ -37,7 +37,7 @@ def test_a_torch_that_another_thread_is_importing_is_not_used(tmp_path, monkeypa
     monkeypatch.setattr(sys, "half_way", half_way, raising=False)
     monkeypatch.delitem(sys.modules, "torch", raising=False)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(hostinfo, "gpu_count", lambda: 0)
+    monkeypatch.setattr(hostinfo, "count_gpus", lambda: 0)
     spec = checked_rank(tmp_path)
 
     with ThreadPoolExecutor(2) as threads:

@@ -1,4 +1,4 @@
-"""What follows when a worker ends or a host is lost: a restart, or the end of the job. Functions on the `Roster`.
+"""What follows when a worker ends or a host is lost: a restart, or the end of the job. Functions on the `JobState`.
 
     gang    one fails: the others of the role are stopped, then all start again
     one     only the one that failed starts again
@@ -17,10 +17,10 @@ from __future__ import annotations
 from copy import deepcopy
 from dataclasses import asdict, replace
 
-from runtime.control import bad_hosts, last_saves, placing, stop_order
-from runtime.control.failures import HOST_LOST, Death, first_of, in_order
+from runtime.control.failures import HOST_LOST, Death, find_first_failure, sort_causes_first
 from runtime.control.machine import Changed, Emit, Message
-from runtime.control.roster import Actor, Role, Roster
+from runtime.control.membership import bad_hosts, last_saves, placement, stop_order
+from runtime.control.membership.state import Actor, JobState, Role
 from runtime.errors import listed
 from runtime.job import WITNESS
 
@@ -30,16 +30,16 @@ _RESTART_GRACE_S = 2.0
 """For the ranks of a gang that has lost one: they cannot save a whole step any more."""
 
 
-def ended(job: Roster, actor: Actor, report: Message) -> None:
+def ended(job: JobState, actor: Actor, report: Message) -> None:
     """Take the report that a process has ended.
 
     `report` has fields of a `Death`, and two more. `stopped` says that the end is its agent's
     doing. `sent` is when the report was made, by the same clock as `host_time`.
     """
     role = job.roles[actor.role]
-    want = actor.want
+    want = actor.desired
     death = _read_death(job, actor, report)
-    actor.want, actor.code = "", death.exit_code
+    actor.desired, actor.code = "", death.exit_code
     job.fence(actor, death.cause)
     if not death.exit_code or role.policy == "none":
         return
@@ -52,7 +52,7 @@ def ended(job: Roster, actor: Actor, report: Message) -> None:
             last_saves.note_failure(job, role.name, death.summary)
         return
     elif want != "run":
-        dismissed = job.stage == "running" and not actor.due
+        dismissed = job.stage == "running" and not actor.start_pending
         if dismissed or _only_obeyed(role, report):
             return
     job.failures.append(death)
@@ -66,7 +66,7 @@ def ended(job: Roster, actor: Actor, report: Message) -> None:
         job.set_due(role.actors if role.restarting else [actor], True)
 
 
-def _read_death(job: Roster, actor: Actor, report: Message) -> Death:
+def _read_death(job: JobState, actor: Actor, report: Message) -> Death:
     who = {key: getattr(actor, key) for key in ("name", "role", "rank", "host", "incarnation")}
     age_s = 0.0
     if report.get("host_time") is not None:
@@ -74,7 +74,7 @@ def _read_death(job: Roster, actor: Actor, report: Message) -> Death:
     return Death.of({**report, **who, "attempt": actor.incarnation, "job_time": job.now - age_s})
 
 
-def lose(job: Roster, number: int, cause: str, fate: str = "lost") -> None:
+def lose(job: JobState, number: int, cause: str, fate: str = "lost") -> None:
     """Take a host out of the job, and its processes with it. `fate` is the word for the user."""
     node = job.nodes[number]
     if node.state == "lost":
@@ -86,14 +86,14 @@ def lose(job: Roster, number: int, cause: str, fate: str = "lost") -> None:
         job.hosts_changed()
     for actor in job.actors():
         if actor.node == number:
-            if actor.want or actor.live:
+            if actor.desired or actor.live:
                 job.declare_lost(actor)
                 ended(
                     job,
                     actor,
                     {"code": 0 if actor.returned else HOST_LOST, "cause": cause, "lost": True},
                 )
-            actor.displaced, job.roles[actor.role].until = actor.due, None
+            actor.displaced, job.roles[actor.role].deadline = actor.start_pending, None
     spares = [
         n
         for n, other in enumerate(job.nodes)
@@ -101,7 +101,7 @@ def lose(job: Roster, number: int, cause: str, fate: str = "lost") -> None:
     ]
     is_replaced = any(other.replaces == number for other in job.nodes)
     if spares and not (node.spare or is_replaced) and job.stage in ("new", "running"):
-        placing.promote(job, spares[0], number)
+        placement.promote(job, spares[0], number)
     if node.has_launcher:
         stop_job(
             job,
@@ -114,7 +114,7 @@ def lose(job: Roster, number: int, cause: str, fate: str = "lost") -> None:
         job.out.append(Emit({"kind": "lost", "peer": node.agent, "cause": cause}))
 
 
-def renew(job: Roster, role: Role, why: str, grace_s: float | None = None) -> None:
+def renew(job: JobState, role: Role, why: str, grace_s: float | None = None) -> None:
     """Start all actors of a role anew, though none has failed."""
     if not role.restarting and not role.removing:
         role.restarting = True
@@ -124,19 +124,19 @@ def renew(job: Roster, role: Role, why: str, grace_s: float | None = None) -> No
 
 
 def dismiss(
-    job: Roster, role: Role, actors: list[Actor], why: str, grace_s: float | None = None
+    job: JobState, role: Role, actors: list[Actor], why: str, grace_s: float | None = None
 ) -> None:
     """These actors, which are all of the role or have no process, are not started again. The job goes on."""
     job.set_due(actors, False)
     _forgive(job, _failures_of(job, actors))
-    role.until = None
+    role.deadline = None
     if len(actors) == len(role.actors):
         role.restarting = False
         job.stop(role, why, grace_s)
 
 
 def stop_job(
-    job: Roster,
+    job: JobState,
     reason: str,
     code: int | None = None,
     stage: str = "stopping",
@@ -153,7 +153,7 @@ def stop_job(
     job.reason = reason
     job.code = code
     for role in job.roles.values():
-        role.until = None
+        role.deadline = None
         job.set_due(role.actors, False)
     why = reason or ("the job has failed" if code is None else "the job is finished")
     stop_order.stop_drivers(job, why, grace_s or job.settings.stop_timeout_s)
@@ -161,30 +161,32 @@ def stop_job(
         stop_order.stop_the_rest(job)
 
 
-def advance(job: Roster) -> None:
+def advance(job: JobState) -> None:
     """Start what is due and can be started; end the job when it is over."""
     if job.stage == "running":
         _advance_roles(job)
     if job.stage == "running" and not job.held:
         _maybe_finish(job)
     stop_order.advance(job)
-    if job.stage in ("stopping", "finishing") and not any(r.busy for r in job.roles.values()):
+    if job.stage in ("stopping", "finishing") and not any(
+        r.has_processes for r in job.roles.values()
+    ):
         job.enter("ended")
         job.draining = None
         job.out.append(Emit({"kind": "ended"}))
-        job.until = None
+        job.deadline = None
         for node in range(len(job.nodes)):
             job.wake(node)
 
 
-def remove(job: Roster, role: Role, why: str, grace_s: float | None = None) -> None:
+def remove(job: JobState, role: Role, why: str, grace_s: float | None = None) -> None:
     """Stop the workers of a role. It is forgotten when they have ended."""
     role.removing = True
     role.driver = False
     dismiss(job, role, role.actors, why, grace_s)
 
 
-def _remove_orphaned_groups(job: Roster) -> None:
+def _remove_orphaned_groups(job: JobState) -> None:
     """Remove the worker groups whose cluster has ended, as it does with the process that made it.
 
     Nobody could restart or shut down such a group, and its GPUs would be lost to the job."""
@@ -194,9 +196,9 @@ def _remove_orphaned_groups(job: Roster) -> None:
             remove(job, role, "the process that made its group has ended")
 
 
-def _advance_roles(job: Roster) -> None:
+def _advance_roles(job: JobState) -> None:
     _remove_orphaned_groups(job)
-    for role in [role for role in job.roles.values() if role.removing and not role.busy]:
+    for role in [role for role in job.roles.values() if role.removing and not role.has_processes]:
         job.lay_out(role, [], "its role was removed")
         del job.roles[role.name]
         if not any(other.added == role.added for other in job.roles.values()):
@@ -205,9 +207,9 @@ def _advance_roles(job: Roster) -> None:
     waiting = _leave_failing_hosts(job)
     # Elastic roles first: one that shrinks frees the roles that are collocated with it.
     for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
-        due = [actor for actor in role.actors if actor.due]
-        if any(map(job.homeless, due)):
-            placing.move_homeless(job)
+        due = [actor for actor in role.actors if actor.start_pending]
+        if any(map(job.is_unplaced, due)):
+            placement.move_homeless(job)
         ready = [actor for actor in due if actor.name not in waiting]
         if ready and role.restarting:
             _advance_together(job, role, may_start=len(ready) == len(due))
@@ -215,12 +217,12 @@ def _advance_roles(job: Roster) -> None:
             _advance_each(job, role, ready)
 
 
-def _find_restarts(job: Roster) -> list[tuple[Role, list[Actor], list[Death]]]:
+def _find_restarts(job: JobState) -> list[tuple[Role, list[Actor], list[Death]]]:
     """Return role, actors and failures of each gang or single actor that has failed and ended."""
     units: dict[str, tuple[Role, list[Actor]]] = {}
     for death in job.failures:
         actor = None if death.recovered else job.find(death.name)
-        if actor is None or not actor.due:
+        if actor is None or not actor.start_pending:
             continue
         role = job.roles[actor.role]
         if role.restarting:
@@ -230,11 +232,11 @@ def _find_restarts(job: Roster) -> list[tuple[Role, list[Actor], list[Death]]]:
     return [
         (role, actors, _failures_of(job, actors))
         for role, actors in units.values()
-        if not any(actor.want for actor in actors)
+        if not any(actor.desired for actor in actors)
     ]
 
 
-def _drop_unfit_hosts(job: Roster) -> None:
+def _drop_unfit_hosts(job: JobState) -> None:
     """Drop the hosts that have come late and cannot run their workers. That uses up no restart."""
     for role, actors, failures in _find_restarts(job):
         for death in failures:
@@ -247,20 +249,20 @@ def _drop_unfit_hosts(job: Roster) -> None:
             lose(job, actor.node, f"unfit for {role.name}: {death.summary}", "dropped")
 
 
-def _can_do_without(job: Roster, node: int) -> bool:
+def _can_do_without(job: JobState, node: int) -> bool:
     """Tell whether all workers of a node could move, be done without, or wait for a new host."""
     trial = deepcopy(job)
     lose(trial, node, "")
-    placing.move_homeless(trial)
+    placement.move_homeless(trial)
     for role in trial.roles.values():
-        is_stuck = any(actor.due and trial.homeless(actor) for actor in role.actors)
+        is_stuck = any(actor.start_pending and trial.is_unplaced(actor) for actor in role.actors)
         may_wait = not role.reservation and (role.join_timeout_s or job.settings.join_timeout_s)
-        if is_stuck and not may_wait and placing.resized(trial, role) is None:
+        if is_stuck and not may_wait and placement.resized(trial, role) is None:
             return False
     return trial.stage == "running"
 
 
-def _leave_failing_hosts(job: Roster) -> set[str]:
+def _leave_failing_hosts(job: JobState) -> set[str]:
     """Move ranks that keep failing on their host to an idle one, with what is collocated with them.
 
     Return the names of the actors that must not start yet, since their partners still have to end.
@@ -269,14 +271,14 @@ def _leave_failing_hosts(job: Roster) -> set[str]:
     for role, actors, failures in _find_restarts(job):
         if any(actor.displaced for actor in actors) or not _may_restart(role, actors, failures):
             continue
-        first = in_order(failures)[0]
+        first = sort_causes_first(failures)[0]
         culprit = role.actors[first.rank]
         count = bad_hosts.count_failures_on_failing_host(job, culprit, first)
-        bundle = placing.find_bundle(job, culprit) if count and culprit.host == first.host else []
-        running = [actor for actor in bundle if actor.want]
+        bundle = placement.find_bundle(job, culprit) if count and culprit.host == first.host else []
+        running = [actor for actor in bundle if actor.desired]
         if not bundle or any(a.returned or job.roles[a.role].policy == "never" for a in running):
             continue
-        stand_in = placing.find_stand_in(job, bundle)
+        stand_in = placement.find_stand_in(job, bundle)
         if stand_in is None:
             continue
         why = f"{culprit.name} has failed {count} times on {culprit.host}"
@@ -286,7 +288,7 @@ def _leave_failing_hosts(job: Roster) -> set[str]:
         else:
             names = listed([actor.name for actor in bundle], 4)
             job.say(f"{why}: moving {names} to {job.nodes[stand_in].name}")
-            placing.move_to_stand_in(job, bundle, stand_in)
+            placement.move_to_stand_in(job, bundle, stand_in)
     return waiting
 
 
@@ -297,37 +299,37 @@ def _may_restart(role: Role, actors: list[Actor], failures: list[Death]) -> bool
     return not role.only_killed or any(death.killed for death in failures)
 
 
-def _stop_partners(job: Roster, partners: list[Actor], why: str) -> None:
+def _stop_partners(job: JobState, partners: list[Actor], why: str) -> None:
     """Stop actors that are to move with one that has failed. That uses up no restart."""
     for actor in partners:
         role = job.roles[actor.role]
         if role.policy == "gang":
             renew(job, role, why)
-        elif actor.want == "run":
+        elif actor.desired == "run":
             job.set_due([actor], True)
             actor.displaced = True
             job.stop(role, why, actors=[actor])
 
 
-def _advance_each(job: Roster, role: Role, due: list[Actor]) -> None:
-    _wait_for_host(job, role, [actor for actor in due if job.homeless(actor)])
+def _advance_each(job: JobState, role: Role, due: list[Actor]) -> None:
+    _wait_for_host(job, role, [actor for actor in due if job.is_unplaced(actor)])
     for actor in due:
-        if actor.due and not actor.want and not job.homeless(actor):
+        if actor.start_pending and not actor.desired and not job.is_unplaced(actor):
             _restart(job, role, [actor])
 
 
-def _advance_together(job: Roster, role: Role, *, may_start: bool) -> None:
-    places = placing.resized(job, role)
+def _advance_together(job: JobState, role: Role, *, may_start: bool) -> None:
+    places = placement.resized(job, role)
     _wait_for_host(job, role, [] if places else role.actors)
-    if not role.actors[0].due:
+    if not role.actors[0].start_pending:
         return
-    if any(actor.want == "run" for actor in role.actors):
+    if any(actor.desired == "run" for actor in role.actors):
         _stop_gang(job, role)
-    if places and may_start and not role.busy:
+    if places and may_start and not role.has_processes:
         _restart(job, role, role.actors, places)
 
 
-def _stop_gang(job: Roster, role: Role) -> None:
+def _stop_gang(job: JobState, role: Role) -> None:
     why = f"{_failures_of(job, role.actors)[0].name} failed"
     may_be_free = any(
         actor.displaced or bad_hosts.is_on_trial(job, role, actor.node) for actor in role.actors
@@ -340,25 +342,25 @@ def _stop_gang(job: Roster, role: Role) -> None:
         _give_up(job, role, role.actors, "")
 
 
-def _wait_for_host(job: Roster, role: Role, stuck: list[Actor]) -> None:
+def _wait_for_host(job: JobState, role: Role, stuck: list[Actor]) -> None:
     partners = (
         r for r in job.roles.values() if r.collocation and r.collocation == role.collocation
     )
     # An elastic partner that is about to shrink leaves these free to move by themselves.
-    shrinking = any(r.kind == "elastic" and r.restarting and r.until is None for r in partners)
+    shrinking = any(r.kind == "elastic" and r.restarting and r.deadline is None for r in partners)
     if not stuck or (role.kind == "simple" and shrinking):
-        role.until = None
+        role.deadline = None
         return
-    names = listed([actor.name for actor in stuck if job.homeless(actor)], 4)
+    names = listed([actor.name for actor in stuck if job.is_unplaced(actor)], 4)
     if role.reservation:
         # A host that joins has none of the group's bundles, so there is nothing to wait for.
         return _give_up(job, role, stuck, f"the host of {names} is lost")
     limit = role.join_timeout_s or job.settings.join_timeout_s
-    if role.until is None:
-        role.until = job.now + limit
+    if role.deadline is None:
+        role.deadline = job.now + limit
         if limit:
             job.say(f"no host has room for {names}: waiting up to {limit:g} s for one to join")
-    if job.now >= role.until:
+    if job.now >= role.deadline:
         advice = (
             f"none has joined within {limit:g} s"
             if limit
@@ -368,11 +370,11 @@ def _wait_for_host(job: Roster, role: Role, stuck: list[Actor]) -> None:
 
 
 def _restart(
-    job: Roster, role: Role, actors: list[Actor], places: placing.Places | None = None
+    job: JobState, role: Role, actors: list[Actor], places: placement.Places | None = None
 ) -> None:
     """Start one actor again, or all of a role at these `places`, if the policy allows it."""
     failures, counter = _failures_of(job, actors), actors[0]
-    first = None if any(actor.displaced for actor in actors) else first_of(failures)
+    first = None if any(actor.displaced for actor in actors) else find_first_failure(failures)
     if first is not None:
         if any(death.error.get("final") for death in failures):
             return _give_up(job, role, actors, "")
@@ -416,9 +418,9 @@ def _hopeless(role: Role, counter: Actor, failure: Death, failures: list[Death])
     )
 
 
-def _give_up(job: Roster, role: Role, actors: list[Actor], reason: str) -> None:
+def _give_up(job: JobState, role: Role, actors: list[Actor], reason: str) -> None:
     """The job fails. An added role fails alone if it is no driver, or cannot be loaded."""
-    first = first_of(_failures_of(job, actors))
+    first = find_first_failure(_failures_of(job, actors))
     if not role.added or (role.driver and not (first and first.error.get("final"))):
         return stop_job(job, reason, None if first else HOST_LOST)
     role.driver = False
@@ -429,13 +431,15 @@ def _give_up(job: Roster, role: Role, actors: list[Actor], reason: str) -> None:
     dismiss(job, role, actors, reason)
 
 
-def _maybe_finish(job: Roster) -> None:
+def _maybe_finish(job: JobState) -> None:
     for role in job.roles.values():
-        if role.restarting and role.busy and role.actors[0].restarts >= role.max:
+        if role.restarting and role.has_processes and role.actors[0].restarts >= role.max:
             return  # its failure may yet end the job
     drivers = [role for role in job.roles.values() if role.driver]
     working = [
-        role for role in drivers if any(a.due or not (a.gone or a.returned) for a in role.actors)
+        role
+        for role in drivers
+        if any(a.start_pending or not (a.gone or a.returned) for a in role.actors)
     ]
     if not working and (drivers or job.had_drivers):
         stop_job(job, "", 0, "finishing")
@@ -449,12 +453,12 @@ def _maybe_finish(job: Roster) -> None:
         job.warned = True
 
 
-def _failures_of(job: Roster, actors: list[Actor]) -> list[Death]:
+def _failures_of(job: JobState, actors: list[Actor]) -> list[Death]:
     names = {actor.name for actor in actors}
     return [failure for failure in job.failures if failure.name in names and not failure.recovered]
 
 
-def _forgive(job: Roster, failures: list[Death]) -> None:
+def _forgive(job: JobState, failures: list[Death]) -> None:
     """These do not end the job. The latest are kept, since later failures may follow from them."""
     names = {failure.name for failure in failures}
     past = [f for f in job.failures if f.recovered] + [replace(f, recovered=True) for f in failures]

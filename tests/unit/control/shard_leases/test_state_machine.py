@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from runtime.control.machine import Call, Later
-from runtime.control.shard_leases import Ledger
+from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.coordinator.links import Link
 from runtime.datasets import registry
 from runtime.datasets.cursors import Group, Ordered
@@ -61,7 +61,7 @@ class Rank:
 class Run:
     def __init__(self, seed):
         dice = self.dice = random.Random(seed)
-        self.dynamic, self.ledger = seed % 2, Ledger()
+        self.dynamic, self.ledger = seed % 2, ShardLeases()
         self.index = Index(
             "text",
             [],
@@ -106,7 +106,7 @@ class Run:
         ]  # twice: the barrier
         assert self.dynamic or states.count(states[0]) == len(states)
         self.saved.append((self.dice.choice(states), list(self.used)))
-        dump, self.ledger = msgpack.packb(self.ledger.dump()), Ledger()
+        dump, self.ledger = msgpack.packb(self.ledger.dump()), ShardLeases()
         self.ledger.load(msgpack.unpackb(dump, strict_map_key=False))
         if self.dynamic and self.dice.random() < 0.3:  # one dies, and nobody rolls back
             self.ledger.lost(self.ranks[0].peer, "SIGKILL", 0)
@@ -130,7 +130,7 @@ def test_what_is_committed_has_each_sample_once_in_each_epoch():
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(Ledger, "_restore"), (Ledger, "lost"), (Dynamic, "acknowledge"), (Ordered, "load")],
+    [(ShardLeases, "_restore"), (ShardLeases, "lost"), (Dynamic, "acknowledge"), (Ordered, "load")],
 )
 def test_the_schedules_miss_each_mechanism(monkeypatch, owner, name):
     def nothing(*args, **more):
@@ -144,7 +144,7 @@ def test_the_schedules_miss_each_mechanism(monkeypatch, owner, name):
 
 def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path, monkeypatch):
     (tmp_path / "a.txt").write_text("a\nb\n")
-    ledger, memories = Ledger(), defaultdict(dict)
+    ledger, memories = ShardLeases(), defaultdict(dict)
 
     def register(peer, seed):
         link = Link()

@@ -122,10 +122,10 @@ def test_the_plane_tells_the_actors_of_a_save_that_fails():
     plane = Plane(standard_machines("driver"))
     begin = {"op": "begin", "token": "t", "path": "/ckpt", "role": "w", "step": 6, "world": 1}
     messages = [
-        ("actors", SIGTERM),
+        ("membership", SIGTERM),
         ("commits", begin | {"rank": 0}),
         ("commits", {"op": "failed", "token": "t", "rank": 0, "error": "disk full"}),
-        ("actors", {"op": "end"}),
+        ("membership", {"op": "end"}),
     ]
     for number, (machine, message) in enumerate(messages):
         command = {"op": "ask", "machine": machine, "message": message}

@@ -34,7 +34,7 @@ class _Dataset:
     """In ordered mode, each rank's committed position."""
 
 
-class Ledger(Waitless):
+class ShardLeases(Waitless):
     """Each operation is a method. All but those on workers name a `dataset`."""
 
     questions = ("scanned", "describe", "changes", "unleased", "snapshot", "statistics", "reached")
@@ -57,13 +57,13 @@ class Ledger(Waitless):
 
     def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
         call = asked(message, call)
-        answer = operation("ledger", self._operations, message)(message, call.client)
+        answer = operation("shard_leases", self._operations, message)(message, call.client)
         if message["op"] in self.questions:
             return [answer if isinstance(answer, Later) else Reply(call, answer)]
         wakes = message["op"] in ("register", "release", "restore") or (
             message["op"] == "ack" and answer
         )
-        return [Reply(call, answer), Changed("ledger")] if wakes else [Reply(call, answer)]
+        return [Reply(call, answer), Changed("shard_leases")] if wakes else [Reply(call, answer)]
 
     def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
         scans = [name for name, scanner in self._scanning.items() if scanner == peer]
@@ -79,7 +79,7 @@ class Ledger(Waitless):
             del self._scanning[name]
         for lease in leases:
             lease[1] = ""
-        return [Changed("ledger")] if scans or leases else []
+        return [Changed("shard_leases")] if scans or leases else []
 
     def dump(self) -> dict[str, Any]:
         return {
@@ -141,7 +141,7 @@ class Ledger(Waitless):
     def _scanned(self, message: Message, client: str) -> Later | None:
         scanner = self._scanning.get(name := text(message, "dataset"))
         return (
-            Later("ledger", f"{_name(scanner)} reads the files of dataset {name!r}")
+            Later("shard_leases", f"{_name(scanner)} reads the files of dataset {name!r}")
             if scanner
             else None
         )
@@ -230,7 +230,7 @@ class Ledger(Waitless):
         if not holders or client in holders:
             return False
         return Later(
-            "ledger",
+            "shard_leases",
             f"the last shards of {message['dataset']!r} are leased to {listed(sorted(map(_name, holders)), 5)}",
         )
 

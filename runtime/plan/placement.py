@@ -16,7 +16,7 @@ from runtime.errors import ConfigError
 from runtime.job import JobSpec, RoleSpec
 
 
-class Room(NamedTuple):
+class HostCapacity(NamedTuple):
     """A host as placement sees it. `slots` None: no limit is known. `role`: kept for that role."""
 
     name: str
@@ -28,13 +28,13 @@ class Room(NamedTuple):
     """The slots, and the share of each device, that roles have which run there already."""
 
     @staticmethod
-    def of_role(rooms: Sequence[Room], role: str) -> list[Room]:
+    def select_for_role(rooms: Sequence[HostCapacity], role: str) -> list[HostCapacity]:
         """The hosts that `role` may use: those kept for it if there are any, else those kept for none."""
         return [r for r in rooms if r.role == role] or [r for r in rooms if r.role is None]
 
 
-def place(
-    job: JobSpec, rooms: Sequence[Room], settled: Mapping[str, list[str]] = {}
+def place_roles(
+    job: JobSpec, rooms: Sequence[HostCapacity], settled: Mapping[str, list[str]] = {}
 ) -> dict[str, list[str]]:
     """The host of every rank of every role. `settled`: of roles that go where their devices are.
 
@@ -42,7 +42,7 @@ def place(
     used = {room.name: room.used for room in rooms}
     placed: dict[str, list[str]] = {}
     for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
-        allowed = Room.of_role(rooms, role.name)
+        allowed = HostCapacity.select_for_role(rooms, role.name)
         if not allowed:
             raise ConfigError(f"role {role.name}: every host is kept for another role")
         leader = _leader(job, role, placed)
@@ -71,7 +71,7 @@ def _follow(role: RoleSpec, hosts: Sequence[str]) -> list[str]:
     return [host for host in hosts for _ in range(role.per_group)]
 
 
-def _fill(role: RoleSpec, rooms: Sequence[Room], used: Mapping[str, int]) -> list[str]:
+def _fill(role: RoleSpec, rooms: Sequence[HostCapacity], used: Mapping[str, int]) -> list[str]:
     """An elastic role: as many on each of its nodes as it says, or as there is room for."""
     _, most = role.nnodes or (1, 1)
     cut = len(rooms) > most
@@ -112,7 +112,7 @@ def _by_slots(role: RoleSpec, free: Sequence[int]) -> list[int]:
     return counts
 
 
-def _spread(role: RoleSpec, rooms: Sequence[Room], used: Mapping[str, int]) -> list[str]:
+def _spread(role: RoleSpec, rooms: Sequence[HostCapacity], used: Mapping[str, int]) -> list[str]:
     """A simple role: each group where there is room first."""
 
     def turn(number: int, free: int) -> tuple[int, int, int, int]:

@@ -1,6 +1,6 @@
 """The pure machine "actors": who belongs to the job, where each one runs, and what each agent is to do.
 
-Its state is the `Roster`. Here stand the entries that change it; `answers.py` has the questions. The machine sends
+Its state is the `JobState`. Here stand the entries that change it; `answers.py` has the questions. The machine sends
 nothing: each agent asks for its wanted state, makes it so, and reports the ends of its processes.
 """
 
@@ -10,22 +10,22 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any
 
-from runtime.control import admission, answers, last_saves, reservations, restart
 from runtime.control.failures import TIMED_OUT
 from runtime.control.machine import Call, Effect, Emit, Later, Message, Reply
+from runtime.control.membership import admission, last_saves, queries, reservations, restart
+from runtime.control.membership.state import Actor, JobNode, JobSettings, JobState, Role
 from runtime.control.messages import asked, flag, mapping, operation, text, whole
-from runtime.control.roster import Actor, Node, Role, Roster, Settings
 from runtime.errors import MisuseError, listed, nearest
 from runtime.job import actor_name
 
 
-class Actors:
+class Membership:
     """`visitors`: the role of programs that attach. Each entry is a method here, which gives the answer."""
 
-    questions = tuple(answers.QUESTIONS)
+    questions = tuple(queries.QUESTIONS)
 
     def __init__(self, visitors: str = "") -> None:
-        self._job, self._visitors = Roster(), visitors
+        self._job, self._visitors = JobState(), visitors
         entries = (
             self._begin, self._moved, self._agent, self._leaving, self._gone, self._port, self._exited, self._attach,
             self._join, self._leave, self._returned, self._serves,
@@ -44,11 +44,11 @@ class Actors:
             self._note_save(message)
             return []
         call = asked(message, call)
-        if question := answers.QUESTIONS.get(message.get("op", "")):
+        if question := queries.QUESTIONS.get(message.get("op", "")):
             answer = question(self._job, message)
             return [answer if isinstance(answer, Later) else Reply(call, answer)]
         reserved = len(self._job.reservations)
-        answer = operation("actors", self._entries, message)(message, call)
+        answer = operation("membership", self._entries, message)(message, call)
         if message["op"] not in ("add", "reserve"):  # which may answer later
             # First: a process that is fenced gets no answer.
             self._job.out.insert(0, Reply(call, answer))
@@ -60,8 +60,8 @@ class Actors:
     def tick(self, now: float) -> list[Effect]:
         job = self._job
         job.now = now
-        if job.stage != "new" and job.until is not None and job.until <= now:
-            job.until = None
+        if job.stage != "new" and job.deadline is not None and job.deadline <= now:
+            job.deadline = None
             if job.settings.embedded:
                 admission.lose_absent(job)
             elif job.settings.timeout_s is not None:
@@ -72,9 +72,9 @@ class Actors:
 
     def deadline(self) -> float | None:
         job = self._job
-        due = [job.until, *(role.until for role in job.roles.values())]
+        due = [job.deadline, *(role.deadline for role in job.roles.values())]
         if job.draining is not None:
-            due.append(job.draining.until)
+            due.append(job.draining.deadline)
         return min((at for at in due if at is not None), default=None)
 
     def cancelled(self, call: Call, now: float) -> list[Effect]:
@@ -96,7 +96,7 @@ class Actors:
         return asdict(self._job)
 
     def load(self, state: dict[str, Any]) -> None:
-        self._job = Roster.of(state)
+        self._job = JobState.of(state)
 
     def _advance(self) -> list[Effect]:
         job = self._job
@@ -112,18 +112,18 @@ class Actors:
         op, job = message["op"], self._job
         if op not in ("exited", "leave", "returned", "serves"):
             return op not in ("join", "port")
-        if (actor := job.of_peer(message.get("peer", call.client))) is None:
+        if (actor := job.find_by_peer(message.get("peer", call.client))) is None:
             return False
         role = job.roles[actor.role]
         if op == "serves":
             return actor.rank == 0
-        if op == "exited" and actor.due and not role.restarting:
+        if op == "exited" and actor.start_pending and not role.restarting:
             return True  # It starts again by itself, or others wait to move with it.
         if op == "exited" and actor.code:
             # A failure of its own, unless the others are stopping, too.
-            stopping = (other for other in role.actors if other.want in ("stop", "kill"))
+            stopping = (other for other in role.actors if other.desired in ("stop", "kill"))
             return all(other.returned for other in stopping)
-        return not any(other.want and not other.returned for other in role.actors)
+        return not any(other.desired and not other.returned for other in role.actors)
 
     def _note_save(self, event: Message) -> None:
         """Take the event "save" of the machine "commits"."""
@@ -138,11 +138,11 @@ class Actors:
     def _begin(self, message: Message, call: Call) -> None:
         """{settings, nodes, roles, held}, and the fields of `agent` for the first node. An embedded job has node and
         attempt of each role's ranks in `placed`."""
-        job, settings = self._job, Settings(**mapping(message, "settings"))
+        job, settings = self._job, JobSettings(**mapping(message, "settings"))
         if job.nodes:
             raise MisuseError("the job has begun already")
-        job.settings, job.since, job.held = settings, job.now, flag(message, "held", False)
-        job.nodes = [Node(**node) for node in message["nodes"]]
+        job.settings, job.stage_since, job.held = settings, job.now, flag(message, "held", False)
+        job.nodes = [JobNode(**node) for node in message["nodes"]]
         job.roles = {shape["name"]: Role(**shape) for shape in message["roles"]}
         job.had_drivers = any(role.driver for role in job.roles.values())
         visitors = job.roles[self._visitors] = Role(self._visitors)
@@ -151,7 +151,7 @@ class Actors:
         self._agent({**message, "node": 0}, call)
         if settings.embedded:
             job.enter("running")
-            job.until = job.now + admission.GATHER_S
+            job.deadline = job.now + admission.AGENT_TIMEOUT_S
             for name, ranks in message["placed"].items():
                 job.lay_out(job.roles[name], [(node, []) for node, _ in ranks])
                 for actor, (_, attempt) in zip(job.roles[name].actors, ranks, strict=True):
@@ -161,7 +161,7 @@ class Actors:
         """{address, ip}, and the number of an expected `node` or the fields of one that `joins`. Gives the number."""
         job, address, ip = self._job, text(message, "address"), text(message, "ip", "")
         if joins := message.get("joins"):
-            admission.add_node(job, Node(**joins))
+            admission.add_node(job, JobNode(**joins))
         number = len(job.nodes) - 1 if joins else whole(message, "node")
         node = job.nodes[number]
         if node.state != "expected":
@@ -195,7 +195,7 @@ class Actors:
         job, node = self._job, whole(message, "node")
         for role in job.roles.values() if job.stage == "running" else ():
             if role.policy == "gang" and any(
-                a.node == node and a.want == "run" for a in role.actors
+                a.node == node and a.desired == "run" for a in role.actors
             ):
                 restart.renew(
                     job, role, f"host {job.nodes[node].name} leaves", message.get("grace_s")
@@ -214,7 +214,7 @@ class Actors:
 
     def _port(self, message: Message, call: Call) -> None:
         """{peer, port}: where rank 0 of an elastic role will listen. That is all of its rendezvous."""
-        if (actor := self._job.of_peer(text(message, "peer"))) and actor.want == "run":
+        if (actor := self._job.find_by_peer(text(message, "peer"))) and actor.desired == "run":
             role = self._job.roles[actor.role]
             role.port = whole(message, "port")
             for node in dict.fromkeys(other.node for other in role.actors):
@@ -222,7 +222,9 @@ class Actors:
 
     def _exited(self, message: Message, call: Call) -> None:
         """{peer}, and the report of `restart.ended`."""
-        if (actor := self._job.of_peer(text(message, "peer"))) and (actor.want or actor.live):
+        if (actor := self._job.find_by_peer(text(message, "peer"))) and (
+            actor.desired or actor.live
+        ):
             restart.ended(self._job, actor, message)
 
     def _attach(self, message: Message, call: Call) -> dict[str, Any]:
@@ -237,7 +239,7 @@ class Actors:
         actor.node, actor.host, role.version = job.node_of(call.client) or 0, host, job.announce()
         job.incarnate(actor, actor.incarnation + 1)
         who = {"name": actor.name, "peer": actor.peer, "incarnation": actor.incarnation}
-        return who | {"layout": answers.layout(job, {})}
+        return who | {"layout": queries.layout(job, {})}
 
     # -- entries of workers -------------------------------------------------------------------
 
@@ -250,7 +252,7 @@ class Actors:
     def _leave(self, message: Message, call: Call) -> None:
         """{final}: the caller is about to end or, if `final`, goes on without the job."""
         actor = self._caller(call)
-        if flag(message, "final", False) or not actor.want:
+        if flag(message, "final", False) or not actor.desired:
             restart.ended(self._job, actor, {"cause": "left"})
         self._job.fence(actor, "left")
 
@@ -267,7 +269,7 @@ class Actors:
         role.driver = role.driver and not role.added
 
     def _caller(self, call: Call) -> Actor:
-        actor = self._job.of_peer(call.client)
+        actor = self._job.find_by_peer(call.client)
         if actor is None or not actor.live:
             raise MisuseError(f"{call.client} is no running process of the job")
         return actor
@@ -326,8 +328,8 @@ class Actors:
     def _kill(self, message: Message, call: Call) -> None:
         self._stop(message, call)
         for actor in self._job.actors():
-            if actor.want:
-                actor.want = "kill"
+            if actor.desired:
+                actor.desired = "kill"
                 self._job.wake(actor.node)
 
     def _roles(self, name: str | None) -> list[Role]:

@@ -1,4 +1,4 @@
-"""Reservations in the machine "actors". The rig copies the state after each step, as a new master would."""
+"""Reservations in the machine "membership". The rig copies the state after each step, as a new master would."""
 
 import random
 from collections import Counter
@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from runtime.control.machine import Call, Fail
-from runtime.control.reservations import Assign, Release, Reserve, Vacate
+from runtime.control.membership.reservations import Assign, Release, Reserve, Vacate
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError
 from tests.unit.control.rig import KILLED, STOPPED, Rig, role, spread
 
@@ -160,7 +160,7 @@ def test_a_group_ends_with_its_owner_and_keeps_its_gpus_until_it_has_ended(how):
 
     # As the owner's successor would, this asks without `wait`, and still is not refused.
     assert reserve(rig, "c", [1], by="main-1") is None
-    assert rig.machine._job.find("group-0").want == "stop"
+    assert rig.machine._job.find("group-0").desired == "stop"
     rig.exits("group-0", **STOPPED)
     assert list_reserved() == [["1"], ["0"]]
     with pytest.raises(ResourceInsufficientError, match="b holds 1, c holds 1"):
@@ -175,7 +175,7 @@ def test_a_worker_of_a_group_does_not_wait_for_a_host_to_join():
     members = rig.ask("status")["members"]
     states = {member["name"]: member["state"] for member in members}
     assert states["group-1"] == "failed"
-    assert rig.machine._job.find("group-0").want == "run"
+    assert rig.machine._job.find("group-0").desired == "run"
     assert rig.machine.deadline() is None
 
 

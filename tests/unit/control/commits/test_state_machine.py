@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime.control.commits import GATHER_S, Commits, divide
+from runtime.control.commits.state_machine import BEGIN_TIMEOUT_S, Commits, divide_writes
 from runtime.control.machine import Call, Later
 
 
@@ -41,7 +41,7 @@ class Rig:
     )
 )
 def test_each_byte_is_written_once_by_a_rank_that_has_it(sizes):
-    extents, shares = divide(
+    extents, shares = divide_writes(
         {rank: {n: [str(n), n] for n in own} for rank, own in enumerate(sizes)}
     )
     places = {}
@@ -59,7 +59,7 @@ def test_each_byte_is_written_once_by_a_rank_that_has_it(sizes):
 
 
 def test_replicas_write_equal_shares():
-    _, shares = divide({rank: {"w": ["w", 1 << 30]} for rank in range(8)})
+    _, shares = divide_writes({rank: {"w": ["w", 1 << 30]} for rank in range(8)})
     assert {share[0][2] for share in shares.values()} == {1 << 27}
 
 
@@ -125,7 +125,7 @@ def test_a_step_that_one_rank_saves_fails_and_the_next_one_does_not(order):
 def test_a_rank_that_does_not_come_is_named():
     rig = Rig()
     token = rig.begin(0, 1)
-    rig.machine.tick(GATHER_S)
+    rig.machine.tick(BEGIN_TIMEOUT_S)
     assert "rank 1 did not save it" in rig.ask("outcome", 0, token)["error"]
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from runtime.control import placing
 from runtime.control.machine import Call
+from runtime.control.membership import placement
 from runtime.errors import Closed, PeerLostError, ResourceInsufficientError
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread
 
@@ -166,8 +166,8 @@ def test_a_small_spare_goes_to_the_role_that_cannot_shrink():
 
 
 def test_a_gang_is_placed_a_few_times_in_a_restart_not_after_each_exit(monkeypatch):
-    rig, calls, resized = Rig(spread("t", nnodes=(2, 16))), [], placing.resized
-    monkeypatch.setattr(placing, "resized", lambda *args: calls.append(1) or resized(*args))
+    rig, calls, resized = Rig(spread("t", nnodes=(2, 16))), [], placement.resized
+    monkeypatch.setattr(placement, "resized", lambda *args: calls.append(1) or resized(*args))
     rig.loses(15)
     assert (ops([rig.exits(f"t-{n}", **STOPPED) for n in range(15)][-1]), len(calls)) == (
         ["start"],

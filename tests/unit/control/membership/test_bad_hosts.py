@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.control.bad_hosts import TRIAL_S
+from runtime.control.membership.bad_hosts import TRIAL_S
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread
 
 SPARE = {"spare": True}
@@ -16,7 +16,7 @@ BUG = {"code": 1, "error": {"type": "ValueError", "message": "bad"}}
 def stop_the_others(rig: Rig) -> list:
     """Let all obey that were asked to stop, and return what follows."""
     changes = []
-    for name in [actor.name for actor in rig.machine._job.actors() if actor.want == "stop"]:
+    for name in [actor.name for actor in rig.machine._job.actors() if actor.desired == "stop"]:
         changes += rig.exits(name, **STOPPED)
     return changes
 

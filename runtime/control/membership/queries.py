@@ -1,4 +1,4 @@
-"""The questions that the machine "actors" answers. Each takes the roster and the message, and changes nothing."""
+"""The questions that the machine "membership" answers. Each takes the roster and the message, and changes nothing."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import asdict
 from itertools import takewhile
 from typing import Any
 
-from runtime.control import last_saves
-from runtime.control.failures import in_order, root_of
+from runtime.control.failures import find_root_cause, sort_causes_first
 from runtime.control.machine import Later, Message
+from runtime.control.membership import last_saves
+from runtime.control.membership.state import Actor, JobState
 from runtime.control.messages import text, whole
-from runtime.control.roster import Actor, Roster
 from runtime.errors import MisuseError, PeerLostError, listed
 
 _PUBLIC = (
@@ -28,7 +28,7 @@ _PUBLIC = (
 )
 
 
-def wanted(job: Roster, message: Message) -> Any:
+def wanted(job: JobState, message: Message) -> Any:
     """The wanted state of a `node`, when it is newer than `since`. Each one is whole, so only the newest counts."""
     number = whole(message, "node")
     version = job.nodes[number].version
@@ -39,7 +39,9 @@ def wanted(job: Roster, message: Message) -> Any:
         here = [actor for actor in role.actors if actor.node == number]
         mine += here
         if workers := [
-            _fields(a, "name", "peer", "incarnation", "local_rank", "want") for a in here if a.want
+            _fields(a, "name", "peer", "incarnation", "local_rank", "want")
+            for a in here
+            if a.desired
         ]:
             roles[role.name] = {
                 "workers": workers,
@@ -51,7 +53,7 @@ def wanted(job: Roster, message: Message) -> Any:
                 else None,
                 **role.stop,
             }
-    runs = any(actor.want == "run" for actor in mine)
+    runs = any(actor.desired == "run" for actor in mine)
     end = _end(job) if job.stage == "ended" else None
     return {
         "version": version,
@@ -63,7 +65,7 @@ def wanted(job: Roster, message: Message) -> Any:
     }
 
 
-def layout(job: Roster, message: Message) -> dict[str, Any]:
+def layout(job: JobState, message: Message) -> dict[str, Any]:
     """By role, the host of each rank; None for a role that has not changed `since` that version.
 
     `lost` are the processes that were declared lost since then."""
@@ -77,7 +79,7 @@ def layout(job: Roster, message: Message) -> dict[str, Any]:
     return {"version": job.version, "roles": roles, "lost": lost}
 
 
-def news(job: Roster, message: Message) -> Any:
+def news(job: JobState, message: Message) -> Any:
     """The `layout`, and the processes that have `ended`; with `wait`, when there is something new.
 
     Starts are no news: every process listens, so telling them would make a job's start quadratic."""
@@ -88,7 +90,7 @@ def news(job: Roster, message: Message) -> Any:
     return layout(job, message) | {"ended": {peer: job.ended[peer][1] for peer in peers}}
 
 
-def resolve(job: Roster, message: Message) -> Any:
+def resolve(job: JobState, message: Message) -> Any:
     """Where an actor listens, once it runs. A role's name means its rank 0."""
     name = text(message, "name")
     if (actor := job.find(name) or job.find(f"{name}-0")) is None:
@@ -109,24 +111,24 @@ def resolve(job: Roster, message: Message) -> Any:
     return _fields(actor, "peer", "address", "role", "rank", "host", "incarnation")
 
 
-def fate(job: Roster, message: Message) -> Any:
+def fate(job: JobState, message: Message) -> Any:
     """Why a process has ended, once it has; None for one that is not known."""
     peer = text(message, "peer")
-    if (actor := job.of_peer(peer)) and actor.live:
+    if (actor := job.find_by_peer(peer)) and actor.live:
         return Later(f"actor {actor.name}", f"waiting for the verdict on {peer}")
     return job.ended.get(peer, [0, None])[1]
 
 
-def members(job: Roster, message: Message) -> Any:
+def members(job: JobState, message: Message) -> Any:
     return [_fields(actor, *_PUBLIC) for actor in job.actors()]
 
 
-def status(job: Roster, message: Message) -> Any:
+def status(job: JobState, message: Message) -> Any:
     workers = [a for a in job.actors() if job.roles[a.role].policy != "none"]
     return {
         **{key: getattr(job, key) for key in ("stage", "code", "restarts")},
         "reason": job.reason or _waiting(job),
-        "since_s": job.now - job.since,
+        "since_s": job.now - job.stage_since,
         "members": [
             _fields(actor, *_PUBLIC, "due", "peer", "node", "devices") for actor in workers
         ],
@@ -135,27 +137,27 @@ def status(job: Roster, message: Message) -> Any:
     }
 
 
-def program(job: Roster, message: Message) -> Any:
+def program(job: JobState, message: Message) -> Any:
     return job.programs.get(whole(message, "added"))
 
 
-def removed(job: Roster, message: Message) -> Any:
+def removed(job: JobState, message: Message) -> Any:
     """Waits while the `role` is being removed."""
     role = job.roles.get(text(message, "role"))
-    if role and role.removing and role.busy:
-        busy = next(actor.name for actor in role.actors if actor.want)
+    if role and role.removing and role.has_processes:
+        busy = next(actor.name for actor in role.actors if actor.desired)
         return Later(f"actor {busy}", f"waiting for {busy} to stop")
     return None
 
 
-def finished(job: Roster, message: Message) -> Any:
+def finished(job: JobState, message: Message) -> Any:
     """Wait until all drivers have returned or, in a stop, their time is up."""
     if job.stage == "running" or job.draining is not None:
         return Later("stage", "waiting for the other drivers")
     return None
 
 
-def end(job: Roster, message: Message) -> Any:
+def end(job: JobState, message: Message) -> Any:
     """Say how the job has ended, once it has. `alone` waits for all other agents' last word."""
     others = message.get("alone") and sum(node.state == "up" for node in job.nodes) > 1
     if job.stage != "ended" or others:
@@ -165,27 +167,27 @@ def end(job: Roster, message: Message) -> Any:
     return _end(job) | {"checkpoints": last_saves.describe(job) if is_stopped else []}
 
 
-QUESTIONS: dict[str, Callable[[Roster, Message], Any]] = {
+QUESTIONS: dict[str, Callable[[JobState, Message], Any]] = {
     question.__name__: question
     for question in (wanted, news, resolve, fate, members, status, program, removed, finished, end)
 }
 
 
-def _waiting(job: Roster) -> str:
+def _waiting(job: JobState) -> str:
     """In words, the hosts that the job waits for."""
     if job.stage == "new":
         there = sum(node.state == "up" and not node.spare for node in job.nodes)
         return f"waiting for hosts: {there} of {job.settings.most} are there"
-    waits = ((role.name, role.until) for role in job.roles.values() if role.until is not None)
+    waits = ((role.name, role.deadline) for role in job.roles.values() if role.deadline is not None)
     return "; ".join(
         f"{name} waits {until - job.now:.0f} s more for a host to join" for name, until in waits
     )
 
 
-def _end(job: Roster) -> dict[str, Any]:
+def _end(job: JobState) -> dict[str, Any]:
     current = [f for f in job.failures if not f.recovered and job.code is None]
-    first = root_of(current, job.failures)
-    others = [f for f in in_order(current) if f is not first]
+    first = find_root_cause(current, job.failures)
+    others = [f for f in sort_causes_first(current) if f is not first]
     return {
         "code": first.exit_code if first else job.code,
         "reason": job.reason,
@@ -197,4 +199,7 @@ def _end(job: Roster) -> dict[str, Any]:
 
 
 def _fields(actor: Actor, *names: str) -> dict[str, Any]:
-    return {name: getattr(actor, name) for name in names}
+    return {
+        name: getattr(actor, {"want": "desired", "due": "start_pending"}.get(name, name))
+        for name in names
+    }

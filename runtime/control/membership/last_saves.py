@@ -1,11 +1,11 @@
-"""What the last screen of a stopped job says about checkpoints. Functions on the `Roster`."""
+"""What the last screen of a stopped job says about checkpoints. Functions on the `JobState`."""
 
 from __future__ import annotations
 
-from runtime.control.roster import LastSave, Roster
+from runtime.control.membership.state import JobState, LastSave
 
 
-def note_commit(job: Roster, role: str, step: int, path: str) -> None:
+def note_commit(job: JobState, role: str, step: int, path: str) -> None:
     """Remember that a role has committed a checkpoint."""
     save = job.last_saves.setdefault(role, LastSave())
     save.step = step
@@ -13,14 +13,14 @@ def note_commit(job: Roster, role: str, step: int, path: str) -> None:
     save.is_of_stop = job.stage != "running"
 
 
-def note_failure(job: Roster, role: str, error: str) -> None:
+def note_failure(job: JobState, role: str, error: str) -> None:
     """Remember why a role could not save, if that is its first such failure during the stop."""
     if job.stage != "running":
         save = job.last_saves.setdefault(role, LastSave())
         save.error = save.error or error
 
 
-def describe(job: Roster) -> list[str]:
+def describe(job: JobState) -> list[str]:
     """Say for each role that has saved, or has tried to, what the stop has left of its work."""
     lines = []
     for role, save in job.last_saves.items():

@@ -1,4 +1,4 @@
-"""Tell when a failure is its host's and not the program's. These functions only read the `Roster`.
+"""Tell when a failure is its host's and not the program's. These functions only read the `JobState`.
 
 A host is *unfit* if it came late and cannot even start what has run elsewhere. It is dropped.
 A host is *failing* if the same rank fails there again and again. That rank moves to a spare.
@@ -8,7 +8,7 @@ A host is *failing* if the same rank fails there again and again. That rank move
 from __future__ import annotations
 
 from runtime.control.failures import Death
-from runtime.control.roster import Actor, Role, Roster
+from runtime.control.membership.state import Actor, JobState, Role
 
 TRIAL_S = 600.0
 """A host that came late can be found unfit for so long after it has got a role."""
@@ -18,7 +18,7 @@ _LEAD = 2
 """A rank must have failed so many more times on its host than its role has on all others."""
 
 
-def is_on_trial(job: Roster, role: Role, number: int) -> bool:
+def is_on_trial(job: JobState, role: Role, number: int) -> bool:
     """Tell whether a node has only just got a role that had been started on other hosts before."""
     node = job.nodes[number]
     came_late = node.joined or node.replaces >= 0
@@ -28,7 +28,7 @@ def is_on_trial(job: Roster, role: Role, number: int) -> bool:
     return since is not None and job.now < since + TRIAL_S
 
 
-def shows_unfit_host(job: Roster, actor: Actor, death: Death) -> bool:
+def shows_unfit_host(job: JobState, actor: Actor, death: Death) -> bool:
     """Tell whether an actor has died because its host lacks something that the other hosts have."""
     role = job.roles[actor.role]
     if not (is_on_trial(job, role, actor.node) and _is_of_setup(death)):
@@ -46,7 +46,7 @@ def shows_unfit_host(job: Roster, actor: Actor, death: Death) -> bool:
     )
 
 
-def count_failures_on_failing_host(job: Roster, actor: Actor, death: Death) -> int:
+def count_failures_on_failing_host(job: JobState, actor: Actor, death: Death) -> int:
     """Return how often an actor has failed on its host, this `death` included.
 
     Return 0 if the host is not to blame.

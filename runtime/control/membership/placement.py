@@ -9,17 +9,17 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from math import inf
 
-from runtime.control.roster import Actor, Node, Role, Roster
+from runtime.control.membership.state import Actor, JobNode, JobState, Role
 from runtime.errors import Closed, ConfigError
 from runtime.job import Entry, JobSpec, Resource, RoleSpec
-from runtime.plan.place import Room
-from runtime.plan.plan import arrange
+from runtime.plan.placement import HostCapacity
+from runtime.plan.planning import arrange_roles
 
 Places = list[tuple[int, list[str]]]
 """Node and devices of each rank."""
 
 
-def place_new(job: Roster, roles: Sequence[Role], node_num: int | None) -> dict[str, Places]:
+def place_new(job: JobState, roles: Sequence[Role], node_num: int | None) -> dict[str, Places]:
     """Where these roles would go, by the rules of a plan. Changes nothing; raises `ConfigError`."""
     if all(role.reservation for role in roles):
         return {role.name: _place_on_bundles(job, role) for role in roles}
@@ -34,11 +34,11 @@ def place_new(job: Roster, roles: Sequence[Role], node_num: int | None) -> dict[
     for n in sorted(usable, key=lambda n: len(on[n])):
         node = job.nodes[n]
         taken = _compute_taken_shares(job, n, on[n])
-        rooms[n] = Room(node.name, node.slots, node.role, node.devices, len(on[n]), taken)
+        rooms[n] = HostCapacity(node.name, node.slots, node.role, node.devices, len(on[n]), taken)
     sets = dict.fromkeys(role.collocation for role in roles if role.collocation)
     together = tuple(frozenset(r.name for r in roles if r.collocation == key) for key in sets)
     spec = JobSpec("", {role.name: _spec(role) for role in roles}, together, node_num=node_num)
-    _, given = arrange(spec, list(rooms.values()))
+    _, given = arrange_roles(spec, list(rooms.values()))
     lost_devices = any(node.devices and node.state == "lost" for node in job.nodes)
     for role in roles:
         if lost_devices and role.accelerator and not role.implied and not given[role.name][0][1]:
@@ -47,12 +47,12 @@ def place_new(job: Roster, roles: Sequence[Role], node_num: int | None) -> dict[
     return {name: [(numbers[host], own) for host, own in ranks] for name, ranks in given.items()}
 
 
-def find_usable_nodes(job: Roster) -> list[int]:
+def find_usable_nodes(job: JobState) -> list[int]:
     """Return the numbers of the nodes on which something new may be placed."""
     return [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
 
 
-def compute_free_shares(job: Roster) -> dict[int, dict[str, float]]:
+def compute_free_shares(job: JobState) -> dict[int, dict[str, float]]:
     """Return, for each usable node, how much of each of its devices nobody holds."""
     actors = _by_node(job)
     free = {}
@@ -62,7 +62,7 @@ def compute_free_shares(job: Roster) -> dict[int, dict[str, float]]:
     return free
 
 
-def holders(job: Roster) -> str:
+def holders(job: JobState) -> str:
     """Say in words which roles and reservations have devices."""
     held = [
         (role.name, sum(_shares(job, role.actors).values()))
@@ -75,7 +75,7 @@ def holders(job: Roster) -> str:
     return ", ".join(f"{name} holds {amount:.3g}" for name, amount in held if amount)
 
 
-def promote(job: Roster, spare: int, lost: int) -> None:
+def promote(job: JobState, spare: int, lost: int) -> None:
     """Let a spare take the place of a node that is lost, or on which a rank keeps failing."""
     new, old = job.nodes[spare], job.nodes[lost]
     new.spare, new.replaces, new.role, new.workers = False, lost, old.role, old.workers
@@ -85,10 +85,12 @@ def promote(job: Roster, spare: int, lost: int) -> None:
         job.say(f"{new.name} is no spare any more; {old.name} stays in the job")
 
 
-def move_homeless(job: Roster) -> None:
+def move_homeless(job: JobState) -> None:
     """Move what is due from lost hosts to where it fits: to a spare first, else to the least crowded host."""
     on = _by_node(job)
-    for bundle in _bundles(job, filter(job.homeless, [a for there in on.values() for a in there])):
+    for bundle in _bundles(
+        job, filter(job.is_unplaced, [a for there in on.values() for a in there])
+    ):
         lost = bundle[0].node
         failing = {n for actor in bundle for n in job.roles[actor.role].failing_nodes}
         order = sorted(
@@ -103,7 +105,7 @@ def move_homeless(job: Roster) -> None:
                 break
 
 
-def find_bundle(job: Roster, actor: Actor) -> list[Actor]:
+def find_bundle(job: JobState, actor: Actor) -> list[Actor]:
     """Return the actors that leave a failing host with this one, itself included.
 
     Those are all of its role there, so that local ranks get no gaps, and what is collocated with
@@ -120,7 +122,7 @@ def find_bundle(job: Roster, actor: Actor) -> list[Actor]:
     return [one for other in together for one in other.actors if one.node == actor.node]
 
 
-def find_stand_in(job: Roster, bundle: list[Actor]) -> int | None:
+def find_stand_in(job: JobState, bundle: list[Actor]) -> int | None:
     """Return an idle node with room for a bundle: a host that has joined, or else a spare."""
     on = _by_node(job)
     old = job.nodes[bundle[0].node]
@@ -136,7 +138,7 @@ def find_stand_in(job: Roster, bundle: list[Actor]) -> int | None:
     return None
 
 
-def move_to_stand_in(job: Roster, bundle: list[Actor], n: int) -> None:
+def move_to_stand_in(job: JobState, bundle: list[Actor], n: int) -> None:
     """Move a bundle that has no processes to the node that `find_stand_in` has given."""
     devices = _fit(job, bundle, n, [])
     assert devices is not None
@@ -146,9 +148,9 @@ def move_to_stand_in(job: Roster, bundle: list[Actor], n: int) -> None:
     _move(job, bundle, n, devices, [])
 
 
-def resized(job: Roster, role: Role) -> Places | None:
+def resized(job: JobState, role: Role) -> Places | None:
     """The ranks of an elastic role without its lost hosts, and with those that have room; None if they are too few."""
-    kept = [(a.node, a.devices) for a in role.actors if not job.homeless(a)]
+    kept = [(a.node, a.devices) for a in role.actors if not job.is_unplaced(a)]
     if role.kind != "elastic" or role.policy != "gang" or not role.nnodes:
         return kept if len(kept) == len(role.actors) else None
     (fewest, most), nodes = role.nnodes, {node for node, _ in kept}
@@ -168,17 +170,17 @@ def resized(job: Roster, role: Role) -> Places | None:
     return kept if len(nodes) >= fewest or len(kept) >= len(role.actors) else None
 
 
-def _order(node: Node) -> float:
+def _order(node: JobNode) -> float:
     return inf if node.order is None else node.order
 
 
-def _has_other_rank(new: Node, old: Node) -> bool:
+def _has_other_rank(new: JobNode, old: JobNode) -> bool:
     """Tell whether `new` has come for the workers of another --node-rank than that of `old`."""
     return new.order is not None and old.order is not None and new.order != old.order
 
 
-def _may_shrink(job: Roster, role: Role) -> bool:
-    homes = {actor.node for actor in role.actors if not job.homeless(actor)}
+def _may_shrink(job: JobState, role: Role) -> bool:
+    homes = {actor.node for actor in role.actors if not job.is_unplaced(actor)}
     return role.kind == "elastic" and role.nnodes is not None and len(homes) >= role.nnodes[0]
 
 
@@ -191,7 +193,7 @@ def _spec(role: Role) -> RoleSpec:
     )  # fmt: skip
 
 
-def _by_node(job: Roster) -> dict[int, list[Actor]]:
+def _by_node(job: JobState) -> dict[int, list[Actor]]:
     on = defaultdict[int, list[Actor]](list)
     for actor in job.actors():
         if job.roles[actor.role].policy != "none":
@@ -199,7 +201,7 @@ def _by_node(job: Roster) -> dict[int, list[Actor]]:
     return on
 
 
-def _place_on_bundles(job: Roster, role: Role) -> Places:
+def _place_on_bundles(job: JobState, role: Role) -> Places:
     """Return the places of the bundles that a reservation has assigned to a role."""
     reservation = job.reservations.get(role.reservation)
     if reservation is None or role.name not in reservation.roles:
@@ -214,12 +216,12 @@ def _place_on_bundles(job: Roster, role: Role) -> Places:
     return places
 
 
-def _is_covered(job: Roster, role: Role) -> bool:
+def _is_covered(job: JobState, role: Role) -> bool:
     """Tell whether a reservation holds the devices of this role for it."""
     return role.reservation in job.reservations
 
 
-def _compute_taken_shares(job: Roster, node: int, there: Iterable[Actor]) -> dict[str, float]:
+def _compute_taken_shares(job: JobState, node: int, there: Iterable[Actor]) -> dict[str, float]:
     """Return how much of each device of a node is held, by reservations and by the actors `there`."""
     uncovered = [actor for actor in there if not _is_covered(job, job.roles[actor.role])]
     taken = _shares(job, uncovered)
@@ -231,7 +233,7 @@ def _compute_taken_shares(job: Roster, node: int, there: Iterable[Actor]) -> dic
     return taken
 
 
-def _shares(job: Roster, actors: Iterable[Actor]) -> dict[str, float]:
+def _shares(job: JobState, actors: Iterable[Actor]) -> dict[str, float]:
     """How much of each device these have. An actor's whole devices come first in its list, then its fraction."""
     shares = defaultdict[str, float](float)
     for actor in actors:
@@ -240,7 +242,7 @@ def _shares(job: Roster, actors: Iterable[Actor]) -> dict[str, float]:
     return shares
 
 
-def _bundles(job: Roster, actors: Iterable[Actor]) -> list[list[Actor]]:
+def _bundles(job: JobState, actors: Iterable[Actor]) -> list[list[Actor]]:
     """Those that must stay together: a group, or an elastic role's ranks of one host, with what is collocated.
     Those that are hardest to place come first, and last those that their role can do without."""
     movable = [actor for actor in actors if not job.roles[actor.role].reservation]
@@ -253,11 +255,11 @@ def _bundles(job: Roster, actors: Iterable[Actor]) -> list[list[Actor]]:
     keys = sorted(bundles, key=lambda key: (key[2] >= 0, -sum(_shares(job, bundles[key]).values())))
     optional = {name for name, role in job.roles.items() if _may_shrink(job, role)}
     keys.sort(key=lambda key: key[1] in optional)
-    return [bundles[key] for key in keys if any(actor.due for actor in bundles[key])]
+    return [bundles[key] for key in keys if any(actor.start_pending for actor in bundles[key])]
 
 
 def _fit(
-    job: Roster, bundle: Sequence[Actor], n: int, there: Sequence[Actor]
+    job: JobState, bundle: Sequence[Actor], n: int, there: Sequence[Actor]
 ) -> dict[str, str] | None:
     """For each device of the bundle one of node `n`, so that what was shared stays so. None: it does not fit."""
     node, counts = job.nodes[n], Counter(actor.role for actor in bundle)
@@ -284,7 +286,7 @@ def _fit(
 
 
 def _move(
-    job: Roster, bundle: list[Actor], n: int, devices: dict[str, str], there: list[Actor]
+    job: JobState, bundle: list[Actor], n: int, devices: dict[str, str], there: list[Actor]
 ) -> None:
     if job.nodes[n].spare:
         promote(job, n, bundle[0].node)

@@ -20,9 +20,15 @@ from collections import Counter
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, ClassVar, Self
 
-from runtime.control import placing
 from runtime.control.machine import Call, Fail, Message, Reply
-from runtime.control.roster import Request, Reservation, ReservedNode, Roster, TiedBundles
+from runtime.control.membership import placement
+from runtime.control.membership.state import (
+    JobState,
+    Reservation,
+    ReservedNode,
+    TiedBundles,
+    WaitingRequest,
+)
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, listed
 from runtime.plan.devices import take_devices
 
@@ -38,7 +44,7 @@ class _Entry:
     key: str
 
     def to_message(self) -> dict[str, Any]:
-        """Return the fields as the machine "actors" takes them."""
+        """Return the fields as the machine "membership" takes them."""
         return {"op": self.op, **asdict(self)}
 
     @classmethod
@@ -100,7 +106,7 @@ class Release(_Entry):
     op: ClassVar[str] = "release"
 
 
-def reserve(job: Roster, message: Message, call: Call) -> None:
+def reserve(job: JobState, message: Message, call: Call) -> None:
     """Make a reservation and answer, or keep the request if it is to wait. Raises what refuses it."""
     wish = Reserve.from_message(message)
     if not 0 < wish.gpus_per_bundle <= 1:
@@ -112,19 +118,19 @@ def reserve(job: Roster, message: Message, call: Call) -> None:
     if job.stage != "running":
         raise Closed(f"the job is {job.stage}: nothing is reserved for {wish.name}")
     try:
-        nodes = _place(job, wish, placing.compute_free_shares(job))
+        nodes = _place(job, wish, placement.compute_free_shares(job))
     except ConfigError as error:
         if not _may_get_room(job, wish):
             raise ResourceInsufficientError(str(error)) from None
         if not wish.wait and not _has_orphaned_group(job):
             raise ResourceInsufficientError(f"{error}; wait=True waits for room") from None
-        job.requests.append(Request(call, dict(message), str(error)))
+        job.requests.append(WaitingRequest(call, dict(message), str(error)))
         return
     job.reservations[wish.key] = Reservation(wish.name, call.client, wish.gpus_per_bundle, nodes)
     job.out.append(Reply(call, [asdict(node) for node in nodes]))
 
 
-def assign(job: Roster, entry: Assign) -> list[list[Any]]:
+def assign(job: JobState, entry: Assign) -> list[list[Any]]:
     """Give a role its bundles, the least used ones first. Raises `ResourceInsufficientError`."""
     reservation = job.reservations.get(entry.key)
     if reservation is None:
@@ -154,14 +160,14 @@ def assign(job: Roster, entry: Assign) -> list[list[Any]]:
     return assigned
 
 
-def vacate(job: Roster, entry: Vacate) -> None:
+def vacate(job: JobState, entry: Vacate) -> None:
     """Take back the bundles of a role, if it has any."""
     reservation = job.reservations.get(entry.key)
     if reservation is not None:
         reservation.roles.pop(entry.role, None)
 
 
-def release(job: Roster, entry: Release) -> None:
+def release(job: JobState, entry: Release) -> None:
     """End a reservation, or the request for it, if there is one."""
     job.reservations.pop(entry.key, None)
     for request in list(job.requests):
@@ -190,14 +196,14 @@ def _choose_bundles(
     return chosen
 
 
-def _has_orphaned_group(job: Roster) -> bool:
+def _has_orphaned_group(job: JobState) -> bool:
     """Tell whether a group is still ending whose cluster is gone. Its GPUs are about to be free."""
     return any(
         role.reservation and role.reservation not in job.reservations for role in job.roles.values()
     )
 
 
-def _may_get_room(job: Roster, wish: Reserve) -> bool:
+def _may_get_room(job: JobState, wish: Reserve) -> bool:
     """Tell whether a host can join, or the wish would fit if all others gave their GPUs back."""
     # The agent of a job that stays on one machine has no IP address.
     if any(host.ip for host in job.nodes):
@@ -210,7 +216,7 @@ def _may_get_room(job: Roster, wish: Reserve) -> bool:
     return True
 
 
-def _place(job: Roster, wish: Reserve, free: dict[int, dict[str, float]]) -> list[ReservedNode]:
+def _place(job: JobState, wish: Reserve, free: dict[int, dict[str, float]]) -> list[ReservedNode]:
     """Find a host for each node, using up the `free` shares. Raises `ConfigError` without room."""
     usable = _find_usable_hosts(job, wish)
     on_gpus = wish.use_gpus
@@ -238,8 +244,8 @@ def _place(job: Roster, wish: Reserve, free: dict[int, dict[str, float]]) -> lis
     return placed
 
 
-def _find_usable_hosts(job: Roster, wish: Reserve) -> list[int]:
-    numbers = {job.nodes[number].name: number for number in placing.find_usable_nodes(job)}
+def _find_usable_hosts(job: JobState, wish: Reserve) -> list[int]:
+    numbers = {job.nodes[number].name: number for number in placement.find_usable_nodes(job)}
     unknown = [name for name in wish.hosts if name not in numbers]
     if unknown:
         # This is no lack of room, so a request does not wait for it to change.
@@ -273,7 +279,7 @@ def _take_gpus(wish: Reserve, node: int, free: dict[str, float]) -> list[str] | 
 
 
 def _describe_lack(
-    job: Roster, wish: Reserve, node: int, usable: list[int], placed: list[ReservedNode]
+    job: JobState, wish: Reserve, node: int, usable: list[int], placed: list[ReservedNode]
 ) -> str:
     count = wish.bundle_counts[node]
     wanted = f"{count} GPU{'s' * (count > 1)} free"
@@ -287,7 +293,7 @@ def _describe_lack(
     own = sum(len(one.devices) for one in placed) * wish.gpus_per_bundle
     parts = [
         f"no host has {wanted} for node {node} of {wish.name}: {listed(sizes, 8)}",
-        placing.holders(job),
+        placement.holders(job),
         f"its earlier nodes take {own:.3g}" if own else "",
     ]
     return "; ".join(filter(None, parts))

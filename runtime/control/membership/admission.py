@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from itertools import count
 
-from runtime.control import placing, reservations, restart
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.machine import Call, Emit, Fail, Message, Reply
-from runtime.control.roster import Node, Request, Role, Roster
+from runtime.control.membership import placement, reservations, restart
+from runtime.control.membership.state import JobNode, JobState, Role, WaitingRequest
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, RuntimeFault
 
-GATHER_S = 60.0
+AGENT_TIMEOUT_S = 60.0
 """An agent that the launcher has started is lost if it has not reported within this time."""
 
 
-def gather(job: Roster) -> None:
+def gather(job: JobState) -> None:
     """Start the job when its hosts are there, or end it when they do not come."""
     lose_absent(job)
     settings = job.settings
@@ -22,16 +22,18 @@ def gather(job: Roster) -> None:
     hosts = [node.name for node in job.nodes if node.state != "lost" and not node.spare]
     lost = [f"host {n.name} was lost: {n.cause}" for n in job.nodes if n.state == "lost"]
     if len(hosts) < settings.fewest:
-        job.until, job.enough_at = job.since + settings.join_timeout_s, None
-        if job.now >= job.until:
+        job.deadline, job.enough_at = job.stage_since + settings.join_timeout_s, None
+        if job.now >= job.deadline:
             few = f"{len(hosts)} of {settings.fewest} hosts have come within {settings.join_timeout_s:g} s: {', '.join(hosts)}"
             restart.stop_job(
                 job, "; ".join([few, *lost] if settings.join_timeout_s else lost), HOST_LOST
             )
         return
     job.enough_at = job.now if job.enough_at is None else job.enough_at
-    job.until = job.since + GATHER_S if expected else job.enough_at + settings.last_call_s
-    if expected or (len(hosts) < settings.most and job.now < job.until):
+    job.deadline = (
+        job.stage_since + AGENT_TIMEOUT_S if expected else job.enough_at + settings.last_call_s
+    )
+    if expected or (len(hosts) < settings.most and job.now < job.deadline):
         return
     try:
         _start(
@@ -40,20 +42,22 @@ def gather(job: Roster) -> None:
     except ConfigError as error:
         return restart.stop_job(job, "; ".join([*lost, str(error)]), HOST_LOST if lost else USAGE)
     job.enter("running")
-    job.until = None if settings.timeout_s is None else job.now + settings.timeout_s
+    job.deadline = None if settings.timeout_s is None else job.now + settings.timeout_s
     job.out.append(Emit({"kind": "begun"}))
 
 
-def lose_absent(job: Roster) -> None:
+def lose_absent(job: JobState) -> None:
     """Give up the agents that have not reported in time."""
     for number, node in enumerate(job.nodes):
-        if node.state == "expected" and job.now >= job.since + GATHER_S:
+        if node.state == "expected" and job.now >= job.stage_since + AGENT_TIMEOUT_S:
             restart.lose(
-                job, number, f"nothing of it reached {job.nodes[0].name} within {GATHER_S:g} s"
+                job,
+                number,
+                f"nothing of it reached {job.nodes[0].name} within {AGENT_TIMEOUT_S:g} s",
             )
 
 
-def add_node(job: Roster, node: Node) -> None:
+def add_node(job: JobState, node: JobNode) -> None:
     """A host joins. Its name gets a number if a living host has it: a pod may be back before it is missed."""
     if job.stage not in ("new", "running"):
         raise MisuseError(f"the job is {job.stage}")
@@ -68,17 +72,17 @@ def add_node(job: Roster, node: Node) -> None:
     job.say(f"host {node.name} has joined; the job has {len(living) + 1} hosts")
 
 
-def grow(job: Roster) -> None:
+def grow(job: JobState) -> None:
     """Restart the elastic roles that can use a host that has joined, after those that wait for one have got it."""
-    placing.move_homeless(job)
+    placement.move_homeless(job)
     retry_requests(job)
     for role in job.roles.values():
-        working = all(a.want == "run" and a.live and not a.returned for a in role.actors)
-        if working and len(placing.resized(job, role) or ()) > len(role.actors):
+        working = all(a.desired == "run" and a.live and not a.returned for a in role.actors)
+        if working and len(placement.resized(job, role) or ()) > len(role.actors):
             restart.renew(job, role, "a host has joined")
 
 
-def add_roles(job: Roster, message: Message, call: Call) -> None:
+def add_roles(job: JobState, message: Message, call: Call) -> None:
     """Start the roles of `message` and answer, or keep the request if it is to wait. Raises what refuses it."""
     roles = [Role(**shape, added=job.additions + 1) for shape in message["roles"]]
     if job.settings.embedded:
@@ -93,10 +97,10 @@ def add_roles(job: Roster, message: Message, call: Call) -> None:
     try:
         _start(job, roles, message.get("node_num"))
     except ConfigError as error:
-        why = "; ".join(filter(None, (str(error), placing.holders(job))))
+        why = "; ".join(filter(None, (str(error), placement.holders(job))))
         if not message.get("wait"):
             raise ResourceInsufficientError(f"{why}; wait=True waits for room") from None
-        return job.requests.append(Request(call, dict(message), why))
+        return job.requests.append(WaitingRequest(call, dict(message), why))
     job.additions += 1
     job.programs[job.additions] = message["program"]
     job.out.append(Reply(call, {}))
@@ -120,7 +124,7 @@ def _refuse_taken(taken: list[Role], exist_ok: bool) -> None:
             )
 
 
-def retry_requests(job: Roster) -> None:
+def retry_requests(job: JobState) -> None:
     """Try the waiting requests again, oldest first. One that does not fit holds no other up."""
     requests, job.requests = job.requests, []
     for call, message, _ in requests:
@@ -131,8 +135,8 @@ def retry_requests(job: Roster) -> None:
             job.out.append(Fail(call, error))
 
 
-def _start(job: Roster, roles: list[Role], node_num: int | None) -> None:
-    places = placing.place_new(job, roles, node_num)
+def _start(job: JobState, roles: list[Role], node_num: int | None) -> None:
+    places = placement.place_new(job, roles, node_num)
     for role in roles:
         job.roles[role.name] = role
         job.lay_out(role, places[role.name])

@@ -19,7 +19,7 @@ _KEPT = 8192
 
 
 @dataclass(slots=True)
-class Node:
+class JobNode:
     """One host with one agent. A host that comes back is a new node. `state`: "expected", "up" or "lost"."""
 
     name: str
@@ -65,11 +65,11 @@ class Actor:
     devices: list[str] = field(default_factory=list)
     incarnation: int = -1
     peer: str = ""
-    want: str = ""
+    desired: str = ""
     """What its agent is to do with the process: "run", "stop" or "kill"; "" when there is none."""
     live: bool = False
     """The process takes part in the job: it has neither left nor ended."""
-    due: bool = False
+    start_pending: bool = False
     """It is to be started, when the last process has ended and it has a host."""
     displaced: bool = False
     """It is due because its host was lost."""
@@ -90,7 +90,7 @@ class Actor:
             return "running" if self.address else "starting"
         if self.incarnation < 0:
             return "expected"
-        if self.due or self.want:
+        if self.start_pending or self.desired:
             return "restarting"
         return "exited" if self.code == 0 else "failed"
 
@@ -132,7 +132,7 @@ class Role:
     removing: bool = False
     serves: bool = False
     """Its entry only answers calls: it never returns."""
-    until: float | None = None
+    deadline: float | None = None
     """It waits for a host until then."""
     renewing: bool = False
     """It is restarted though none has failed. How its actors end from now on is no failure."""
@@ -151,8 +151,8 @@ class Role:
         return self.driver and not self.serves
 
     @property
-    def busy(self) -> bool:
-        return any(actor.want for actor in self.actors)
+    def has_processes(self) -> bool:
+        return any(actor.desired for actor in self.actors)
 
 
 TiedBundles = tuple[int, list[int]]
@@ -188,7 +188,7 @@ class Reservation:
 
 
 @dataclass(slots=True)
-class Settings:
+class JobSettings:
     """What the launcher has said of the job. Times are seconds."""
 
     stop_timeout_s: float = 10.0
@@ -209,7 +209,7 @@ class Draining:
 
     why: str
     grace_s: float
-    until: float
+    deadline: float
     awaits_program: bool = False
     """The program that holds the job has got the scheduler's signal, too, and may be saving."""
 
@@ -226,7 +226,7 @@ class LastSave:
     """Why a save failed during the stop."""
 
 
-class Request(NamedTuple):
+class WaitingRequest(NamedTuple):
     """An addition of roles, or a reservation, that waits for room."""
 
     call: Call
@@ -235,15 +235,15 @@ class Request(NamedTuple):
 
 
 @dataclass
-class Roster:
+class JobState:
     """`stage`: "new" (hosts gather), "running", "finishing" (all drivers have returned), "stopping", "ended"."""
 
-    settings: Settings = field(default_factory=Settings)
-    nodes: list[Node] = field(default_factory=list)
+    settings: JobSettings = field(default_factory=JobSettings)
+    nodes: list[JobNode] = field(default_factory=list)
     roles: dict[str, Role] = field(default_factory=dict)
     stage: str = "new"
-    since: float = 0.0
-    until: float | None = None
+    stage_since: float = 0.0
+    deadline: float | None = None
     """When gathering, or the job's time, is over."""
     enough_at: float | None = None
     held: bool = False
@@ -269,7 +269,7 @@ class Roster:
     additions: int = 0
     programs: dict[int, bytes] = field(default_factory=dict)
     """By addition, what agents need to start its roles."""
-    requests: list[Request] = field(default_factory=list)
+    requests: list[WaitingRequest] = field(default_factory=list)
     reservations: dict[str, Reservation] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -279,16 +279,16 @@ class Roster:
         self._hosts_changed = False
 
     @classmethod
-    def of(cls, state: dict[str, Any]) -> Roster:
+    def of(cls, state: dict[str, Any]) -> JobState:
         """From what `asdict` has made."""
         roles = {
             name: Role(**role | {"actors": [Actor(**actor) for actor in role["actors"]]})
             for name, role in state["roles"].items()
         }
-        nodes = [Node(**node) for node in state["nodes"]]
+        nodes = [JobNode(**node) for node in state["nodes"]]
         failures = [Death(**failure) for failure in state["failures"]]
-        requests = [Request(Call(*call), *rest) for call, *rest in state["requests"]]
-        parts = {"settings": Settings(**state["settings"]), "nodes": nodes, "failures": failures}
+        requests = [WaitingRequest(Call(*call), *rest) for call, *rest in state["requests"]]
+        parts = {"settings": JobSettings(**state["settings"]), "nodes": nodes, "failures": failures}
         parts["reservations"] = {
             key: Reservation.from_state(one) for key, one in state["reservations"].items()
         }
@@ -306,7 +306,7 @@ class Roster:
         actors = self.roles[role].actors if role in self.roles else []
         return actors[int(rank)] if rank.isdecimal() and int(rank) < len(actors) else None
 
-    def of_peer(self, peer: str) -> Actor | None:
+    def find_by_peer(self, peer: str) -> Actor | None:
         """The actor whose newest process that is."""
         actor = self.find(peer.rpartition(".")[0])
         return actor if actor and actor.peer == peer else None
@@ -314,13 +314,13 @@ class Roster:
     def node_of(self, agent: str) -> int | None:
         return next((n for n, node in enumerate(self.nodes) if node.agent == agent), None)
 
-    def homeless(self, actor: Actor) -> bool:
+    def is_unplaced(self, actor: Actor) -> bool:
         return self.nodes[actor.node].state == "lost"
 
     # -- steps --------------------------------------------------------------------------------
 
     def enter(self, stage: str) -> None:
-        self.stage, self.since = stage, self.now
+        self.stage, self.stage_since = stage, self.now
         self.out.append(Changed("stage"))
 
     def say(self, text: str) -> None:
@@ -365,14 +365,14 @@ class Roster:
     def incarnate(self, actor: Actor, incarnation: int) -> None:
         actor.incarnation = incarnation
         actor.peer = f"{actor.name}.{self.roles[actor.role].added:04x}{incarnation:04x}"
-        actor.due = actor.displaced = actor.returned = False
+        actor.start_pending = actor.displaced = actor.returned = False
         actor.live, actor.address, actor.metadata, actor.cause, actor.code = True, "", {}, "", None
         self.touch(actor)
 
     def run(self, actor: Actor, incarnation: int) -> None:
         """A new incarnation, which its agent is to start."""
         self.incarnate(actor, incarnation)
-        actor.want = "run"
+        actor.desired = "run"
         self.roles[actor.role].moved_in.setdefault(actor.node, self.now if incarnation else None)
         self.wake(actor.node)
         if actor.name not in (started := self.nodes[actor.node].started):
@@ -391,15 +391,15 @@ class Roster:
         """Ask the processes of a role, or only these `actors`, to stop. None is asked twice."""
         grace_s = grace_s or self.settings.stop_timeout_s
         for actor in role.actors if actors is None else actors:
-            if actor.want == "run":
+            if actor.desired == "run":
                 role.stop = {"why": why, "grace_s": grace_s, "limit_s": limit_s or grace_s}
-                actor.want = "stop"
+                actor.desired = "stop"
                 self.wake(actor.node)
 
     def set_due(self, actors: Iterable[Actor], due: bool) -> None:
         for actor in actors:
-            if actor.due != due:
-                actor.due = due
+            if actor.start_pending != due:
+                actor.start_pending = due
                 self.touch(actor)
 
     def fence(self, actor: Actor, cause: str) -> None:
@@ -434,7 +434,7 @@ class Roster:
             event["gone"] = there and actor.gone and not self.roles[actor.role].removing
             self.out += [Emit(event), Changed(f"actor {actor.name}")]
         if self._hosts_changed and self.stage != "new":
-            placed = {a.name: a.node for a in self.actors() if a.want or a.due}
+            placed = {a.name: a.node for a in self.actors() if a.desired or a.start_pending}
             self.out.insert(
                 0, Emit({"kind": "hosts", "nodes": list(map(asdict, self.nodes)), "placed": placed})
             )

@@ -22,9 +22,9 @@ from runtime.control.machine import Call, Changed, Effect, Emit, Later, Message,
 from runtime.control.messages import asked, mapping, operation, text, whole
 from runtime.errors import listed
 
-GATHER_S = 300.0
+BEGIN_TIMEOUT_S = 300.0
 """A save fails if some rank has not begun it so long after the first."""
-EVERY_RANK = "every rank of the role must call save() with the same step on the same path, or one with alone=True"
+EVERY_RANK_ADVICE = "every rank of the role must call save() with the same step on the same path, or one with alone=True"
 _SMALLEST_EXTENT = 4 << 20
 _OUTCOMES_KEPT = 4096
 
@@ -51,7 +51,7 @@ class _Save:
         return [rank for rank in range(self.world) if rank not in self.agents]
 
 
-def divide(offers: Mapping[int, Mapping[str, Any]]) -> tuple[dict[str, Any], dict[int, Any]]:
+def divide_writes(offers: Mapping[int, Mapping[str, Any]]) -> tuple[dict[str, Any], dict[int, Any]]:
     """From each rank's [id, size] by name: each blob's extents [rank, place in its file, length], and what each rank
     writes, [id, start, length]."""
     owners = defaultdict[tuple[str, int], set[int]](set)
@@ -111,7 +111,10 @@ class Commits:
         for token, save in list(self._open.items()):
             if save.until <= now and save.missing:
                 late = listed([str(rank) for rank in save.missing], 8)
-                self._end(token, f"rank {late} did not save it within {GATHER_S:g} s; {EVERY_RANK}")
+                self._end(
+                    token,
+                    f"rank {late} did not save it within {BEGIN_TIMEOUT_S:g} s; {EVERY_RANK_ADVICE}",
+                )
         return self._effects()
 
     def deadline(self) -> float | None:
@@ -162,7 +165,7 @@ class Commits:
             text(message, "role"),
             whole(message, "step"),
             whole(message, "world"),
-            now + GATHER_S,
+            now + BEGIN_TIMEOUT_S,
         )
         own, rank = text(message, "token"), whole(message, "rank")
         awaiting = {
@@ -181,7 +184,7 @@ class Commits:
         for token, save in awaiting.items():
             if token in self._open:
                 steps = f"rank {min(save.agents)} saves step {save.step} and rank {rank} step {new.step}"
-                self._end(token if save.step < new.step else own, f"{steps}; {EVERY_RANK}")
+                self._end(token if save.step < new.step else own, f"{steps}; {EVERY_RANK_ADVICE}")
         self._end_if_deserted(own, new)
         return own
 
@@ -203,7 +206,7 @@ class Commits:
                 if rank == 0:
                     save.metadata = message["metadata"]
                 if len(save.offers) == save.world:
-                    save.extents, save.unwritten = divide(save.offers)
+                    save.extents, save.unwritten = divide_writes(save.offers)
                     self._out.append(Changed(f"save {token}"))
                 return {}
             case "share" if save.extents:
@@ -261,7 +264,7 @@ class Commits:
             return
         for rank, cause in self._down.get(save.role, {}).items():
             if rank not in save.agents:
-                advice = f"; {EVERY_RANK}" if cause in ("left", "exit 0") else ""
+                advice = f"; {EVERY_RANK_ADVICE}" if cause in ("left", "exit 0") else ""
                 self._end(token, f"rank {rank} has ended without saving it ({cause}){advice}")
                 return
 

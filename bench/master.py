@@ -19,12 +19,12 @@ from runtime.calls.endpoint import Endpoint
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import SocketTransport, mint
+from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 
 
 async def agent(rank: int, keys: Any, first: Any, entry: dict[str, Any]) -> Tie:
     endpoint = Endpoint(
-        SocketTransport(f"@agent-{rank}.0", "tcp://127.0.0.1:0", SocketSettings(security=keys))
+        ZmqTransport(f"@agent-{rank}.0", "tcp://127.0.0.1:0", SocketSettings(security=keys))
     )
     await endpoint.start()
     assignment = Assignment(
@@ -79,5 +79,5 @@ async def master(count: int, keys: Any, pipe: Any) -> None:
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    agents, key, ends = int(sys.argv[1]) if sys.argv[1:] else 1000, mint(), Pipe()
+    agents, key, ends = int(sys.argv[1]) if sys.argv[1:] else 1000, generate_keys(), Pipe()
     asyncio.run(master(agents, key, ends[0]) if os.fork() else others(agents, key, ends[1]))

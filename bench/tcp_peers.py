@@ -20,7 +20,7 @@ from bench.timing import PAYLOAD
 from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import SocketTransport, mint
+from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 
 SERVER, CALLER = "server-0.00000001", "caller-0.00000002"
 
@@ -29,14 +29,14 @@ async def echo(payload: bytes) -> bytes:
     return payload
 
 
-def transport(peer: str, kind: str, directory: Path) -> SocketTransport:
+def transport(peer: str, kind: str, directory: Path) -> ZmqTransport:
     settings = SocketSettings(insecure=True)
     if kind.endswith("-curve"):
         keys = directory / "keys"
         if peer == SERVER:
-            keys.write_bytes(pickle.dumps(mint()))
+            keys.write_bytes(pickle.dumps(generate_keys()))
         settings = SocketSettings(security=pickle.loads(keys.read_bytes()))
-    return SocketTransport(peer, "tcp://127.0.0.1:0", settings)
+    return ZmqTransport(peer, "tcp://127.0.0.1:0", settings)
 
 
 async def serve(kind: str, directory: Path) -> None:

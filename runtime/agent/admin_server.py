@@ -122,11 +122,11 @@ class Views(aio.Service):
         actors = list_actors(self._assignment.job, who["layout"]["roles"])
         spec = basic_spec(self._assignment, self._control, who, actors, who["layout"])
         arena = self._supervisor.arena
-        return replace(spec, arena=arena.take() if arena else None)
+        return replace(spec, arena=arena.claim_slot() if arena else None)
 
     async def _left(self, spec: WorkerSpec) -> None:
         if self._supervisor.arena and spec.arena:
-            self._supervisor.arena.clear(spec.arena[1])
+            self._supervisor.arena.release_slot(spec.arena[1])
         if self.running:
             with suppress(RuntimeFault):
                 await self._ask(

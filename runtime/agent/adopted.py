@@ -34,8 +34,8 @@ from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import spawn
 from runtime.processes.jobdir import arena_socket, spec_file
 from runtime.status.progress import read_steps
-from runtime.transport.allowance import Allowances
-from runtime.transport.listener import Listener
+from runtime.transport.arena import ArenaTable
+from runtime.transport.unix_listener import UnixListener
 
 logger = logging.getLogger(__name__)
 
@@ -108,8 +108,8 @@ class Adopted(aio.Service):
         mine = [info for info in self._everyone if info.node_rank == assignment.node_rank]
         self._mine = sorted(mine, key=lambda info: info.local_rank)
         shared = assignment.arena if assignment.transport == "auto" else 0
-        self._arena = Allowances.make(shared, len(mine))
-        self._arena_listener: Listener | None = None
+        self._arena = ArenaTable.create(shared, len(mine))
+        self._arena_listener: UnixListener | None = None
         self._ranks: dict[str, _Rank] = {}
         self.ended: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
 
@@ -126,7 +126,7 @@ class Adopted(aio.Service):
                 self._everyone,
                 wanted["layout"],
             )
-            spec = replace(spec, arena=self._arena.spec(place) if self._arena else None)
+            spec = replace(spec, arena=self._arena.make_spec(place) if self._arena else None)
             self._watch(_Rank(spec, pid, _open(pid), place))
             _write(spec_file(self._assignment.job_dir, info.local_rank), spec)
         self._notify({"event": "ready"})
@@ -155,7 +155,7 @@ class Adopted(aio.Service):
             asyncio.get_running_loop().remove_reader(rank.pidfd)
             os.close(rank.pidfd)
         if self._arena is not None:
-            self._arena.clear(rank.place)
+            self._arena.release_slot(rank.place)
         self.spawn(self._tell(rank, exit), f"end of {rank.spec.info.name}")
 
     async def _tell(self, rank: _Rank, exit: spawn.Exit | None) -> None:

@@ -16,7 +16,7 @@ from runtime.errors import RuntimeFault
 from runtime.transport.address import Address
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import SocketTransport
+from runtime.transport.zmq_transport import ZmqTransport
 
 METHOD = "control.agent_died"
 
@@ -52,7 +52,7 @@ class Sender(NamedTuple):
         keys = Security(*self.security) if self.security else None
         settings = SocketSettings(security=keys, ports=self.port_range, accept_from=(self.host,))
         address = str(Address("tcp", self.host))
-        transport = SocketTransport(f"@guard{self.notice.agent}", address, settings)
+        transport = ZmqTransport(f"@guard{self.notice.agent}", address, settings)
         arguments = (self.notice.agent, cause, self.notice.ends_job)
         async with Endpoint(transport) as endpoint:
             calls = [

@@ -50,7 +50,7 @@ from runtime.status import jobs
 from runtime.status.outcome import build_outcome, store_outcome
 from runtime.status.report import Outcome, describe_restart
 from runtime.transport.host import HostTransport
-from runtime.transport.settings import reached_by
+from runtime.transport.settings import plan_listening
 
 logger = logging.getLogger(__name__)
 
@@ -428,7 +428,7 @@ async def _keep(outcome: Outcome, me: str) -> None:
 def _endpoint(assignment: Assignment) -> Endpoint:
     """Of this agent: in the job's folder, and where others reach this host."""
     peer = f"@agent-{assignment.node_rank}.{secrets.token_hex(4)}"  # no role can be called "@agent"
-    address, settings = reached_by(
+    address, settings = plan_listening(
         f"ipc://{assignment.job_dir}/agent",
         assignment.address,
         assignment.security,

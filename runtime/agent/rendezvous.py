@@ -33,7 +33,7 @@ from runtime.plan.hostinfo import find_source_address
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 from runtime.transport.address import Address, parse
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import SocketTransport, mint
+from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 
 logger = logging.getLogger(__name__)
 
@@ -170,10 +170,10 @@ async def knock(
         version = offer.get("version", UNSTATED)
         if version != VERSION:
             raise ConfigError(f"{describe_mismatch(job, version)}; install the same on all nodes")
-        keys = mint()._replace(allowed=frozenset([bytes.fromhex(offer["key"])]))
+        keys = generate_keys()._replace(allowed=frozenset([bytes.fromhex(offer["key"])]))
         token, got = os.urandom(8).hex(), dict[str, Any]()
         address = str(Address("tcp", find_source_address(offer["ip"])))
-        transport = SocketTransport(
+        transport = ZmqTransport(
             f"@joining.{token}", address, SocketSettings(security=keys, ports=ports)
         )
 

@@ -22,7 +22,7 @@ from runtime.errors import RuntimeFault
 from runtime.processes import descriptors
 from runtime.processes.jobdir import saves_socket
 from runtime.processes.writers import start_writer
-from runtime.transport.listener import Listener, wait_until_readable
+from runtime.transport.unix_listener import UnixListener, wait_until_readable
 
 _LONGEST_LINE = 64 << 20
 _QUIET_S = 1.0
@@ -35,7 +35,7 @@ class Saves(aio.Service):
         super().__init__("saves")
         self._ask = ask
         self._notify = notify
-        self._listener = Listener(saves_socket(job_dir), self._on_connection)
+        self._listener = UnixListener(saves_socket(job_dir), self._on_connection)
         self._idle_writers = IdleWriters()
         self._abandoned = asyncio.Event()
 

@@ -29,7 +29,7 @@ from runtime.processes import child, spawn, zygote
 from runtime.processes.disks import on_disk
 from runtime.processes.output import Capture, Outputs, Source
 from runtime.processes.starter import NewWorker, Starter, close_streams
-from runtime.transport.allowance import Allowances
+from runtime.transport.arena import ArenaTable
 
 Ask = Callable[[str, Mapping[str, Any]], Coroutine[Any, Any, Any]]
 """Ask a machine of the control plane: its name and a message."""
@@ -76,7 +76,7 @@ class Starting:
         self._assignment, self._control = assignment, control
         self._starter, self._outputs, self._service = starter, outputs, service
         shared = assignment.arena if assignment.transport == "auto" else 0
-        self.arena = Allowances.make(shared, _SHARING)
+        self.arena = ArenaTable.create(shared, _SHARING)
         """For large buffers between the workers."""
 
     async def assignment_of(self, added: int) -> Assignment:
@@ -136,7 +136,7 @@ class Starting:
                 preload=(*zygote.WARM, *(role.preload or ())),
                 init_process_group=role.sets_up_process_group,
                 node_check=role.checks_node,
-                arena=self.arena.take() if self.arena else None,
+                arena=self.arena.claim_slot() if self.arena else None,
             )
             new = NewWorker(_order(spec), *capture.open(), assignment.stdin.get(name))
             prepared.append(Prepared(spec, capture, new))
@@ -146,7 +146,7 @@ class Starting:
     def release(self, spec: WorkerSpec) -> None:
         """That process has ended, or is not started after all."""
         if self.arena is not None and spec.arena is not None:
-            self.arena.clear(spec.arena[1])
+            self.arena.release_slot(spec.arena[1])
 
     async def processes(self, role: RoleSpec, prepared: Sequence[Prepared]) -> list[int]:
         """Start them; their pids. May be cancelled: what runs by then is killed. Raises `OSError`."""

@@ -144,7 +144,7 @@ class Broadcast:
 
         head = [method, names, options.retry, options.idempotent]
         relay_options = options._replace(retry=0, unpack=partial(_unpack_answers, members))
-        request = gather.Request(RELAY, codec.join(head, [parcel]), relay_options)
+        request = gather.Request(RELAY, codec.join_payloads(head, [parcel]), relay_options)
         gather.start(self._endpoint, names[0], request, told, self._calls)
 
 
@@ -152,7 +152,7 @@ def _unpack_answers(
     members: dict[int, ActorInfo], gathered: Encoded
 ) -> list[tuple[Any, Exception | None]]:
     """Return the result and the error of each member, from the answer of their relay."""
-    failed_peers, items = codec.part(gathered)
+    failed_peers, items = codec.split_payloads(gathered)
     answers: list[tuple[Any, Exception | None]] = []
     for info, failed_peer, item in zip(members.values(), failed_peers, items, strict=True):
         try:

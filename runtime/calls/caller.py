@@ -39,13 +39,13 @@ from runtime.errors import (
     Timeout,
     WireError,
 )
-from runtime.transport.base import Lane, Link
+from runtime.transport.base import Link, TrafficClass
 from runtime.wire import codec, messages
 from runtime.wire.codec import Encoded
 
 logger = logging.getLogger(__name__)
 
-Answer = messages.Result | messages.Error
+Answer = messages.ResultRecord | messages.ErrorRecord
 Outcome = tuple[Exception | None, Any]
 """The error of a call, and its value if there is no error."""
 
@@ -128,8 +128,8 @@ class Caller:
         """Send a call, or keep it until its callee is found and has room. Raises `MisuseError` and
         `Closed`."""
         route = self._routed(target)
-        if not method.isascii() or not 0 < len(method) <= messages.MAX_NAME:
-            messages.check_name(method)
+        if not method.isascii() or not 0 < len(method) <= messages.MAX_NAME_LENGTH:
+            messages.check_method_name(method)
         if options.within is None and (within := current_handler.get()) is not None:
             options = options._replace(within=within)
         call = Outgoing(next(self._ids), route.name, method, parcel, options)
@@ -197,7 +197,7 @@ class Caller:
             call.route.withdraw(call)
             call.route.release(call)
         else:  # it counts until its callee has heard of it
-            call.link.send(messages.encode(messages.Cancel(call.id)))
+            call.link.send(messages.encode(messages.CancelRecord(call.id)))
 
     def abandon_all(self, calls: Iterable[Outgoing]) -> None:
         """See `abandon`."""
@@ -207,7 +207,7 @@ class Caller:
     def dismiss(self, call: Outgoing) -> None:
         """Of the stream that `call` has begun, nobody wants more items."""
         if call.link is not None:
-            call.link.send(messages.encode(messages.Cancel(call.id)))
+            call.link.send(messages.encode(messages.CancelRecord(call.id)))
 
     def _due(self, call: Outgoing) -> None:
         """Its deadline has passed."""
@@ -268,7 +268,7 @@ class Caller:
         try:
             if call.staging is not None:
                 parcel = pending.complete(parcel)  # blocks only for casts that `close` sends
-            message = messages.Call(
+            message = messages.CallRecord(
                 call.id, call.method, left, options.how, options.origin, *parcel
             )
             link.send(messages.encode(message))
@@ -280,23 +280,25 @@ class Caller:
     def _tell_losses(self, route: Route, link: Link) -> None:
         """Name the lost processes that the callee may not have heard of yet."""
         # Agents need not be told: the control plane has a fence of its own.
-        if link.lane is not Lane.CONTROL:
+        if link.traffic_class is not TrafficClass.CONTROL:
             for peer in self._fence.list_since(route.losses_told):
-                link.send(messages.encode(messages.Lost(peer)))
+                link.send(messages.encode(messages.LostRecord(peer)))
         route.losses_told = self._fence.count
 
     # -- answers --------------------------------------------------------------------------------
 
     def received(
-        self, link: Link, message: messages.Result | messages.Error | messages.Taken
+        self,
+        link: Link,
+        message: messages.ResultRecord | messages.ErrorRecord | messages.TakenRecord,
     ) -> None:
         """A callee says something about a call."""
         call = self._calls.get(message.id)
         if call is None or call.link is not link:
-            self.late += type(message) is not messages.Taken
+            self.late += type(message) is not messages.TakenRecord
             return
         waiter = call.waiter
-        if isinstance(message, messages.Taken):
+        if isinstance(message, messages.TakenRecord):
             call.route.release(call)
             if waiter is None:
                 del self._calls[call.id]
@@ -319,7 +321,7 @@ class Caller:
         if decoder is None or (is_internal(call.method) and not has_parts):
             self._deliver(call, _decode_answer(call, message, peer, route.address))
             return
-        if type(message) is messages.Result and not has_parts and not decoder.is_busy(route):
+        if type(message) is messages.ResultRecord and not has_parts and not decoder.is_busy(route):
             outcome = _decode_answer(call, message, peer, route.address, may_import=False)
             if outcome is not None:
                 self._deliver(call, outcome)
@@ -342,7 +344,7 @@ class Caller:
 
     # -- the end --------------------------------------------------------------------------------
 
-    def link_lost(self, link: Link, reason: str) -> None:
+    def on_link_lost(self, link: Link, reason: str) -> None:
         """An outbound link has ended."""
         routes = [route for route in self.routes.all() if route.link is link]
         if self._closed or not routes:
@@ -361,7 +363,7 @@ class Caller:
         self._finder.died(peer, cause)
         for link in {r.link for r in self.routes.all() if r.link and r.link.peer == peer}:
             link.close()
-            self.link_lost(link, cause)
+            self.on_link_lost(link, cause)
 
     async def _bury(
         self, peer: str, routes: list[Route], calls: list[Outgoing], reason: str
@@ -497,7 +499,7 @@ def _decode_answer(
     """Return the error or the value of an answer. Return None if that would take an import."""
     body: Any = message.body
     buffers: Any = message.buffers
-    is_result = type(message) is messages.Result
+    is_result = type(message) is messages.ResultRecord
     try:
         if not is_result:
             error = codec.decode_error(

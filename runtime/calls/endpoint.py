@@ -39,7 +39,7 @@ from runtime.calls.running import current_call as current_call
 from runtime.calls.running import current_handler
 from runtime.calls.serving import Serving
 from runtime.errors import Full, MisuseError, WireError
-from runtime.transport.base import Lane, Link, Record, Transport
+from runtime.transport.base import Link, Record, TrafficClass, Transport
 from runtime.wire import codec, messages
 from runtime.wire.frames import LIMITS
 
@@ -149,7 +149,7 @@ class Endpoint(Service):
             self._exports, self._mailbox, self._caller, venues, self.stage, self._fence
         )
         self._exports.add(RELAY, Relay(self._caller, self.stage).relay, raw=True)
-        self._to_self = Loopback(self.peer, loop, self.received, self.link_lost)
+        self._to_self = Loopback(self.peer, loop, self.on_record, self.on_link_lost)
         await self._transport.start(self)
 
     async def _on_close(self) -> None:
@@ -270,30 +270,30 @@ class Endpoint(Service):
 
     # -- the receiver of the transport --------------------------------------------------------
 
-    def received(self, link: Link, record: Record) -> None:
+    def on_record(self, link: Link, record: Record) -> None:
         """See `transport.base.Receiver`."""
         try:
             message = messages.decode(record)
         except WireError as error:
             self._reject(link, error)
             return
-        if isinstance(message, messages.Call):
+        if isinstance(message, messages.CallRecord):
             self._serving.call(link, message)
-        elif isinstance(message, messages.Cancel):
+        elif isinstance(message, messages.CancelRecord):
             self._serving.cancel(link, message)
-        elif isinstance(message, messages.Lost):
+        elif isinstance(message, messages.LostRecord):
             self.fence(message.peer)
         else:
             self._caller.received(link, message)
 
-    def passes_on(self, header: bytes) -> bool:
+    def is_relayed(self, header: bytes) -> bool:
         """See `transport.base.Receiver`."""
         return messages.is_call_of(header, RELAY)
 
-    def link_lost(self, link: Link, reason: str) -> None:
+    def on_link_lost(self, link: Link, reason: str) -> None:
         """See `transport.base.Receiver`."""
         if link.outbound:
-            self._caller.link_lost(link, reason)
+            self._caller.on_link_lost(link, reason)
         else:
             self._serving.lost(link)
 
@@ -301,14 +301,14 @@ class Endpoint(Service):
         self._rejected[error.reason] += 1
         logger.warning("the link to %s is ended: %s", link.peer, error)
         link.close()
-        self.link_lost(link, f"it sent what is not our protocol: {error}")
+        self.on_link_lost(link, f"it sent what is not our protocol: {error}")
 
     # -- inside -------------------------------------------------------------------------------
 
-    def _connect(self, address: PeerAddress, lane: Lane) -> Link:
+    def _connect(self, address: PeerAddress, traffic_class: TrafficClass) -> Link:
         if address.peer == self.peer:
             return self._to_self
-        return self._transport.connect(address.peer, address.address, lane)
+        return self._transport.connect(address.peer, address.address, traffic_class)
 
     def statistics(self) -> EndpointStatistics:
         """What went through here, and what is under way."""

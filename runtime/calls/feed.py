@@ -247,7 +247,7 @@ class Source:
             self._end(error)
             return
         try:
-            [over], items = codec.part(value)
+            [over], items = codec.split_payloads(value)
             for item in items:
                 self._fed = Mark(self._fed.items + 1, self._fed.bytes + size_of(*item))
                 self._feed.put(item, self, self._fed)

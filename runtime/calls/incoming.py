@@ -13,10 +13,10 @@ QUEUED, RUNNING, OVER = range(3)
 
 
 class Incoming:
-    """One call. `how`: see `messages.Call`. `tells`: its caller is told when it begins. `timed`: its deadline is watched. `lane`
+    """One call. `how`: see `messages.CallRecord`. `tells`: its caller is told when it begins. `timed`: its deadline is watched. `lane`
     is None for handlers that nothing bounds. `stream` has the items of a generator. `waits` are the calls that its
     handler waits for, by wait (each a sequence that fills as the calls are made).
-    `origin`: see `messages.Call`."""
+    `origin`: see `messages.CallRecord`."""
 
     __slots__ = (
         "_waits", "blocked", "deadline", "exported", "how", "id", "lane", "link", "origin",

@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from runtime.base import limits
 from runtime.errors import MisuseError, WireError
-from runtime.transport import shared
-from runtime.transport.base import Lane, Link, Record
+from runtime.transport import shared_memory
+from runtime.transport.base import Link, Record, TrafficClass
 from runtime.transport.failures import report_failure
 from runtime.wire.frames import check_record
 
@@ -21,7 +21,7 @@ from runtime.wire.frames import check_record
 class Loopback:
     """One end."""
 
-    delivers = True
+    delivers_after_death = True
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Loopback:
         other: Loopback | None = None,
     ) -> None:
         """The outbound end; the receiver is given the inbound one, made here."""
-        self.peer, self.lane, self.outbound = peer, Lane.RPC, other is None
+        self.peer, self.traffic_class, self.outbound = peer, TrafficClass.RPC, other is None
         self._loop = loop
         self._received = received
         self._lost = lost
@@ -46,7 +46,7 @@ class Loopback:
             raise MisuseError(f"too large to be sent: {error}") from None
         header, buffers = record
         try:
-            own = shared.copy_privately(buffers) if buffers else []
+            own = shared_memory.copy_privately(buffers) if buffers else []
         except MemoryError as error:
             raise MisuseError(f"too large to be sent: {limits.explain(error)}") from None
         if not self._queue:
@@ -56,7 +56,7 @@ class Loopback:
     def send_now(self, record: Record) -> bool:
         return False
 
-    def queued_bytes(self) -> int:
+    def count_queued_bytes(self) -> int:
         return sum(len(buffer) for record in self._queue for buffer in record.buffers)
 
     def close(self) -> None:

@@ -21,7 +21,7 @@ class CallOptions(NamedTuple):
     `retry`: how often an `idempotent` call is sent again, to the next start of an actor that died
     before it answered. `within`: the handler that makes it, whose calls are never held back for want of room
     (the handler may be what these wait for). `first`: what the same caller calls of the callee afterwards is
-    sent when this call is answered. `how`: see `messages.Call`. `raw`: the answer is given as `Encoded`.
+    sent when this call is answered. `how`: see `messages.CallRecord`. `raw`: the answer is given as `Encoded`.
     `unpack`: makes the result of an answer that has several encoded values, off the peer loop.
     `origin`: the process for which the call is only passed on; if that is lost, the callee refuses.
     `awaits_verdict`: as with `retry`, a broken connection fails the call only once it is known
@@ -33,7 +33,7 @@ class CallOptions(NamedTuple):
     idempotent: bool = False
     within: Any = None
     first: bool = False
-    how: int = messages.ONE
+    how: int = messages.UNARY
     raw: bool = False
     unpack: Callable[[Encoded], Any] | None = None
     origin: str = ""

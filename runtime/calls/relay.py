@@ -16,7 +16,7 @@ from runtime.calls.method import RESERVED
 from runtime.calls.outgoing import CallOptions
 from runtime.calls.running import current_call
 from runtime.errors import RemoteError, RuntimeFault
-from runtime.transport import shared
+from runtime.transport import shared_memory
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
@@ -31,7 +31,7 @@ class Relay:
 
     async def relay(self, request: Encoded) -> Encoded:
         """Call others with what came, and give what they answered; for each the process that it failed in, or ""."""
-        (method, names, retry, idempotent), [parcel] = codec.part(request)
+        (method, names, retry, idempotent), [parcel] = codec.split_payloads(request)
         deadline, clock = current_call().deadline, asyncio.get_running_loop().time
         del request  # or the buffers that are replaced by shared ones would stay
         parcel = await self._share(parcel)
@@ -44,17 +44,20 @@ class Relay:
             for call in calls:
                 call.cancel()
         outcomes = [self._outcome(name, call) for name, call in zip(names, calls, strict=True)]
-        return codec.join([peer for peer, _ in outcomes], [item for _, item in outcomes])
+        return codec.join_payloads([peer for peer, _ in outcomes], [item for _, item in outcomes])
 
     async def _share(self, parcel: Encoded) -> Encoded:
         """Move the buffers into shared memory that were too small to be received there."""
-        private = [buffer for buffer in parcel.buffers if shared.shown_by(buffer) is None]
-        if sum(map(len, private)) < shared.LEAST_BYTES:
+        private = [
+            buffer for buffer in parcel.buffers if shared_memory.find_segment_use(buffer) is None
+        ]
+        if sum(map(len, private)) < shared_memory.MIN_SHARED_BYTES:
             return parcel
         staged = await asyncio.to_thread(self._stage, Encoded(b"", private), True)
         moved = iter(staged.buffers)
         buffers = [
-            next(moved) if shared.shown_by(buffer) is None else buffer for buffer in parcel.buffers
+            next(moved) if shared_memory.find_segment_use(buffer) is None else buffer
+            for buffer in parcel.buffers
         ]
         return Encoded(parcel.body, buffers)
 

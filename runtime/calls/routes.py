@@ -17,7 +17,7 @@ from runtime.calls.finding import Finder
 from runtime.calls.method import RESERVED
 from runtime.calls.outgoing import Outgoing
 from runtime.errors import MisuseError, RuntimeFault
-from runtime.transport.base import Lane, Link
+from runtime.transport.base import Link, TrafficClass
 from runtime.wire import messages
 
 logger = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 Target = str | PeerAddress
 """Whom to call: the name of an actor, or one start of a process."""
 
-Connect = Callable[[PeerAddress, Lane], Link]
+Connect = Callable[[PeerAddress, TrafficClass], Link]
 Spawn = Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
 
 LIMIT_BYTES = 16 * 1024**2
@@ -314,7 +314,7 @@ class Routes:
         assert address is not None
         control = self._control_only or address.peer.startswith("@")
         try:
-            link = self._connect(address, Lane.CONTROL if control else Lane.RPC)
+            link = self._connect(address, TrafficClass.CONTROL if control else TrafficClass.RPC)
         except RuntimeFault as error:
             self._loop.call_soon(self._fail_waiting, route, error)  # who calls waits there by then
         else:
@@ -344,4 +344,4 @@ class Routes:
     def unsent(self) -> int:
         """Bytes that were sent and have not left yet."""
         links = {route.link for route in self.all() if route.link is not None}
-        return sum(r.waiting for r in self.all()) + sum(link.queued_bytes() for link in links)
+        return sum(r.waiting for r in self.all()) + sum(link.count_queued_bytes() for link in links)

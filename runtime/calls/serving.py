@@ -71,7 +71,7 @@ class Serving:
 
     # -- from the caller ----------------------------------------------------------------------
 
-    def call(self, link: Link, message: messages.Call) -> None:
+    def call(self, link: Link, message: messages.CallRecord) -> None:
         """A call came in."""
         while self._replied:
             self._over(self._replied.popleft())
@@ -118,7 +118,7 @@ class Serving:
             self._large.append(call)
         self._execution.take(call)
 
-    def _refuse_if_lost(self, link: Link, message: messages.Call) -> bool:
+    def _refuse_if_lost(self, link: Link, message: messages.CallRecord) -> bool:
         """Refuse a call that comes from a lost process. Return whether it does."""
         lost = self._fence.find_lost(link.peer, message.origin)
         if lost is None:
@@ -135,12 +135,12 @@ class Serving:
             if self._execution.has_begun(call):
                 self.begun(call)
 
-    def cancel(self, link: Link, message: messages.Cancel) -> None:
+    def cancel(self, link: Link, message: messages.CancelRecord) -> None:
         """The caller gave up."""
         call = self._calls.get(link, {}).get(message.id)
         if call is not None:
             self.give_up(call)
-        link.send(messages.encode(messages.Taken(message.id)), False)
+        link.send(messages.encode(messages.TakenRecord(message.id)), False)
 
     async def _next(self, request: codec.Encoded) -> codec.Encoded:
         """More items of a stream of the same caller."""
@@ -207,7 +207,7 @@ class Serving:
 
     def unsent(self) -> int:
         """Bytes of answers that have not left yet."""
-        return sum(link.queued_bytes() for link in self._calls.copy())
+        return sum(link.count_queued_bytes() for link in self._calls.copy())
 
     async def close(self) -> None:
         """Cancel what runs, and return once the async handlers have ended."""
@@ -223,13 +223,13 @@ class Serving:
 
     def begun(self, call: Incoming) -> None:
         """A large call waits here no longer: its caller may send as much again."""
-        call.link.send(messages.encode(messages.Taken(call.id)), False)
+        call.link.send(messages.encode(messages.TakenRecord(call.id)), False)
 
     def reply_from_thread(self, call: Incoming, value: codec.Encoded) -> bool:
         """Answer from the handler's thread, if the result is small and its way is free."""
-        if call.how != messages.ONE or call.state == OVER or value.buffers:
+        if call.how != messages.UNARY or call.state == OVER or value.buffers:
             return False
-        sent = call.link.send_now(messages.encode(messages.Result(call.id, *value)))
+        sent = call.link.send_now(messages.encode(messages.ResultRecord(call.id, *value)))
         if sent:
             self._replied.append(call)
         return sent
@@ -248,7 +248,7 @@ class Serving:
             self._over(call)
         if call.how != messages.CAST and error is None:
             try:
-                call.link.send(messages.encode(messages.Result(call.id, *value)), False)
+                call.link.send(messages.encode(messages.ResultRecord(call.id, *value)), False)
             except MisuseError as refused:
                 text = f"{self._execution.label(call)}(): its result: {refused}"
                 error = Refused(MisuseError(text))
@@ -265,20 +265,20 @@ class Serving:
             return
         encoded = codec.encode_error(fault, own=own, pickle=call.exported.pickle)
         try:
-            call.link.send(messages.encode(messages.Error(call.id, *encoded)), False)
+            call.link.send(messages.encode(messages.ErrorRecord(call.id, *encoded)), False)
         except MisuseError as refused:
             text = f"{name}() raised {type(fault).__name__}, which cannot be sent: {refused}"
             encoded = codec.encode_error(RuntimeFault(text), own=True)
-            call.link.send(messages.encode(messages.Error(call.id, *encoded)), False)
+            call.link.send(messages.encode(messages.ErrorRecord(call.id, *encoded)), False)
 
     def _refuse(self, link: Link, id: int, how: int, error: RuntimeFault) -> None:
         self.errors += 1
         if how == messages.CAST:
             logger.warning("one-way call of %s: %s", link.peer, error)
-            link.send(messages.encode(messages.Taken(id)), False)
+            link.send(messages.encode(messages.TakenRecord(id)), False)
         else:
             encoded = codec.encode_error(error, own=True)
-            link.send(messages.encode(messages.Error(id, *encoded)), False)
+            link.send(messages.encode(messages.ErrorRecord(id, *encoded)), False)
 
     def _over(self, call: Incoming) -> None:
         """`call` needs no answer from now on."""

@@ -15,7 +15,7 @@ from typing import Any
 
 from runtime.calls.method import RESERVED
 from runtime.calls.outgoing import size_of
-from runtime.wire.codec import Encoded, join
+from runtime.wire.codec import Encoded, join_payloads
 
 NEXT = RESERVED + "next"
 """The method that gives further items of the call with that id."""
@@ -101,7 +101,7 @@ class Items:
         room = self._room
         if room is not None and not room.done():
             room.get_loop().call_soon_threadsafe(_resolve, room)
-        tell(join([self.finished], items), None)
+        tell(join_payloads([self.finished], items), None)
 
     async def run(
         self,

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from runtime.check.records import Limits
-from runtime.transport.allowance import memory_limit
+from runtime.transport.arena import read_memory_limit
 
 _NVIDIA_VENDOR = "0x10de"
 _DISPLAY_CLASS = "0x03"
@@ -35,7 +35,7 @@ _SECRET_NAME = re.compile("KEY|TOKEN|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE
 def read_limits() -> Limits:
     """Read the limits that apply to this process."""
     memory = psutil.virtual_memory().total
-    allowed_memory = memory_limit()
+    allowed_memory = read_memory_limit()
     locked_memory, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return Limits(

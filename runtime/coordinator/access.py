@@ -63,7 +63,7 @@ def _warn_if_exposed(mode: int) -> None:
 
 def make_key() -> Security:
     """As `read_key`; the file is made if there is none."""
-    from runtime.transport.sockets import mint
+    from runtime.transport.zmq_transport import generate_keys
 
     if not os.path.exists(path := key_file()):
         os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
@@ -71,7 +71,7 @@ def make_key() -> Security:
             NamedTemporaryFile("w", dir=os.path.dirname(path)) as file,
             suppress(FileExistsError),
         ):
-            file.write(b"".join(mint()[:2]).hex() + "\n")
+            file.write(b"".join(generate_keys()[:2]).hex() + "\n")
             file.flush()
             os.link(file.name, path)  # whole or not at all, and never over another's key
     return read_key()

@@ -198,7 +198,7 @@ class _Connection:
 
     async def _connect(self) -> ControlClient:
         """Reach the coordinator. It, its name and its key file may come later than the workers."""
-        from runtime.transport.sockets import SocketTransport
+        from runtime.transport.zmq_transport import ZmqTransport
 
         self._lacking = ""
         with suppress(TimeoutError, PeerLostError):
@@ -208,7 +208,7 @@ class _Connection:
                     await self._endpoint.close()
                 peer = f"@{socket.gethostname()}:{self._pid}.{secrets.token_hex(4)}"
                 self._endpoint = Endpoint(
-                    SocketTransport(peer, "tcp://127.0.0.1:0", SocketSettings(security=key))
+                    ZmqTransport(peer, "tcp://127.0.0.1:0", SocketSettings(security=key))
                 )
                 await self._endpoint.start()
                 there = context.PeerAddress(

@@ -22,7 +22,7 @@ from runtime.coordinator.workers import Workers
 from runtime.errors import ConfigError
 from runtime.transport.address import Address, parse
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import SocketTransport
+from runtime.transport.zmq_transport import ZmqTransport
 
 logger = logging.getLogger(__name__)
 
@@ -69,9 +69,7 @@ class CoordinatorService(Service):
         }
         master = Master(Plane(machines), settings.heartbeat_timeout_ms / 1000)
         endpoint = Endpoint(
-            SocketTransport(
-                access.PEER, str(Address("tcp", ip, port)), SocketSettings(security=key)
-            )
+            ZmqTransport(access.PEER, str(Address("tcp", ip, port)), SocketSettings(security=key))
         )
         async with (
             endpoint,

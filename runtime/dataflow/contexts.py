@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
-from runtime.dataflow.graph import Node
+from runtime.dataflow.graph import GraphNode
 from runtime.dataflow.packets import Packet
 from runtime.dataflow.queues import QueueDescriptor
 from runtime.dataflow.router import Edge, Router
@@ -44,7 +44,7 @@ class _Answer(Future[Any]):
 class Wiring(NamedTuple):
     """What all replicas of a node are told."""
 
-    node: Node
+    node: GraphNode
     queues: Sequence[QueueDescriptor]
     producers: int
     edges: Sequence[Edge]

@@ -24,7 +24,7 @@ from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.dataflow import remote
 from runtime.dataflow.contexts import Wiring
 from runtime.dataflow.factory import make_task
-from runtime.dataflow.graph import IN_PROGRAM, SOURCES, ExecutionGraph, Node
+from runtime.dataflow.graph import IN_PROGRAM, SOURCES, ExecutionGraph, GraphNode
 from runtime.dataflow.packets import StopSignal, unpack
 from runtime.dataflow.queues import Aborted, QueueDescriptor
 from runtime.dataflow.remote import ActorWrapper
@@ -173,7 +173,7 @@ class Dispatcher:
             sums[key[0]].update(counts)
         return {name: dict(counts) for name, counts in sums.items()}
 
-    def _queues_of(self, node: Node) -> list[QueueDescriptor]:
+    def _queues_of(self, node: GraphNode) -> list[QueueDescriptor]:
         prefix = f"flow.{self._role_of(node.name)}"
         batches = node.queue_size // _batch_of(node)
         # The queue of a service or a source carries only the dispatcher's orders.
@@ -234,10 +234,10 @@ class Dispatcher:
             self._order(name, StopSignal())
             self._wait_until([name], "finished")
 
-    def _has_processes(self, node: Node) -> bool:
+    def _has_processes(self, node: GraphNode) -> bool:
         return self._is_remote and node.kind not in IN_PROGRAM
 
-    def _wire(self, node: Node) -> Wiring:
+    def _wire(self, node: GraphNode) -> Wiring:
         edges = [
             Edge(self._queues[other.name], number, _batch_of(other), self.env.connection_class)
             for other in self._nodes.values()
@@ -356,7 +356,7 @@ class Dispatcher:
                 self._states[key] = "stopped"
 
 
-def _batch_of(node: Node) -> int:
+def _batch_of(node: GraphNode) -> int:
     return max(1, min(_BATCH, node.queue_size // 4))
 
 

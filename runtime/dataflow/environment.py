@@ -12,8 +12,8 @@ from runtime.dataflow.dispatcher import Dispatcher, Result
 from runtime.dataflow.factory import TaskFactory
 from runtime.dataflow.graph import (
     ExecutionGraph,
-    Node,
-    Placed,
+    GraphNode,
+    NodeHandle,
     Stream,
     check_keywords,
     warn_of_taken_keywords,
@@ -58,18 +58,18 @@ class LocalEnvironment:
 
     def register_service(
         self, name: str, service: Any, /, *args: Any, concurrency: int = 1, **kwargs: Any
-    ) -> Placed:
+    ) -> NodeHandle:
         """One object, `service(*args, **kwargs)`, that all operators can call, `concurrency` calls at a time. It is opened
         before the first operator and closed after the last, and may call the other services."""
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(f"service {name}: arguments are for the constructor of a class")
-        node = Node("service", service, args, kwargs, name=self.graph.unused(name))
+        node = GraphNode("service", service, args, kwargs, name=self.graph.unused(name))
         node.concurrency = whole("concurrency", concurrency, 1)
         check_keywords(node, ["concurrency"])
         if concurrency != 1:
             warn_of_taken_keywords(node, ["concurrency"])
         self.graph.service_nodes[name] = node
-        return Placed(self.graph, node)
+        return NodeHandle(self.graph, node)
 
     def add_interceptor(self, interceptor: Interceptor) -> None:
         """`interceptor(call, proceed)` runs in the caller around each call of a service, and returns `proceed(call)` or its

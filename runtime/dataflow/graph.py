@@ -27,7 +27,7 @@ _OPTIONS = ("parallelism", "on_error", "queue_size", "name")
 
 
 @dataclass
-class Node:
+class GraphNode:
     """An operator or a service. `inputs`: the names of the operators before it."""
 
     kind: str
@@ -69,8 +69,8 @@ class Node:
 class ExecutionGraph:
     """The operators and services of a pipeline, by name."""
 
-    nodes: dict[str, Node] = field(default_factory=dict)
-    service_nodes: dict[str, Node] = field(default_factory=dict)
+    nodes: dict[str, GraphNode] = field(default_factory=dict)
+    service_nodes: dict[str, GraphNode] = field(default_factory=dict)
 
     def add(
         self,
@@ -78,10 +78,10 @@ class ExecutionGraph:
         operator: Any,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        inputs: Sequence[Node] = (),
+        inputs: Sequence[GraphNode] = (),
     ) -> Stream:
         options = {key: kwargs.pop(key) for key in _OPTIONS if key in kwargs}
-        node = Node(kind, operator, args, kwargs, [one.name for one in inputs], **options)
+        node = GraphNode(kind, operator, args, kwargs, [one.name for one in inputs], **options)
         node.replay = kind == "join"
         node.name = self.unused(node.name or self._name_for(node))
         node.parallelism = whole("parallelism", node.parallelism, 1)
@@ -93,7 +93,7 @@ class ExecutionGraph:
         self.nodes[node.name] = node
         return Stream(self, node)
 
-    def _prepare_object(self, node: Node) -> None:
+    def _prepare_object(self, node: GraphNode) -> None:
         """Give the node its own copy of an object that others use, since each has its own `ctx`."""
         others = [other for other in self.nodes.values() if other.operator is node.operator]
         if node.is_callable_object:
@@ -111,7 +111,7 @@ class ExecutionGraph:
             raise MisuseError(f"name={name!r}: must be a text that no operator or service has yet")
         return name
 
-    def _name_for(self, node: Node) -> str:
+    def _name_for(self, node: GraphNode) -> str:
         """That of its function or class, else its kind; numbered from the second on."""
         own = getattr(node.operator, "__name__", "")
         base = own if own.isidentifier() and node.kind not in IN_PROGRAM else node.kind
@@ -129,7 +129,7 @@ class ExecutionGraph:
                 )
 
 
-def _can_be_copied(node: Node) -> bool:
+def _can_be_copied(node: GraphNode) -> bool:
     try:
         deepcopy(node.operator)
     except Exception as error:  # noqa: BLE001 - it is the object's own code that copies it
@@ -143,7 +143,7 @@ def _can_be_copied(node: Node) -> bool:
     return True
 
 
-def _check(node: Node, inputs: Sequence[Node]) -> None:
+def _check(node: GraphNode, inputs: Sequence[GraphNode]) -> None:
     if node.on_error not in _POLICIES:
         raise MisuseError(f"on_error={node.on_error!r}: allowed are {', '.join(_POLICIES)}")
     if ends := [one.name for one in inputs if one.kind in _SINKS]:
@@ -167,14 +167,14 @@ def _check(node: Node, inputs: Sequence[Node]) -> None:
     check_keywords(node, _OPTIONS)
 
 
-def _wanted(node: Node) -> str:
+def _wanted(node: GraphNode) -> str:
     if node.kind == "comap":
         return f"a class with {'(), '.join(node.methods)}()"
     more = "; from_collection takes items" if node.kind in SOURCES else ""
     return f"a function, or a class with execute(){more}"
 
 
-def check_keywords(node: Node, options: Sequence[str]) -> None:
+def check_keywords(node: GraphNode, options: Sequence[str]) -> None:
     """`options`: the keywords that are not passed on, and may have been meant."""
     try:
         if node.kwargs:  # they go to the constructor of a class, else to what gets the items
@@ -188,7 +188,7 @@ def check_keywords(node: Node, options: Sequence[str]) -> None:
         raise MisuseError(f"{node.name}: {error}{hints}") from None
 
 
-def warn_of_taken_keywords(node: Node, given: Iterable[str]) -> None:
+def warn_of_taken_keywords(node: GraphNode, given: Iterable[str]) -> None:
     """Warn of the options among `given` that the operator's class or function takes, too."""
     if not (inspect.isclass(node.operator) or inspect.isfunction(node.operator)):
         return
@@ -208,10 +208,10 @@ def warn_of_taken_keywords(node: Node, given: Iterable[str]) -> None:
             )
 
 
-class Placed:
+class NodeHandle:
     """An operator or service of a graph."""
 
-    def __init__(self, graph: ExecutionGraph, node: Node) -> None:
+    def __init__(self, graph: ExecutionGraph, node: GraphNode) -> None:
         self._graph, self._node = graph, node
 
     def options(
@@ -228,7 +228,7 @@ class Placed:
         return self
 
 
-class Stream(Placed):
+class Stream(NodeHandle):
     """What an operator gives. Several operators may read it, and each gets all.
 
     An operator is a class with `execute`, made once for each replica with the further arguments; or a function, which gets
@@ -274,7 +274,7 @@ class Stream(Placed):
 class Connected:
     """Several streams, as the inputs of one operator."""
 
-    def __init__(self, graph: ExecutionGraph, nodes: list[Node]) -> None:
+    def __init__(self, graph: ExecutionGraph, nodes: list[GraphNode]) -> None:
         self._graph, self._nodes = graph, nodes
 
     def connect(self, *others: Stream) -> Connected:

@@ -52,10 +52,10 @@ def build_assignments(
         slots=plan.begin["nodes"][0]["slots"],
     )
     if chosen is not None:
-        from runtime.transport.sockets import mint  # the first import of zmq
+        from runtime.transport.zmq_transport import generate_keys  # the first import of zmq
 
         accept_from = () if is_open(options, plan) else chosen.accept_from
-        common = replace(common, accept_from=accept_from, security=mint())
+        common = replace(common, accept_from=accept_from, security=generate_keys())
     assignments, elsewhere = [], {**select_forwarded_env(common.env), **tunables(common.env)}
     firsts = [
         w

@@ -20,7 +20,7 @@ class WorkerSpec:
     `env` is the whole environment of the worker (inherited ones included). `actors` are all planned
     actors of the job. `peer` ("trainer-0.3f2a90c1") and `address` ("ipc:///…/t0.3f2a90c1") are where this
     process must listen; `agent_peer`/`agent_address` is the control plane. `start_timeout_s` bounds the
-    start of the worker's node, and its `teardown`. `arena` is an `AllowanceSpec` (`transport/allowance.py`).
+    start of the worker's node, and its `teardown`. `arena` is an `ArenaSpec` (`transport/arena.py`).
 
     Of a job of several hosts: `host_address` is the IP address to listen on beside `address` ("": none),
     `agent_host` the host of the control plane, `security` a `transport.security.Security`, `accept_from` the

@@ -32,7 +32,7 @@ from runtime.processes import child, spawn
 from runtime.processes.tunables import tunables
 
 _MESSAGE_BYTES = 64 * 1024
-WARM = ("runtime.worker.main", "runtime.worker.node", "runtime.transport.sockets")
+WARM = ("runtime.worker.main", "runtime.worker.node", "runtime.transport.zmq_transport")
 """What every worker of ours imports. It reads no variable of a role, so a zygote can begin with it."""
 FDS_PER_WORKER = 4
 WORKERS_AT_ONCE = 63

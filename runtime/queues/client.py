@@ -133,7 +133,7 @@ class Client:
             left = request.deadline - self._loop.time() if request.timeout else request.timeout
             rest.append(left and max(0.0, left))
         try:
-            parcel = codec.join([operation, *rest], request.items)
+            parcel = codec.join_payloads([operation, *rest], request.items)
             caller, owner = self.endpoint.caller, self._owner
             assert owner is not None
             # Only puts wait for room: it is gets that make some.
@@ -159,7 +159,7 @@ class Client:
                 then()
 
         with contextlib.suppress(RuntimeFault):  # our endpoint is closed
-            parcel = codec.join(arguments, items)
+            parcel = codec.join_payloads(arguments, items)
             self.endpoint.caller.call(owner, self._method, parcel, told, _TOLD)
 
     async def _find(self) -> None:
@@ -184,10 +184,10 @@ class Client:
     def answered(self, request: Request, call: Outgoing, value: Encoded) -> None:
         """The owner has answered."""
         request.call, request.id, request.items = None, call.id, ()
-        answer = codec.part(value)
+        answer = codec.split_payloads(value)
         if request.arguments[0] != "get" or not answer[1] or request.arguments[-1]:
             self._settle(request, answer)  # what is leased comes back by itself
-        elif call.link is not None and call.link.delivers:
+        elif call.link is not None and call.link.delivers_after_death:
             self.tell(call.route.address, "took", call.id)
             self._settle_when_sent(call.link, request, answer, 0.0)
         else:
@@ -195,7 +195,7 @@ class Client:
             self.tell(call.route.address, "took", call.id, then=then)
 
     def _settle_when_sent(self, link: Link, request: Request, answer: Any, again_s: float) -> None:
-        if link.queued_bytes():
+        if link.count_queued_bytes():
             self._loop.call_later(again_s, self._settle_when_sent, link, request, answer, _FLUSH_S)
         else:
             self._settle(request, answer)
@@ -248,7 +248,7 @@ class Client:
         elif operation == "get":
             self.tell(owner, "back", call.id)
         # A network may heal. A unix socket that breaks again and again has met a limit of Linux.
-        if call.link is not None and call.link.delivers and self._lost != owner.peer:
+        if call.link is not None and call.link.delivers_after_death and self._lost != owner.peer:
             request.breaks += 1
         if request.breaks == _MOST_BREAKS:
             request.future.settle(error=error)

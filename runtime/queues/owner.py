@@ -410,7 +410,7 @@ class Served:
         endpoint.on_lost(owner.lost)
 
     async def _asked(self, request: Encoded) -> Encoded:
-        (operation, *arguments), items = codec.part(request)
+        (operation, *arguments), items = codec.split_payloads(request)
         owner, call = self.owner, current_call()
         answer: Any = None
         given: list[Encoded] = []
@@ -437,4 +437,4 @@ class Served:
                     raise MisuseError(f"a queue has no operation {operation!r}")
         except RuntimeFault as error:
             raise Refused(error) from None
-        return codec.join(answer, given)
+        return codec.join_payloads(answer, given)

@@ -52,12 +52,12 @@ def parse_all(text: str) -> tuple[Address, ...]:
     return tuple(map(parse, _BETWEEN.split(text.strip())))
 
 
-def write_all(addresses: Iterable[Address]) -> str:
+def format_all(addresses: Iterable[Address]) -> str:
     """What `parse_all` reads."""
     return " ".join(map(str, addresses))
 
 
-def nearest(addresses: Iterable[Address], folder: str | None) -> Address:
+def choose_nearest(addresses: Iterable[Address], folder: str | None) -> Address:
     """Which of a process's addresses to take: ipc in `folder` (our own: such folders are unique to a host), else the
     first of tcp, else the first."""
     some = list(addresses)
@@ -99,7 +99,7 @@ def _mem(text: str, name: str) -> Address:
     return Address("mem", name)
 
 
-def local_path(address: Address) -> str | None:
+def derive_unix_path(address: Address) -> str | None:
     """Where the process at an ipc address also listens for those of its host (see `transport.local`).
     None where it does not: for other schemes, and where the path would be too long."""
     path = address.target + ".u"

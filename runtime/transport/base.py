@@ -3,7 +3,7 @@
 A *record* is one message of the protocol: a header (encoded by `wire.messages`) and raw buffers
 beside it. A *link* is one connection, made by one side (`outbound` there) and met by the other; it
 keeps the order of its records. Many that are sent within one pass of the event loop travel together.
-Two peers have one link per direction and *lane*, so that what is small and urgent never waits behind data.
+Two peers have one link per direction and *traffic_class*, so that what is small and urgent never waits behind data.
 What records mean is decided by `calls/`; this package moves them, and says when a link is lost.
 """
 
@@ -17,7 +17,7 @@ from runtime.wire.frames import Buffer as Buffer
 from runtime.wire.frames import Record as Record
 
 
-class Lane(IntEnum):
+class TrafficClass(IntEnum):
     """What a link is for."""
 
     CONTROL = 0
@@ -33,7 +33,7 @@ class Link(Protocol):
         ...
 
     @property
-    def lane(self) -> Lane:
+    def traffic_class(self) -> TrafficClass:
         """What it was made for; both ends know."""
         ...
 
@@ -43,13 +43,13 @@ class Link(Protocol):
         ...
 
     @property
-    def delivers(self) -> bool:
+    def delivers_after_death(self) -> bool:
         """Does what has left arrive even if this process dies? Then the kernel has it, and no thread of ours."""
         ...
 
     def send(self, record: Record, ordered: bool = True) -> None:
         """Queue a record; it leaves by the end of this loop pass. Dropped when the link is lost
-        (the receiver has been told by `link_lost` then). Never blocks, never raises for the network.
+        (the receiver has been told by `on_link_lost` then). Never blocks, never raises for the network.
 
         Records arrive in the order they were sent, but for those that are not `ordered`: while large
         buffers of one record are on their way, unordered ones may overtake it, and be overtaken."""
@@ -59,7 +59,7 @@ class Link(Protocol):
         """From any thread: send a small record at once, before all others. False: that is not possible now."""
         ...
 
-    def queued_bytes(self) -> int:
+    def count_queued_bytes(self) -> int:
         """Bytes that were sent here and have not left yet."""
         ...
 
@@ -71,17 +71,17 @@ class Link(Protocol):
 class Receiver(Protocol):
     """What a transport calls, on the event loop's thread. None of these may raise or block."""
 
-    def received(self, link: Link, record: Record) -> None:
+    def on_record(self, link: Link, record: Record) -> None:
         """One record came in. Inbound links are first seen here. Buffers belong to the receiver."""
         ...
 
-    def passes_on(self, header: bytes) -> bool:
+    def is_relayed(self, header: bytes) -> bool:
         """Tell whether the record with that header is only handed on to processes of this host.
 
         Its large buffers are then received into shared memory."""
         ...
 
-    def link_lost(self, link: Link, reason: str) -> None:
+    def on_link_lost(self, link: Link, reason: str) -> None:
         """The link has ended: the other side is gone, refused us, or broke the protocol.
         Called once for a link; not called for those that `close` ended."""
         ...
@@ -100,7 +100,7 @@ class TransportStatistics(NamedTuple):
     bytes_out: int = 0
 
 
-def own_copies(buffers: Sequence[Buffer]) -> Sequence[Buffer]:
+def copy_buffers(buffers: Sequence[Buffer]) -> Sequence[Buffer]:
     """`Transport.stage` where no memory is shared."""
     return [bytes(buffer) for buffer in buffers]
 
@@ -122,9 +122,11 @@ class Transport(Protocol):
         """Bind. Raises `ConfigError` when the address cannot be bound, naming it."""
         ...
 
-    def connect(self, peer: str, address: str, lane: Lane = Lane.RPC) -> Link:
-        """A new outbound link, or the living one to that peer on that lane. Returns at once; records
-        that are sent before it is up wait. A peer that cannot be reached is a `link_lost`."""
+    def connect(
+        self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
+    ) -> Link:
+        """A new outbound link, or the living one to that peer on that traffic_class. Returns at once; records
+        that are sent before it is up wait. A peer that cannot be reached is a `on_link_lost`."""
         ...
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from runtime.base import limits
 from runtime.errors import WireError
-from runtime.transport.base import Lane, Link, Record
+from runtime.transport.base import Link, Record, TrafficClass
 from runtime.transport.memory import NO_MEMORY
 
 logger = logging.getLogger(__name__)
@@ -35,19 +35,19 @@ def describe_rejection(error: WireError) -> str:
 class FailedLink:
     """An outbound link that could not be made. It is lost in the next pass of the loop."""
 
-    delivers = True  # nothing leaves
+    delivers_after_death = True  # nothing leaves
     outbound = True
 
     def __init__(
         self,
         own_peer: str,
         peer: str,
-        lane: Lane,
+        traffic_class: TrafficClass,
         error: Exception,
         lost: Callable[[Link, str], None],
     ) -> None:
         self.peer = peer
-        self.lane = lane
+        self.traffic_class = traffic_class
         reason = f"{own_peer} cannot connect: {limits.explain(error)}"
         self._telling = asyncio.get_running_loop().call_soon(lost, self, reason)
 
@@ -57,7 +57,7 @@ class FailedLink:
     def send_now(self, record: Record) -> bool:
         return False
 
-    def queued_bytes(self) -> int:
+    def count_queued_bytes(self) -> int:
         return 0
 
     def close(self) -> None:

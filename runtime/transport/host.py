@@ -9,12 +9,19 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 
-from runtime.transport.address import local_path, parse_all
-from runtime.transport.base import Buffer, Lane, Link, Receiver, TransportStatistics, own_copies
-from runtime.transport.local import LocalTransport
+from runtime.transport.address import derive_unix_path, parse_all
+from runtime.transport.base import (
+    Buffer,
+    Link,
+    Receiver,
+    TrafficClass,
+    TransportStatistics,
+    copy_buffers,
+)
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared import Pool
-from runtime.transport.sockets import SocketTransport
+from runtime.transport.shared_memory import SharedMemoryPool
+from runtime.transport.unix_transport import UnixTransport
+from runtime.transport.zmq_transport import ZmqTransport
 
 
 class HostTransport:
@@ -26,14 +33,14 @@ class HostTransport:
         address: str,
         *,
         local: bool = True,
-        pool: Pool | None = None,
+        pool: SharedMemoryPool | None = None,
         settings: SocketSettings | None = None,
     ) -> None:
-        """`address`: as `SocketTransport`'s. `local`: use unix sockets where there are some. `pool`: shared memory for large
+        """`address`: as `ZmqTransport`'s. `local`: use unix sockets where there are some. `pool`: shared memory for large
         buffers; it is closed with the transport."""
-        lanes = [own for own in parse_all(address) if local and local_path(own) is not None]
-        self._sockets = SocketTransport(peer, address, settings, pool if lanes else None)
-        self._local = LocalTransport(peer, lanes[0], pool, settings) if lanes else None
+        lanes = [own for own in parse_all(address) if local and derive_unix_path(own) is not None]
+        self._sockets = ZmqTransport(peer, address, settings, pool if lanes else None)
+        self._local = UnixTransport(peer, lanes[0], pool, settings) if lanes else None
 
     @property
     def peer(self) -> str:
@@ -52,14 +59,18 @@ class HostTransport:
                 await self._sockets.close(0.0)
                 raise
 
-    def connect(self, peer: str, address: str, lane: Lane = Lane.RPC) -> Link:
+    def connect(
+        self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
+    ) -> Link:
         link: Link | None = None
         if self._local is not None:
-            link = self._local.connect(peer, self._sockets.way_to(address), lane)
-        return link or self._sockets.connect(peer, address, lane)
+            link = self._local.connect(peer, self._sockets.way_to(address), traffic_class)
+        return link or self._sockets.connect(peer, address, traffic_class)
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
-        return own_copies(buffers) if self._local is None else self._local.stage(buffers, broadcast)
+        return (
+            copy_buffers(buffers) if self._local is None else self._local.stage(buffers, broadcast)
+        )
 
     async def close(self, linger: float = 1.0) -> None:
         async with asyncio.TaskGroup() as group:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 
-from runtime.wire.frames import LIMITS, Limits, Record
+from runtime.wire.frames import LIMITS, FrameLimits, Record
 
 
 class Outbox:
     """A queue that is emptied in batches which the other side will accept."""
 
-    def __init__(self, batch_bytes: int, limits: Limits = LIMITS) -> None:
+    def __init__(self, batch_bytes: int, limits: FrameLimits = LIMITS) -> None:
         """`batch_bytes`: a batch is full when it has that many; one record is always taken."""
         self.queued = 0
         """Bytes of all records here."""

@@ -16,17 +16,17 @@ from runtime.errors import WireError
 from runtime.transport.memory import allocate
 from runtime.transport.outbox import Outbox
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared import Block
+from runtime.transport.shared_memory import SegmentWriter
 from runtime.wire import frames
-from runtime.wire.frames import Batch, Buffer, Limits, Record
+from runtime.wire.frames import Buffer, FrameLimits, Record, RecordBatch
 
 _CUT = struct.Struct("<IQ")  # which buffer of the record, its size
 
-Reserve = Callable[[bytes, list[int]], Block | None]
+Reserve = Callable[[bytes, list[int]], SegmentWriter | None]
 """Given a record's header and the sizes of its large buffers, returns shared memory for them."""
 
 
-class Message(NamedTuple):
+class OutgoingMessage(NamedTuple):
     """What leaves a link in one go: the parts, how many records and bytes they are."""
 
     parts: list[Buffer]
@@ -34,21 +34,21 @@ class Message(NamedTuple):
     size: int
 
 
-class Split(NamedTuple):
+class SplitRecord(NamedTuple):
     """A record without its large buffers; those, by place."""
 
     rest: Record
     large: list[tuple[int, memoryview]]
 
 
-def split(record: Record, least_bytes: int) -> Split | None:
+def split(record: Record, least_bytes: int) -> SplitRecord | None:
     """Cut out the buffers of `least_bytes` and more; None when there are none."""
     views = [memoryview(buffer) for buffer in record.buffers]
     large = [(at, view.cast("B")) for at, view in enumerate(views) if view.nbytes >= least_bytes]
     if not large:
         return None
     small = [b for b, view in zip(record.buffers, views, strict=True) if view.nbytes < least_bytes]
-    return Split(Record(record.header, small), large)
+    return SplitRecord(Record(record.header, small), large)
 
 
 class Departures:
@@ -76,7 +76,7 @@ class Departures:
             records.append((kind, Outbox(settings.batch_bytes, settings.limits)))
         records[-1][1].put(record, size)
 
-    def message(self) -> Message:
+    def message(self) -> OutgoingMessage:
         """The next one, as it leaves; there is one while something is `queued`."""
         records = self._records
         if self._views and (self._piece_next or not records):
@@ -90,9 +90,9 @@ class Departures:
         if not len(what):
             records.popleft()
         self.queued -= size
-        return Message(frames.encode_batch(batch, kind), len(batch), size)
+        return OutgoingMessage(frames.encode_batch(batch, kind), len(batch), size)
 
-    def _split(self, item: Split, ordered: bool) -> Message:
+    def _split(self, item: SplitRecord, ordered: bool) -> OutgoingMessage:
         self._views.extend(view for _, view in item.large)
         text = bytes([ordered]) + b"".join(_CUT.pack(at, len(view)) for at, view in item.large)
         size = len(item.rest.header) + sum(map(len, item.rest.buffers))
@@ -100,9 +100,9 @@ class Departures:
         # The list of a mixture of experts can be too long for a header.
         fits = len(text) <= self._settings.limits.header_bytes
         cuts = Record(text) if fits else Record(b"", [text])
-        return Message(frames.encode_batch([cuts, item.rest], frames.SPLIT), 1, size)
+        return OutgoingMessage(frames.encode_batch([cuts, item.rest], frames.SPLIT), 1, size)
 
-    def _piece(self) -> Message:
+    def _piece(self) -> OutgoingMessage:
         view = self._views[0]
         piece = view[self._offset : self._offset + self._settings.piece_bytes]
         self._offset += len(piece)
@@ -111,7 +111,9 @@ class Departures:
             self._offset = 0
         self.queued -= len(piece)
         self._piece_next = False
-        return Message(frames.encode_batch([Record(b"", [piece])], frames.PIECE), 0, len(piece))
+        return OutgoingMessage(
+            frames.encode_batch([Record(b"", [piece])], frames.PIECE), 0, len(piece)
+        )
 
     def clear(self) -> None:
         self._records.clear()
@@ -123,7 +125,7 @@ class _Incomplete:
     """A record that waits for its large buffers. `cuts`: their places and sizes."""
 
     def __init__(
-        self, rest: Record, cuts: list[tuple[int, int]], ordered: bool, block: Block | None
+        self, rest: Record, cuts: list[tuple[int, int]], ordered: bool, block: SegmentWriter | None
     ) -> None:
         self.record = rest
         self.cuts = deque(cuts)
@@ -135,7 +137,7 @@ class _Incomplete:
 class Arrivals:
     """What comes in by a link whose records have come in parts."""
 
-    def __init__(self, limits: Limits, reserve: Reserve | None = None) -> None:
+    def __init__(self, limits: FrameLimits, reserve: Reserve | None = None) -> None:
         self._limits = limits
         self._reserve = reserve
         self._incomplete: deque[_Incomplete] = deque()
@@ -145,7 +147,7 @@ class Arrivals:
         """Of the buffer that comes in now, and how much of it has."""
         self._got = 0
 
-    def take(self, batch: Batch) -> list[Record]:
+    def take(self, batch: RecordBatch) -> list[Record]:
         """A message came in: the records that may be delivered now. Raises `WireError`."""
         if batch.kind == frames.SPLIT:
             self._split(batch.records)
@@ -204,7 +206,9 @@ class Arrivals:
         self._view, self._got = memoryview(b""), 0
         return [] if item.cuts else self._whole(self._incomplete.popleft())
 
-    def _write_shared(self, item: _Incomplete, block: Block, data: Buffer, size: int) -> None:
+    def _write_shared(
+        self, item: _Incomplete, block: SegmentWriter, data: Buffer, size: int
+    ) -> None:
         """Write a piece of a buffer of `size` bytes into `block`, or else into private memory."""
         if not self._got:
             self._view = block.begin_buffer(size)

@@ -1,4 +1,4 @@
-"""The keys of a job, and whom they let in. `sockets.mint` draws keys, `sockets.Authenticator` asks at every handshake."""
+"""The keys of a job, and whom they let in. `sockets.generate_keys` draws keys, `sockets.Authenticator` asks at every handshake."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class SocketSettings:
     room for more, and memory that is used again is warm."""
     unread_messages: int = 16
     """Messages that ZeroMQ holds per link until we take them."""
-    limits: frames.Limits = frames.LIMITS
+    limits: frames.FrameLimits = frames.LIMITS
     security: Security | None = None
     """Keys for tcp://, which nothing goes over unencrypted; None: this process has no tcp:// links."""
     accept_from: tuple[str, ...] = ()
@@ -45,7 +45,7 @@ class SocketSettings:
     """Allow tcp:// without keys. For measurements."""
 
 
-def reached_by(
+def plan_listening(
     ipc: str,
     host: str,
     keys: tuple[bytes, bytes, frozenset[bytes]] | None,

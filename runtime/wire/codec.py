@@ -23,8 +23,8 @@ __all__ = [
     "encode",
     "encode_arguments",
     "encode_error",
-    "join",
-    "part",
+    "join_payloads",
+    "split_payloads",
 ]
 
 _pack = msgpack.Packer().pack  # runs no code of ours or of users while it packs: safe to share
@@ -78,7 +78,7 @@ def decode_arguments(
 # values that are passed on as they are: items of queues and streams
 
 
-def join(head: Any, items: Sequence[Encoded] = ()) -> Encoded:
+def join_payloads(head: Any, items: Sequence[Encoded] = ()) -> Encoded:
     """`head`, which is plain data, and values that stay encoded, as one parcel. Raises `MisuseError`."""
     try:
         body = _pack((head, [(body, len(buffers)) for body, buffers in items]))
@@ -87,7 +87,7 @@ def join(head: Any, items: Sequence[Encoded] = ()) -> Encoded:
     return Encoded(body, [buffer for _, buffers in items for buffer in buffers])
 
 
-def part(joined: Encoded) -> tuple[Any, list[Encoded]]:
+def split_payloads(joined: Encoded) -> tuple[Any, list[Encoded]]:
     """What was joined. Raises `WireError`, and nothing else."""
     body, buffers = joined
     try:

@@ -9,7 +9,7 @@ needs not even that: its part 0 is preamble and header (kind `_SINGLE`), and all
 whether the batch carries records (`DATA`; `LOOSE`: not in order with others; `SPLIT`, `PIECE`: with large buffers that
 travel apart, see `transport.pieces`) or belongs to the making and ending of a link (`HELLO`, `WELCOME`,
 `BYE`), or says which shared memory is free (`RELEASED`); what is in those is the transport's business, what headers mean is `wire.messages`'.
-Everything that comes in is checked against `Limits` before anything is made of it: whatever is wrong is a
+Everything that comes in is checked against `FrameLimits` before anything is made of it: whatever is wrong is a
 `WireError` whose reason is a fixed phrase, so that it can be counted.
 """
 
@@ -34,7 +34,7 @@ class Record(NamedTuple):
     buffers: Sequence[Buffer] = ()
 
 
-class Batch(NamedTuple):
+class RecordBatch(NamedTuple):
     """What one message of the network held."""
 
     kind: int
@@ -42,7 +42,7 @@ class Batch(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class FrameLimits:
     """The most that a peer may send in one go. What we send ourselves stays within it, too."""
 
     header_bytes: int = 256 * 1024
@@ -59,7 +59,7 @@ class Limits:
     """Of one buffer."""
 
 
-LIMITS = Limits()
+LIMITS = FrameLimits()
 
 VERSION = 3
 DATA, HELLO, WELCOME, BYE, _SINGLE, LOOSE, SPLIT, PIECE, RELEASED = range(9)
@@ -91,7 +91,7 @@ def encode_batch(records: Sequence[Record], kind: int = DATA) -> list[Buffer]:
     return parts
 
 
-def check_record(record: Record, limits: Limits = LIMITS) -> int:
+def check_record(record: Record, limits: FrameLimits = LIMITS) -> int:
     """The size of a record in bytes; `WireError` when it is more than a peer would accept."""
     header, buffers = record
     size = len(header)
@@ -110,7 +110,7 @@ def check_record(record: Record, limits: Limits = LIMITS) -> int:
     return size
 
 
-def decode_batch(parts: Sequence[Buffer], limits: Limits = LIMITS) -> Batch:
+def decode_batch(parts: Sequence[Buffer], limits: FrameLimits = LIMITS) -> RecordBatch:
     """The records of one message. Raises `WireError`, and nothing else, for anything amiss."""
     if not parts:
         raise WireError("truncated", "a message without parts")
@@ -130,21 +130,21 @@ def decode_batch(parts: Sequence[Buffer], limits: Limits = LIMITS) -> Batch:
     if len(parts) == 1 and _BYTES_ONLY.issuperset(map(type, items)):
         if len(items) > limits.records:
             raise WireError("record count", f"{len(items)}, at most {limits.records}")
-        return Batch(kind, [_new(Record, (header, ())) for header in items])
-    return Batch(kind, _records_with_buffers(items, parts, limits))
+        return RecordBatch(kind, [_new(Record, (header, ())) for header in items])
+    return RecordBatch(kind, _records_with_buffers(items, parts, limits))
 
 
-def _single(head: bytes, parts: Sequence[Buffer], limits: Limits) -> Batch:
+def _single(head: bytes, parts: Sequence[Buffer], limits: FrameLimits) -> RecordBatch:
     size = len(head) - _PREAMBLE_BYTES
     if size > limits.header_bytes:
         raise WireError("oversized header", f"{size} bytes, at most {limits.header_bytes}")
     if len(parts) - 1 > limits.record_buffers:
         raise WireError("buffer count", f"{len(parts) - 1}, at most {limits.record_buffers}")
-    return _new(Batch, (DATA, [_new(Record, (head[_PREAMBLE_BYTES:], parts[1:]))]))
+    return _new(RecordBatch, (DATA, [_new(Record, (head[_PREAMBLE_BYTES:], parts[1:]))]))
 
 
 def _records_with_buffers(
-    items: list[object], parts: Sequence[Buffer], limits: Limits
+    items: list[object], parts: Sequence[Buffer], limits: FrameLimits
 ) -> list[Record]:
     records: list[Record] = []
     at, last = 1, len(parts)
@@ -172,7 +172,7 @@ def _records_with_buffers(
     return records
 
 
-def _unpack(head: bytes, limits: Limits) -> object:
+def _unpack(head: bytes, limits: FrameLimits) -> object:
     try:
         return msgpack.unpackb(
             memoryview(head)[_PREAMBLE_BYTES:],
@@ -211,7 +211,7 @@ def _preamble_error(head: bytes) -> WireError:
     return WireError("flags", repr(head[5:8]))
 
 
-def texts(batch: Batch, count: int) -> list[str]:
+def decode_texts(batch: RecordBatch, count: int) -> list[str]:
     """What a message about a link says: so many short texts."""
     if len(batch.records) != count or any(record.buffers for record in batch.records):
         raise WireError("malformed handshake", f"{len(batch.records)} records")

@@ -17,14 +17,14 @@ from runtime.errors import MisuseError, WireError
 from runtime.wire.frames import Buffer, Record
 
 INLINE_BODY = 32 * 1024
-MAX_NAME = 512
+MAX_NAME_LENGTH = 512
 """Characters of a method name."""
 
-ONE, CAST, STREAM = range(3)
+UNARY, CAST, STREAM = range(3)
 """How a call is answered: once; not at all; with the first items of a stream."""
 
 
-class Call(NamedTuple):
+class CallRecord(NamedTuple):
     """Do `method`. `deadline_s`: how long the caller will still wait, None for ever.
 
     `origin` is the process for which the sender only passes the call on, or "".
@@ -39,7 +39,7 @@ class Call(NamedTuple):
     buffers: Sequence[Buffer] = ()
 
 
-class Result(NamedTuple):
+class ResultRecord(NamedTuple):
     """The answer to call `id`."""
 
     id: int
@@ -47,7 +47,7 @@ class Result(NamedTuple):
     buffers: Sequence[Buffer] = ()
 
 
-class Error(NamedTuple):
+class ErrorRecord(NamedTuple):
     """Call `id` failed; the body is of `codec.encode_error`."""
 
     id: int
@@ -55,26 +55,26 @@ class Error(NamedTuple):
     buffers: Sequence[Buffer] = ()
 
 
-class Cancel(NamedTuple):
-    """Nobody waits for call `id` any more. It is answered by `Taken`."""
+class CancelRecord(NamedTuple):
+    """Nobody waits for call `id` any more. It is answered by `TakenRecord`."""
 
     id: int
 
 
-class Taken(NamedTuple):
+class TakenRecord(NamedTuple):
     """Call `id` does not wait here any longer: it has begun, or never will. The caller may send as much again. Sent for casts, for
     cancelled calls, and for large ones that take long."""
 
     id: int
 
 
-class Lost(NamedTuple):
+class LostRecord(NamedTuple):
     """The job has declared the process `peer` lost. See `peer.fence`."""
 
     peer: str
 
 
-Message = Call | Result | Error | Cancel | Taken | Lost
+DecodedRecord = CallRecord | ResultRecord | ErrorRecord | CancelRecord | TakenRecord | LostRecord
 
 
 def _is_id(id: object) -> bool:
@@ -82,27 +82,27 @@ def _is_id(id: object) -> bool:
 
 
 def _is_peer(peer: object) -> bool:
-    return type(peer) is str and 0 < len(peer) <= MAX_NAME
+    return type(peer) is str and 0 < len(peer) <= MAX_NAME_LENGTH
 
 
 def _is_call(id: object, method: object, left: object, how: object, origin: object) -> bool:
-    named = type(method) is str and 0 < len(method) <= MAX_NAME and type(origin) is str
+    named = type(method) is str and 0 < len(method) <= MAX_NAME_LENGTH and type(origin) is str
     # Written so that NaN fails, too.
     timed = left is None or ((type(left) is float or type(left) is int) and 0 <= left <= 1e9)
-    return _is_id(id) and named and timed and type(how) is int and ONE <= how <= STREAM
+    return _is_id(id) and named and timed and type(how) is int and UNARY <= how <= STREAM
 
 
 _DECLARED: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
-    1: (Call, _is_call, True),
-    2: (Result, _is_id, True),
-    3: (Error, _is_id, True),
-    4: (Cancel, _is_id, False),
-    5: (Taken, _is_id, False),
-    6: (Lost, _is_peer, False),
+    1: (CallRecord, _is_call, True),
+    2: (ResultRecord, _is_id, True),
+    3: (ErrorRecord, _is_id, True),
+    4: (CancelRecord, _is_id, False),
+    5: (TakenRecord, _is_id, False),
+    6: (LostRecord, _is_peer, False),
 }
 """By its number: a kind, the check of its fields before the body, and whether it has a body."""
 _BY_TYPE = {kind: (number, has_body) for number, (kind, _, has_body) in _DECLARED.items()}
-_ORIGIN = Call._fields.index("origin")
+_ORIGIN = CallRecord._fields.index("origin")
 """The place of the field that a call leaves out if it is empty."""
 _new = tuple.__new__
 """Makes tuples with names in half the time that their classes take: for what is done for every call."""
@@ -110,13 +110,13 @@ _unpack = msgpack.unpackb
 _pack = msgpack.Packer().pack  # runs no code of ours or of users while it packs: safe to share
 
 
-def encode(message: Message) -> Record:
+def encode(message: DecodedRecord) -> Record:
     """The record of a message that this process vouches for."""
     fields: tuple[Any, ...] = message
     number, has_body = _BY_TYPE[type(message)]
     if not has_body:
         return Record(_pack((number, *fields)))
-    if type(message) is Call and not message.origin:
+    if type(message) is CallRecord and not message.origin:
         # Every version reads this form, so processes can tell each other that theirs differ.
         fields = fields[:_ORIGIN] + fields[_ORIGIN + 1 :]
     body, buffers = fields[-2], fields[-1]
@@ -125,14 +125,14 @@ def encode(message: Message) -> Record:
     return Record(_pack((number, *fields[:-2], None)), (body, *buffers))
 
 
-def decode(record: Record) -> Message:
+def decode(record: Record) -> DecodedRecord:
     """What a record says. Raises `WireError`, and nothing else, for anything amiss."""
     header, buffers = record
     try:
-        number, *fields = _unpack(header, max_array_len=len(Call._fields), max_map_len=0)
+        number, *fields = _unpack(header, max_array_len=len(CallRecord._fields), max_map_len=0)
         kind, check, has_body = _DECLARED[number]
         body = fields.pop() if has_body else None
-        if kind is Call and len(fields) == _ORIGIN:
+        if kind is CallRecord and len(fields) == _ORIGIN:
             fields.append("")
         fits = check(*fields)  # `TypeError` for too many or too few
     except KeyError:
@@ -147,22 +147,26 @@ def decode(record: Record) -> Message:
         fields += buffers[0], buffers[1:]
     elif has_body or buffers:
         raise WireError("malformed message", f"no body, or stray buffers, in kind {number}")
-    message: Message = _new(kind, fields)
+    message: DecodedRecord = _new(kind, fields)
     return message
 
 
 def is_call_of(header: bytes, method: str) -> bool:
     """Tell from its header alone whether a record calls `method`."""
     try:
-        number, _, called, *_ = _unpack(header, max_array_len=len(Call._fields), max_map_len=0)
+        number, _, called, *_ = _unpack(
+            header, max_array_len=len(CallRecord._fields), max_map_len=0
+        )
     except (ValueError, TypeError):
         return False
-    return bool(number == _BY_TYPE[Call][0] and called == method)
+    return bool(number == _BY_TYPE[CallRecord][0] and called == method)
 
 
-def check_name(method: str) -> None:
+def check_method_name(method: str) -> None:
     """Raises `MisuseError` for a method name that no peer would accept."""
-    if not 0 < len(method) <= MAX_NAME:
-        raise MisuseError(f"a method name has 1 to {MAX_NAME} characters, this one {len(method)}")
+    if not 0 < len(method) <= MAX_NAME_LENGTH:
+        raise MisuseError(
+            f"a method name has 1 to {MAX_NAME_LENGTH} characters, this one {len(method)}"
+        )
     if not method.isascii() and not method.isprintable():
         raise MisuseError(f"a method name cannot have such characters: {method!a}")

@@ -25,7 +25,9 @@ _ALIGNMENT = 16
 class DispatchTable(dict[type, Reducer]):
     """A pickler's `dispatch_table` that covers subclasses, too. `others` is the one that it had."""
 
-    def __init__(self, reading: tensors.Reading, others: Mapping[type, Reducer]) -> None:
+    def __init__(
+        self, reading: tensors.TensorEncodingState, others: Mapping[type, Reducer]
+    ) -> None:
         plain = sys.modules["torch"].Tensor
         super().__init__({plain: functools.partial(tensors.reduce_tensor, reading=reading)})
         self._others = others

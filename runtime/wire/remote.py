@@ -29,7 +29,7 @@ from typing import Any
 import runtime.errors
 from runtime.errors import CallGroupError, MisuseError, RemoteError, RuntimeFault, WireError
 from runtime.wire.frames import Buffer
-from runtime.wire.values import RAISED, Encoded, class_name, decode, dump, encode
+from runtime.wire.values import RAISED, Encoded, decode, dump, encode, format_class_name
 
 MAX_TEXT = 32 * 1024
 """Characters of a message or a traceback; of longer ones the middle is left out."""
@@ -56,7 +56,7 @@ def encode_error(error: BaseException, *, own: bool = False, pickle: bool = True
     if isinstance(error, RemoteError):
         name, message, *_ = _remote_fields(error)
     else:
-        name, message = class_name(type(error)), _text(error)
+        name, message = format_class_name(type(error)), _text(error)
     head = [False, _short(name), _short(message), _short(_traceback(error))]
     origin = origin_class(error)
     packed = None
@@ -81,7 +81,7 @@ def _original(error: BaseException, origin: type[Exception]) -> list[Any]:
         attributes["partial"] = {}  # the results of the other members stay here
     return [
         classes,
-        [_packed(arg) or _packed(f"<{class_name(type(arg))}>") for arg in args],
+        [_packed(arg) or _packed(f"<{format_class_name(type(arg))}>") for arg in args],
         {name: _packed(value) for name, value in attributes.items() if type(name) is str},
         {name: _packed(value) for name, value in fields.items()},
         members,

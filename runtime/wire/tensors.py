@@ -53,7 +53,7 @@ Described = tuple[int, Description, Any]
 """Which kind, its description, and its raw bytes; or the tensor before it that shows the same memory."""
 
 
-class Reading:
+class TensorEncodingState:
     """The state of reading the tensors of one value."""
 
     def __init__(self, gpu_mode: GpuMode = GpuMode.COPY) -> None:
@@ -66,7 +66,7 @@ class Reading:
         """The buffers that a pickler was given in place of what is on a GPU, with that, by `id`."""
 
 
-def describer(kind: type) -> Callable[[Any, Reading], Described | None] | None:
+def describer(kind: type) -> Callable[[Any, TensorEncodingState], Described | None] | None:
     """For a type that this module knows: what describes its values, or returns None for one that has to be
     pickled.
     """
@@ -116,11 +116,11 @@ def writable(buffer: Buffer) -> bytearray | memoryview:
 # torch
 
 
-def _describe_tensor(tensor: Any, reading: Reading) -> Described | None:
+def _describe_tensor(tensor: Any, reading: TensorEncodingState) -> Described | None:
     return None if tensor.__dict__ else _take_apart(tensor, reading)
 
 
-def _take_apart(tensor: Any, reading: Reading) -> Described | None:
+def _take_apart(tensor: Any, reading: TensorEncodingState) -> Described | None:
     torch = sys.modules["torch"]
     if tensor.layout is not torch.strided or tensor.is_quantized:
         return None
@@ -183,7 +183,7 @@ def rebuild_tensor(description: Description, source: Any, attributes: dict[str, 
     return tensor
 
 
-def reduce_tensor(tensor: Any, reading: Reading) -> tuple[Any, ...]:
+def reduce_tensor(tensor: Any, reading: TensorEncodingState) -> tuple[Any, ...]:
     """For a pickler: how to rebuild `tensor` from a view of its bytes."""
     described = _take_apart(tensor, reading)
     if described is None:
@@ -242,7 +242,7 @@ def _elements(shape: object) -> int:
 # numpy
 
 
-def _describe_array(array: Any, _reading: Reading) -> Described | None:
+def _describe_array(array: Any, _reading: TensorEncodingState) -> Described | None:
     numpy = sys.modules["numpy"]
     descr = _describe_dtype(array.dtype)
     if descr is None:
@@ -305,7 +305,7 @@ def _restore_array(descr: Any, shape: list[int], fortran: bool, *, buffer: Buffe
     return array.reshape(shape[::-1]).T if fortran else array.reshape(shape)
 
 
-def _describe_scalar(scalar: Any, _reading: Reading) -> Described | None:
+def _describe_scalar(scalar: Any, _reading: TensorEncodingState) -> Described | None:
     dtype = scalar.dtype
     if dtype.kind not in _SCALAR_KINDS or type(scalar) is not dtype.type or not dtype.isnative:
         return None

@@ -138,7 +138,9 @@ class _Encoder:
         self._share = share
         self._seen: set[int] = set()
         self._numbers: dict[int, int] = {}  # which reference means the object of an id
-        self._reading: tensors.Reading | None = None  # made for the first tensor: most have none
+        self._reading: tensors.TensorEncodingState | None = (
+            None  # made for the first tensor: most have none
+        )
         self._nested = 0
         self._leaves: frozenset[type] = frozenset({type(None), bool, float}) if careful else _LEAVES
 
@@ -193,7 +195,7 @@ class _Encoder:
         if describe is None:
             raise _NotPlain(value)
         if self._reading is None:
-            self._reading = tensors.Reading(self._gpu_mode)
+            self._reading = tensors.TensorEncodingState(self._gpu_mode)
         described = describe(value, self._reading)
         if described is None:
             raise _NotPlain(value)
@@ -266,7 +268,7 @@ def dump(value: Any, gpu_mode: GpuMode = GpuMode.COPY) -> Encoded:
     """`value` as a pickle, whatever it is. Raises what pickling it raises."""
     buffers: list[Buffer] = []
     stream = io.BytesIO()
-    _pickler(stream, buffers, tensors.Reading(gpu_mode)).dump(value)
+    _pickler(stream, buffers, tensors.TensorEncodingState(gpu_mode)).dump(value)
     data = stream.getbuffer()
     if len(data) < APART_BYTES:
         return Encoded(_pack(msgpack.ExtType(_PICKLE, bytes(data))), buffers)
@@ -278,7 +280,9 @@ PICKLER: type[pickling.Pickler] = pickling.Pickler
 """`by_value` replaces it in processes that send code."""
 
 
-def _pickler(stream: io.BytesIO, buffers: list[Any], reading: tensors.Reading) -> pickling.Pickler:
+def _pickler(
+    stream: io.BytesIO, buffers: list[Any], reading: tensors.TensorEncodingState
+) -> pickling.Pickler:
     """One that keeps buffers apart, of torch tensors too (torch's own pickles copy them)."""
 
     def keep(buffer: pickling.PickleBuffer) -> bool:
@@ -297,7 +301,7 @@ def _pickler(stream: io.BytesIO, buffers: list[Any], reading: tensors.Reading) -
     return pickler
 
 
-def add_tensor_reducers(pickler: pickling.Pickler, reading: tensors.Reading) -> None:
+def add_tensor_reducers(pickler: pickling.Pickler, reading: tensors.TensorEncodingState) -> None:
     """Make `pickler` hand the bytes of tensors to its `buffer_callback`."""
     if get_imported("torch") is None:
         return
@@ -328,12 +332,12 @@ def _unpicklable(value: Any, error: BaseException, what: str) -> MisuseError:
         else:
             break
     verb = "sent" if isinstance(error, ShardError) else "pickled"
-    return MisuseError(f"{place} ({class_name(type(value))}) cannot be {verb}: {error}")
+    return MisuseError(f"{place} ({format_class_name(type(value))}) cannot be {verb}: {error}")
 
 
 def _refusal(value: Any, culprit: object, what: str) -> MisuseError:
     place = _find(value, culprit, what, 32) or what
-    name = class_name(type(culprit))
+    name = format_class_name(type(culprit))
     return MisuseError(f"{place} ({name}) would have to be pickled, and pickle is off here")
 
 
@@ -359,7 +363,7 @@ def _children(value: Any) -> list[tuple[str, Any]]:
     return [(f".{name}", item) for name, item in getattr(value, "__dict__", {}).items()]
 
 
-def class_name(kind: type) -> str:
+def format_class_name(kind: type) -> str:
     """As Python's tracebacks write it."""
     return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
 

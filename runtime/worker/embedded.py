@@ -37,7 +37,7 @@ from runtime.processes.jobdir import choose_job_dir, remove_job_dir, spec_file
 from runtime.processes.watch import Watch
 from runtime.transport.address import parse
 from runtime.transport.security import Security
-from runtime.transport.sockets import mint
+from runtime.transport.zmq_transport import generate_keys
 from runtime.worker.entrypoint import top_level_rpc_names
 from runtime.worker.identity import Worker, current_worker
 from runtime.worker.main import Guest
@@ -178,7 +178,7 @@ def _own_rpc_names() -> frozenset[str]:
 
 
 def _join(outer: ExternalRank, settings: _Settings, meeting: StoreRendezvous) -> WorkerSpec:
-    keys = mint() if outer.local_rank == 0 else None
+    keys = generate_keys() if outer.local_rank == 0 else None
     ranks = meeting.gather(_about_us(outer, keys, meeting.way))
     nodes = _by_node(ranks)
     mine = next(index for index, node in enumerate(nodes) if outer.rank in node)

@@ -101,8 +101,8 @@ class Node(Service):
     ) -> Self:
         """The node of the worker that `spec` describes, not started."""
         from runtime.transport.host import HostTransport  # the first import of zmq
-        from runtime.transport.settings import reached_by
-        from runtime.transport.shared import Pool
+        from runtime.transport.settings import plan_listening
+        from runtime.transport.shared_memory import SharedMemoryPool
 
         agent_host = spec.agent_host or spec.info.host
         control = PeerAddress(spec.agent_peer, spec.agent_address, "@agent", 0, agent_host)
@@ -110,8 +110,8 @@ class Node(Service):
             spec.info, spec.incarnation, control, spec.actors, spec.version, spec.home, spec.lost
         )
         local = spec.transport == "auto"
-        pool = Pool.of(spec.arena) if local else None
-        address, settings = reached_by(
+        pool = SharedMemoryPool.from_spec(spec.arena) if local else None
+        address, settings = plan_listening(
             spec.address, spec.host_address, spec.security, spec.accept_from, spec.port_range
         )
         transport = HostTransport(spec.peer, address, local=local, pool=pool, settings=settings)

@@ -4,7 +4,7 @@ import socket
 
 RANK = """
 import numpy, runtime
-from runtime.transport.shared import _pools
+from runtime.transport.shared_memory import _pools
 
 runtime.init()
 assert _pools, "the rank has no shared memory for calls"

@@ -23,7 +23,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.group import RoleGroup
 from runtime.calls.proxy import create_rpc_proxy
 from runtime.errors import CallGroupError, MisuseError, PeerLostError, RemoteError, Timeout
-from runtime.transport.sockets import SocketTransport
+from runtime.transport.zmq_transport import ZmqTransport
 from tests.support.rpc_peer import FileDirectory, Server
 
 _PROGRAM = Path(__file__).parents[1] / "support" / "rpc_peer.py"
@@ -70,7 +70,7 @@ class Peers:
 
     def endpoint(self) -> Endpoint:
         peer = f"p-9.{os.getpid():08x}"
-        transport = SocketTransport(peer, f"ipc://{self.folder}/{peer}")
+        transport = ZmqTransport(peer, f"ipc://{self.folder}/{peer}")
         return Endpoint(transport, directory=self.directory, role="p", rank=9)
 
     def close(self) -> None:
@@ -176,10 +176,10 @@ async def test_a_killed_caller_cancels_what_runs_for_it(peers: Peers, me: Endpoi
         "import asyncio, sys\n"
         "from pathlib import Path\n"
         "from runtime.calls.endpoint import Endpoint\n"
-        "from runtime.transport.sockets import SocketTransport\n"
+        "from runtime.transport.zmq_transport import ZmqTransport\n"
         "from tests.support.rpc_peer import FileDirectory\n"
         "async def main(folder):\n"
-        "    transport = SocketTransport('p-7.1', f'ipc://{folder}/p-7.1')\n"
+        "    transport = ZmqTransport('p-7.1', f'ipc://{folder}/p-7.1')\n"
         "    async with Endpoint(transport, directory=FileDirectory(folder)) as endpoint:\n"
         "        await endpoint.call('p-0', 'hang', ('orphan',))\n"
         "asyncio.run(main(Path(sys.argv[1])))\n"

@@ -28,16 +28,16 @@ from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
 from runtime.transport.base import Record
-from runtime.transport.router_socket import RouterSocket
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import Authenticator, SocketTransport, mint
+from runtime.transport.zmq_socket import RouterSocket
+from runtime.transport.zmq_transport import Authenticator, ZmqTransport, generate_keys
 from runtime.wire import frames
 from tests.support import strangers
 from tests.support.strangers import GREETING, HANDSHAKE_S, HOST, Health, Visited
 from tests.support.transport_contract import Inbox
 
-KEYS = mint()
+KEYS = generate_keys()
 SETTINGS = SocketSettings(connect_s=2.0, security=KEYS)
 
 
@@ -52,7 +52,7 @@ class Friend:
     """A process of the same job."""
 
     def __init__(self, directory: Path, visited: Visited) -> None:
-        self._transport = SocketTransport("f.1", f"ipc://{directory}/f", SETTINGS)
+        self._transport = ZmqTransport("f.1", f"ipc://{directory}/f", SETTINGS)
         self._address = str(visited.tcp)
         self._inbox = Inbox()
 
@@ -85,8 +85,8 @@ async def friend(directory: Path, visited: Visited) -> AsyncIterator[Friend]:
 async def test_with_the_jobs_public_key_but_another_of_his_own_nobody_is_let_in(
     directory: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    keys, inbox = mint(), Inbox()
-    transport = SocketTransport("h.1", "tcp://127.0.0.1:0", SETTINGS)
+    keys, inbox = generate_keys(), Inbox()
+    transport = ZmqTransport("h.1", "tcp://127.0.0.1:0", SETTINGS)
     await transport.start(inbox)
     (to,) = strangers.parse_all(transport.address)
     context = zmq.Context()
@@ -122,7 +122,11 @@ async def test_whoever_is_asked_for_is_answered_in_order_and_2000_a_second_at_mo
     asked = Authenticator(context, KEYS, SimpleNamespace(refuse=refused.append))  # type: ignore[arg-type]
     libzmq = context.socket(zmq.DEALER)
     libzmq.connect("inproc://zeromq.zap.01")
-    who = [[b"CURVE", KEYS.public]] * 97 + [[b"CURVE", mint().public], [b"NULL"], [b"CURVE"]]
+    who = [[b"CURVE", KEYS.public]] * 97 + [
+        [b"CURVE", generate_keys().public],
+        [b"NULL"],
+        [b"CURVE"],
+    ]
     for number, words in enumerate(who):
         head = [b"", b"1.0", b"%d" % number, b"job", b"10.0.0.9", b""]
         libzmq.send_multipart([*head, *words])
@@ -210,11 +214,11 @@ def _all(connection: socket.socket) -> bytes:
 
 
 async def test_a_peer_restarted_at_the_same_port_is_reached_again(directory: Path) -> None:
-    a, at_a = SocketTransport("a.1", f"ipc://{directory}/a", SETTINGS), Inbox()
+    a, at_a = ZmqTransport("a.1", f"ipc://{directory}/a", SETTINGS), Inbox()
     await a.start(at_a)
     address = "tcp://127.0.0.1:0"
     for incarnation in range(3):
-        b, at_b = SocketTransport(f"b.{incarnation}", address, SETTINGS), Inbox()
+        b, at_b = ZmqTransport(f"b.{incarnation}", address, SETTINGS), Inbox()
         await b.start(at_b)
         address = b.address
         a.connect(b.peer, address).send(Record(b"x", [bytes(3_000_000)]))
@@ -243,7 +247,7 @@ async def test_links_go_on_while_strangers_use_up_all_file_descriptors(
 
 
 async def test_a_flood_while_the_loop_is_busy_does_not_hold_up_the_close() -> None:
-    transport = SocketTransport("h.1", "tcp://127.0.0.1:0", SETTINGS)
+    transport = ZmqTransport("h.1", "tcp://127.0.0.1:0", SETTINGS)
     await transport.start(Inbox())
     (to,) = strangers.parse_all(transport.address)
     stop, made = threading.Event(), []

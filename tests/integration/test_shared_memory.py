@@ -19,10 +19,10 @@ def test_workers_share_memory_within_the_bound_and_get_large_pages(
         """
         import os
         from runtime.calls import context
-        from runtime.transport.shared import Pool, shown_by
+        from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
 
-        pool = Pool.of(context.held().arena)
-        print("shared", pool and [shown_by(pool.stage([bytes(n << 20)])[0]) is not None for n in (1, 65)])
+        pool = SharedMemoryPool.from_spec(context.held().arena)
+        print("shared", pool and [find_segment_use(pool.stage([bytes(n << 20)])[0]) is not None for n in (1, 65)])
         print("tunables", os.environ["GLIBC_TUNABLES"])
         """,
     )
@@ -44,9 +44,9 @@ import os, signal, threading, time
 import numpy, runtime
 from runtime.errors import PeerLostError
 from runtime.calls import context
-from runtime.transport import shared
+from runtime.transport import shared_memory
 
-shared._IDLE_S = 0.5
+shared_memory._IDLE_S = 0.5
 me, size = runtime.current_worker().actor_info, 300_000
 
 @runtime.rpc(export=True)

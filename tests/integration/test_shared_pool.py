@@ -7,19 +7,19 @@ import os
 import subprocess
 import sys
 
-from runtime.transport.shared import Pool, shown_by
-from tests.unit.transport.test_shared import MIB, handed_over, pool
+from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
+from tests.unit.transport.test_shared_memory import MIB, handed_over, pool
 
 __all__ = ["pool"]  # a fixture
 
 
-def test_what_is_held_at_a_fork_may_not_be_used_again(pool: Pool) -> None:
+def test_what_is_held_at_a_fork_may_not_be_used_again(pool: SharedMemoryPool) -> None:
     told: list[bool] = []
     view = handed_over(pool.stage([b"x" * MIB])[0], told.append)
 
     def child() -> None:
         nonlocal view
-        assert shown_by(pool.stage([b"y" * MIB])[0]) is None, "the memory is the parent's"
+        assert find_segment_use(pool.stage([b"y" * MIB])[0]) is None, "the memory is the parent's"
         assert view[0] == ord("x")
         del view
         gc.collect()
@@ -42,11 +42,11 @@ def test_what_is_held_at_a_fork_may_not_be_used_again(pool: Pool) -> None:
 def test_an_interpreter_that_ends_with_views_says_nothing() -> None:
     program = """if True:
         import os
-        from runtime.transport.allowance import Allowances
-        from runtime.transport.shared import Pool, receive, shown_by
+        from runtime.transport.arena import ArenaTable
+        from runtime.transport.shared_memory import SharedMemoryPool, receive, find_segment_use
 
-        staged = Pool.of(Allowances(1 << 24, 1).spec(0)).stage([bytes(1 << 20)])
-        view = receive(os.dup(shown_by(staged[0]).memory.fd), print)
+        staged = SharedMemoryPool.from_spec(ArenaTable(1 << 24, 1).make_spec(0)).stage([bytes(1 << 20)])
+        view = receive(os.dup(find_segment_use(staged[0]).memory.fd), print)
         cycle = [view, staged]
         cycle.append(cycle)
     """

@@ -19,18 +19,18 @@ import zmq
 
 from runtime.transport.base import Record
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import SocketTransport
+from runtime.transport.zmq_transport import ZmqTransport
 from runtime.wire import frames
 from tests.support.transport_contract import Inbox, echo
 
 CHILD = """
 import asyncio, sys
-from runtime.transport.sockets import SocketTransport
+from runtime.transport.zmq_transport import ZmqTransport
 class Echo:
-    def received(self, link, record): link.send(record)
-    def link_lost(self, link, reason): pass
+    def on_record(self, link, record): link.send(record)
+    def on_link_lost(self, link, reason): pass
 async def main(peer, address, other, other_address):
-    transport = SocketTransport(peer, address)
+    transport = ZmqTransport(peer, address)
     await transport.start(Echo())
     if other:
         from runtime.transport.base import Record
@@ -42,8 +42,8 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.fixture
-async def peer(directory: Path) -> AsyncIterator[tuple[SocketTransport, Inbox]]:
-    transport, inbox = SocketTransport("a.1", f"ipc://{directory}/a"), Inbox()
+async def peer(directory: Path) -> AsyncIterator[tuple[ZmqTransport, Inbox]]:
+    transport, inbox = ZmqTransport("a.1", f"ipc://{directory}/a"), Inbox()
     await transport.start(inbox)
     yield transport, inbox
     await transport.close(0.2)
@@ -70,7 +70,7 @@ class Child:
 
 
 async def test_a_killed_peer_is_noticed_at_once_on_both_kinds_of_links(
-    peer: tuple[SocketTransport, Inbox], directory: Path
+    peer: tuple[ZmqTransport, Inbox], directory: Path
 ) -> None:
     transport, inbox = peer
     address = f"ipc://{directory}/b"
@@ -93,7 +93,7 @@ async def test_a_killed_peer_is_noticed_at_once_on_both_kinds_of_links(
 
 
 async def test_a_new_incarnation_takes_over_the_place_of_a_killed_peer(
-    peer: tuple[SocketTransport, Inbox], directory: Path
+    peer: tuple[ZmqTransport, Inbox], directory: Path
 ) -> None:
     transport, inbox = peer
     address = f"ipc://{directory}/b"
@@ -111,7 +111,7 @@ async def test_a_new_incarnation_takes_over_the_place_of_a_killed_peer(
 
 
 async def test_a_peer_killed_while_it_is_sent_much_frees_what_was_queued(
-    peer: tuple[SocketTransport, Inbox], directory: Path
+    peer: tuple[ZmqTransport, Inbox], directory: Path
 ) -> None:
     transport, inbox = peer
     address = f"ipc://{directory}/b"
@@ -124,18 +124,18 @@ async def test_a_peer_killed_while_it_is_sent_much_frees_what_was_queued(
         child.kill(signal.SIGSTOP)
         for _ in range(200):
             link.send(Record(b"x", [bytes(1024 * 1024)]))
-        assert link.queued_bytes() > 100 * 1024 * 1024
+        assert link.count_queued_bytes() > 100 * 1024 * 1024
         await asyncio.sleep(0.1)
-        assert link.queued_bytes() > 100 * 1024 * 1024
+        assert link.count_queued_bytes() > 100 * 1024 * 1024
         child.kill()
         await inbox.until(lambda: inbox.lost)
-        assert link.queued_bytes() == 0
+        assert link.count_queued_bytes() == 0
     finally:
         child.end()
 
 
 async def test_a_stopped_peer_is_not_a_dead_one(
-    peer: tuple[SocketTransport, Inbox], directory: Path
+    peer: tuple[ZmqTransport, Inbox], directory: Path
 ) -> None:
     transport, inbox = peer
     address = f"ipc://{directory}/b"
@@ -153,8 +153,8 @@ async def test_a_stopped_peer_is_not_a_dead_one(
         child.end()
 
 
-def _hello(peer: str, wanted: str = "a.1", lane: str = "RPC") -> list[bytes]:
-    records = [Record(text.encode()) for text in (peer, wanted, lane)]
+def _hello(peer: str, wanted: str = "a.1", traffic_class: str = "RPC") -> list[bytes]:
+    records = [Record(text.encode()) for text in (peer, wanted, traffic_class)]
     return [bytes(part) for part in frames.encode_batch(records, frames.HELLO)]
 
 
@@ -183,7 +183,7 @@ class Stranger:
             self.socket.setsockopt(zmq.ROUTING_ID, name)
         self.socket.connect(address)
 
-    async def answer(self) -> frames.Batch:
+    async def answer(self) -> frames.RecordBatch:
         parts = await asyncio.to_thread(self._recv)
         return frames.decode_batch(parts)
 
@@ -197,7 +197,7 @@ class Stranger:
 
 
 @pytest.fixture
-def stranger(peer: tuple[SocketTransport, Inbox]) -> Iterator[Stranger]:
+def stranger(peer: tuple[ZmqTransport, Inbox]) -> Iterator[Stranger]:
     made = Stranger(peer[0].address)
     yield made
     made.close()
@@ -216,7 +216,7 @@ GARBAGE = {
     "wrong peer": [_hello("x.1", "somebody.else")],
     "malformed handshake": [
         [_hello("x.1")[0][:8] + msgpack.packb([b"one"])],
-        _hello("x.1", lane="FAST"),
+        _hello("x.1", traffic_class="FAST"),
     ],
 }
 
@@ -225,7 +225,7 @@ GARBAGE = {
     ("reason", "message"), [(reason, m) for reason, some in GARBAGE.items() for m in some]
 )
 async def test_garbage_ends_that_connection_only_and_is_counted(
-    peer: tuple[SocketTransport, Inbox],
+    peer: tuple[ZmqTransport, Inbox],
     directory: Path,
     stranger: Stranger,
     caplog: pytest.LogCaptureFixture,
@@ -234,7 +234,7 @@ async def test_garbage_ends_that_connection_only_and_is_counted(
 ) -> None:
     transport, inbox = peer
     inbox.answer = echo
-    friend, at_friend = SocketTransport("f.1", f"ipc://{directory}/f"), Inbox()
+    friend, at_friend = ZmqTransport("f.1", f"ipc://{directory}/f"), Inbox()
     await friend.start(at_friend)
     link = friend.connect("a.1", transport.address)
     link.send(Record(b"before"))
@@ -254,7 +254,7 @@ async def test_garbage_ends_that_connection_only_and_is_counted(
 
 
 async def test_a_good_bye_whose_hello_was_lost_with_a_connection_is_no_breach(
-    peer: tuple[SocketTransport, Inbox], stranger: Stranger, caplog: pytest.LogCaptureFixture
+    peer: tuple[ZmqTransport, Inbox], stranger: Stranger, caplog: pytest.LogCaptureFixture
 ) -> None:
     transport, inbox = peer
     stranger.socket.send_multipart(
@@ -272,7 +272,7 @@ async def test_a_good_bye_whose_hello_was_lost_with_a_connection_is_no_breach(
 
 
 async def test_a_link_that_turns_bad_is_lost_and_what_follows_is_ignored(
-    peer: tuple[SocketTransport, Inbox], stranger: Stranger
+    peer: tuple[ZmqTransport, Inbox], stranger: Stranger
 ) -> None:
     transport, inbox = peer
     stranger.socket.send_multipart(_hello("x.1"))
@@ -293,7 +293,7 @@ async def test_a_link_that_turns_bad_is_lost_and_what_follows_is_ignored(
 
 
 async def test_pieces_by_hand_are_delivered_and_a_bad_one_ends_the_link(
-    peer: tuple[SocketTransport, Inbox], stranger: Stranger
+    peer: tuple[ZmqTransport, Inbox], stranger: Stranger
 ) -> None:
     transport, inbox = peer
     stranger.socket.send_multipart(_hello("x.1"))
@@ -312,7 +312,7 @@ async def test_pieces_by_hand_are_delivered_and_a_bad_one_ends_the_link(
 
 @pytest.mark.parametrize("way", ["there", "back"])
 async def test_a_peer_killed_in_the_middle_of_a_transfer_is_lost_once(
-    peer: tuple[SocketTransport, Inbox], directory: Path, way: str
+    peer: tuple[ZmqTransport, Inbox], directory: Path, way: str
 ) -> None:
     transport, inbox = peer
     address = f"ipc://{directory}/b"
@@ -337,14 +337,14 @@ async def test_a_peer_killed_in_the_middle_of_a_transfer_is_lost_once(
         await inbox.until(lambda: inbox.lost)
         await asyncio.sleep(0.3)
         assert [lost for lost, _ in inbox.lost] == [link]
-        assert link.queued_bytes() == 0
+        assert link.count_queued_bytes() == 0
         assert transport.statistics().links == 0
     finally:
         child.end()
 
 
 async def test_a_second_peer_with_the_same_id_does_not_take_over(
-    peer: tuple[SocketTransport, Inbox], stranger: Stranger
+    peer: tuple[ZmqTransport, Inbox], stranger: Stranger
 ) -> None:
     transport, inbox = peer
     stranger.socket.send_multipart(_hello("x.1"))
@@ -361,7 +361,7 @@ async def test_a_second_peer_with_the_same_id_does_not_take_over(
 
 
 async def test_a_peer_that_comes_back_before_its_end_was_noticed_is_let_in(
-    peer: tuple[SocketTransport, Inbox], stranger: Stranger
+    peer: tuple[ZmqTransport, Inbox], stranger: Stranger
 ) -> None:
     transport, inbox = peer
     first = Stranger(transport.address)
@@ -378,7 +378,7 @@ async def test_a_peer_that_comes_back_before_its_end_was_noticed_is_let_in(
 
 
 async def test_a_dialled_peer_that_speaks_nonsense_is_a_lost_link(
-    peer: tuple[SocketTransport, Inbox], directory: Path
+    peer: tuple[ZmqTransport, Inbox], directory: Path
 ) -> None:
     transport, inbox = peer
     context = zmq.Context()
@@ -413,7 +413,7 @@ async def test_a_listener_that_never_answers_is_a_lost_link(directory: Path) -> 
     silent = context.socket(zmq.ROUTER)
     silent.bind(f"ipc://{directory}/silent")
     settings = SocketSettings(connect_s=0.3)
-    transport, inbox = SocketTransport("a.1", f"ipc://{directory}/a", settings), Inbox()
+    transport, inbox = ZmqTransport("a.1", f"ipc://{directory}/a", settings), Inbox()
     await transport.start(inbox)
     transport.connect("s.1", f"ipc://{directory}/silent").send(Record(b"x"))
     await inbox.until(lambda: inbox.lost)
@@ -431,8 +431,8 @@ async def test_a_receiver_that_raises_ends_that_link_only(
             raise ValueError("a bug")
 
     a, b = (
-        SocketTransport("a.1", f"ipc://{directory}/a"),
-        SocketTransport("b.1", f"ipc://{directory}/b"),
+        ZmqTransport("a.1", f"ipc://{directory}/a"),
+        ZmqTransport("b.1", f"ipc://{directory}/b"),
     )
     inbox = Inbox(fail_once)
     sender = Inbox()

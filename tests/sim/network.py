@@ -18,7 +18,14 @@ from dataclasses import dataclass
 
 from runtime.errors import Closed, ConfigError, MisuseError, WireError
 from runtime.transport.address import parse
-from runtime.transport.base import Buffer, Lane, Receiver, Record, TransportStatistics, own_copies
+from runtime.transport.base import (
+    Buffer,
+    Receiver,
+    Record,
+    TrafficClass,
+    TransportStatistics,
+    copy_buffers,
+)
 from runtime.wire.frames import check_record
 
 _LARGE_BYTES = 1024 * 1024
@@ -123,22 +130,28 @@ class MemoryTransport:
         self.network.listen(self)
         self.receiver, self.loop = receiver, asyncio.get_running_loop()
 
-    def connect(self, peer: str, address: str, lane: Lane = Lane.RPC) -> MemoryLink:
+    def connect(
+        self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
+    ) -> MemoryLink:
         if self._closed:
             raise Closed(f"the transport of {self.peer} is closed")
         if self.loop is None:
             raise MisuseError(f"the transport of {self.peer} is not started")
         for link in self.links:
-            if link.outbound and (link.peer, link.lane) == (peer, lane) and not link.ending:
+            if (
+                link.outbound
+                and (link.peer, link.traffic_class) == (peer, traffic_class)
+                and not link.ending
+            ):
                 return link
         address = str(parse(address))
-        link = MemoryLink(self, peer, lane, outbound=True)
+        link = MemoryLink(self, peer, traffic_class, outbound=True)
         self.links.append(link)
         link.dial(address, self.loop.time() + self.network.settings.connect_s)
         return link
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
-        return own_copies(buffers)
+        return copy_buffers(buffers)
 
     async def close(self, linger: float = 1.0) -> None:
         if self._closed:
@@ -173,19 +186,19 @@ class MemoryTransport:
 
 
 class MemoryLink:
-    delivers = True
+    delivers_after_death = True
 
     """One end of a link. Implements `base.Link`. `twin` is the other end, once there is one."""
 
     def __init__(
-        self, transport: MemoryTransport, peer: str, lane: Lane, *, outbound: bool
+        self, transport: MemoryTransport, peer: str, traffic_class: TrafficClass, *, outbound: bool
     ) -> None:
         self.ending = False
         self.ended = asyncio.Event()
         self.twin: MemoryLink | None = None
         self._transport = transport
         self.peer = peer
-        self.lane = lane
+        self.traffic_class = traffic_class
         self.outbound = outbound
         # Sent in this pass of the loop, or before the link is up.
         self._waiting: list[tuple[Record, int]] = []
@@ -219,7 +232,7 @@ class MemoryLink:
     def send_now(self, record: Record) -> bool:
         return False
 
-    def queued_bytes(self) -> int:
+    def count_queued_bytes(self) -> int:
         return sum(size for _, size in self._waiting)
 
     def close(self) -> None:
@@ -249,7 +262,7 @@ class MemoryLink:
         elif found.peer != self.peer:
             self._loop.call_soon(self.cut_here, f"wrong peer: {address} is {found.peer}")
         else:
-            twin = MemoryLink(found, self._transport.peer, self.lane, outbound=False)
+            twin = MemoryLink(found, self._transport.peer, self.traffic_class, outbound=False)
             self.twin, twin.twin = twin, self
             found.links.append(twin)
             if self._waiting and self._flush is None:
@@ -311,7 +324,7 @@ class MemoryLink:
     def _deliver(self, record: Record) -> None:
         receiver = self._transport.receiver
         if receiver is not None and not self.ending:
-            receiver.received(self, record)
+            receiver.on_record(self, record)
 
     def _finish_if_empty(self) -> None:
         if not self.ending or self.ended.is_set():
@@ -346,7 +359,7 @@ class MemoryLink:
         self.vanish()
         receiver = self._transport.receiver
         if receiver is not None and not silent:
-            receiver.link_lost(self, reason)
+            receiver.on_link_lost(self, reason)
 
     def vanish(self) -> MemoryLink | None:
         """End this end in silence; gives the other end."""

@@ -128,7 +128,7 @@ async def test_a_killed_peer_flushes_nothing_and_is_noticed() -> None:
     await asyncio.sleep(2)
     assert at_a.headers == [b"x"]
     assert at_b.lost == []
-    assert link.queued_bytes() == 0
+    assert link.count_queued_bytes() == 0
     await a.close()
 
 

@@ -21,7 +21,7 @@ from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.method import rpc
 from runtime.job import ActorInfo
-from runtime.transport.sockets import SocketTransport
+from runtime.transport.zmq_transport import ZmqTransport
 
 
 class FileDirectory:
@@ -120,7 +120,7 @@ class Server:
 async def serve(folder: Path, name: str, incarnation: str) -> None:
     peer = f"{name}.{incarnation}"
     directory = FileDirectory(folder)
-    transport = SocketTransport(peer, f"ipc://{folder}/{peer}")
+    transport = ZmqTransport(peer, f"ipc://{folder}/{peer}")
     async with Endpoint(transport, directory=directory, role="p", rank=int(name[2:])) as endpoint:
         endpoint.export_instance(None, Server())
         context.install(context.Context(asyncio.get_running_loop(), endpoint, directory))

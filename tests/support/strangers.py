@@ -27,7 +27,7 @@ from runtime.transport.address import Address, parse_all
 from runtime.transport.base import Link, Record
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import SocketTransport
+from runtime.transport.zmq_transport import ZmqTransport
 from runtime.wire import frames
 
 HANDSHAKE_S = 1.0
@@ -203,10 +203,10 @@ def visit_with_keys(
 class _Host:
     """Receiver of the visited process."""
 
-    def __init__(self, transport: SocketTransport) -> None:
+    def __init__(self, transport: ZmqTransport) -> None:
         self._transport = transport
 
-    def received(self, link: Link, record: Record) -> None:
+    def on_record(self, link: Link, record: Record) -> None:
         if record.header != b"how are you":
             link.send(record)
             return
@@ -216,14 +216,14 @@ class _Host:
         health = Health(counted.rejected, counted.messages_in, counted.links, known, *used)
         link.send(Record(json.dumps(health).encode()))
 
-    def link_lost(self, link: Link, reason: str) -> None:
+    def on_link_lost(self, link: Link, reason: str) -> None:
         pass
 
 
 async def _main(directory: str) -> None:
     keys = pickle.load(sys.stdin.buffer)
     settings = SocketSettings(connect_s=HANDSHAKE_S, security=keys, accept_from=("127.0.0.1",))
-    transport = SocketTransport(HOST, f"ipc://{directory}/h tcp://127.0.0.1:0", settings)
+    transport = ZmqTransport(HOST, f"ipc://{directory}/h tcp://127.0.0.1:0", settings)
     await transport.start(_Host(transport))
     print(transport.address, flush=True)
     await asyncio.to_thread(sys.stdin.buffer.read)

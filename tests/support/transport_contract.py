@@ -11,7 +11,7 @@ from typing import Protocol
 import pytest
 
 from runtime.errors import Closed, ConfigError, MisuseError
-from runtime.transport.base import Lane, Link, Record, Transport
+from runtime.transport.base import Link, Record, TrafficClass, Transport
 
 
 class Network(Protocol):
@@ -27,16 +27,16 @@ class Inbox:
         self.answer = answer
         self._news = asyncio.Event()
 
-    def received(self, link: Link, record: Record) -> None:
+    def on_record(self, link: Link, record: Record) -> None:
         self.records.append((link, record))
         self._news.set()
         if self.answer is not None:
             self.answer(link, record)
 
-    def passes_on(self, header: bytes) -> bool:
+    def is_relayed(self, header: bytes) -> bool:
         return header == b"pass on"
 
-    def link_lost(self, link: Link, reason: str) -> None:
+    def on_link_lost(self, link: Link, reason: str) -> None:
         self.lost.append((link, reason))
         self._news.set()
 
@@ -96,21 +96,24 @@ class LanesContract:
     ) -> None:
         a, _ = await peers.start("a.1")
         b, inbox = await peers.start("b.1")
-        links = {lane: a.connect("b.1", b.address, lane) for lane in (Lane.CONTROL, Lane.RPC)}
-        assert a.connect("b.1", b.address, Lane.CONTROL) is links[Lane.CONTROL]
-        assert a.connect("b.1", b.address) is links[Lane.RPC]
-        for lane, link in links.items():
-            assert link.lane is lane
-            link.send(Record(lane.name.encode()))
+        links = {
+            traffic_class: a.connect("b.1", b.address, traffic_class)
+            for traffic_class in (TrafficClass.CONTROL, TrafficClass.RPC)
+        }
+        assert a.connect("b.1", b.address, TrafficClass.CONTROL) is links[TrafficClass.CONTROL]
+        assert a.connect("b.1", b.address) is links[TrafficClass.RPC]
+        for traffic_class, link in links.items():
+            assert link.traffic_class is traffic_class
+            link.send(Record(traffic_class.name.encode()))
         await inbox.until_count(2)
-        assert {link.lane.name.encode(): r.header for link, r in inbox.records} == {
+        assert {link.traffic_class.name.encode(): r.header for link, r in inbox.records} == {
             b"CONTROL": b"CONTROL",
             b"RPC": b"RPC",
         }
-        links[Lane.RPC].close()
+        links[TrafficClass.RPC].close()
         await inbox.until(lambda: inbox.lost)
-        assert inbox.lost[0][0].lane is Lane.RPC
-        links[Lane.CONTROL].send(Record(b"still there"))
+        assert inbox.lost[0][0].traffic_class is TrafficClass.RPC
+        links[TrafficClass.CONTROL].send(Record(b"still there"))
         await inbox.until_count(3)
         async with asyncio.timeout(5):
             while a.statistics().links != 1:  # noqa: ASYNC110 - the good-bye is on its way back
@@ -178,7 +181,10 @@ class LanesContract:
         a, inbox = await peers.start("a.1")
         b, _ = await peers.start("b.1", echo)
         data, loop = bytes(32 * 1024 * 1024), asyncio.get_running_loop()
-        bulk, control = a.connect("b.1", b.address), a.connect("b.1", b.address, Lane.CONTROL)
+        bulk, control = (
+            a.connect("b.1", b.address),
+            a.connect("b.1", b.address, TrafficClass.CONTROL),
+        )
         for _ in range(4):
             bulk.send(Record(b"large", [data]))
         worst = 0.0
@@ -234,7 +240,7 @@ class LanesContract:
         await asyncio.sleep(0.2)
         assert [lost for lost, _ in at_a.lost] == [link]
         assert at_b.lost == []
-        assert link.queued_bytes() == met.queued_bytes() == 0
+        assert link.count_queued_bytes() == met.count_queued_bytes() == 0
         assert a.statistics().links == 0
 
 
@@ -338,10 +344,10 @@ class TransportContract(LanesContract):
         piece = bytes(1024 * 1024)
         for number in range(1, 41):
             link.send(Record(b"p", [piece]))
-            assert 0 < link.queued_bytes() <= number * (len(piece) + 1)
+            assert 0 < link.count_queued_bytes() <= number * (len(piece) + 1)
         await inbox.until_count(40)
         async with asyncio.timeout(10):
-            while link.queued_bytes():  # noqa: ASYNC110 - nothing tells when ZeroMQ lets go
+            while link.count_queued_bytes():  # noqa: ASYNC110 - nothing tells when ZeroMQ lets go
                 await asyncio.sleep(0.01)
 
     async def test_connect_gives_the_living_link(self, peers: Peers) -> None:
@@ -393,7 +399,7 @@ class TransportContract(LanesContract):
         assert "connection refused" in inbox.lost[0][1]
         assert never.address.partition("?")[0] in inbox.lost[0][1]
         link.send(Record(b"y"))  # dropped in silence
-        assert link.queued_bytes() == 0
+        assert link.count_queued_bytes() == 0
 
     async def test_another_process_at_the_address_is_a_lost_link(self, peers: Peers) -> None:
         a, inbox = await peers.start("a.1")

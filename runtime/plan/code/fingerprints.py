@@ -115,7 +115,7 @@ class Fingerprinter:
             except (ShardError, RecursionError):
                 raise
             except Exception as error:
-                kind = values.class_name(type(value))
+                kind = values.format_class_name(type(value))
                 raise UnsendableError(f"{place} ({kind}): {error}") from error
         return self._nodes[id(value)]
 
@@ -171,7 +171,7 @@ class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
             protocol=5,
             buffer_callback=lambda buffer: digest.update(buffer.raw()),
         )
-        values.add_tensor_reducers(self, tensors.Reading())
+        values.add_tensor_reducers(self, tensors.TensorEncodingState())
         self._digest = digest
         self.functions: list[tuple[str, Any]] = []
 
@@ -224,7 +224,7 @@ def _hash_code(code: CodeType) -> bytes:
 
 
 def _warn_if_unseeded(value: Any, place: str) -> None:
-    if values.class_name(type(value)) != "numpy.random._generator.Generator":
+    if values.format_class_name(type(value)) != "numpy.random._generator.Generator":
         return
     entropy = getattr(value.bit_generator.seed_seq, "entropy", None)
     if isinstance(entropy, int) and entropy > _LARGEST_CHOSEN_SEED:

@@ -15,9 +15,9 @@ from runtime.calls.caller import CallFuture
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.outgoing import CallOptions, Outgoing
 from runtime.errors import MisuseError, PeerLostError, RemoteError, Timeout
-from runtime.transport.base import Lane
+from runtime.transport.base import TrafficClass
 from runtime.wire import codec
-from runtime.wire.frames import Limits, check_record
+from runtime.wire.frames import FrameLimits, check_record
 from tests.sim import network
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
@@ -137,8 +137,8 @@ async def test_agents_are_spoken_to_on_the_control_lane() -> None:
             a.export("told", echo)
             assert await agent.call(a.address, "told", (2,)) == 2
             for endpoint in (a, agent):
-                lanes = {link.lane for link in endpoint._transport.links}  # type: ignore[attr-defined]
-                assert lanes == {Lane.CONTROL}
+                lanes = {link.traffic_class for link in endpoint._transport.links}  # type: ignore[attr-defined]
+                assert lanes == {TrafficClass.CONTROL}
 
 
 # by seeds
@@ -227,7 +227,7 @@ async def test_whatever_the_network_does_no_call_runs_twice_and_each_ends_once(s
 async def test_a_call_that_no_peer_accepts_fails_alone_when_it_had_to_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    limits = Limits(record_buffers=1000)
+    limits = FrameLimits(record_buffers=1000)
     monkeypatch.setattr(network, "check_record", partial(check_record, limits=limits))
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")

@@ -458,16 +458,16 @@ async def test_an_answer_to_nobody_and_a_cancel_of_nothing_do_no_harm() -> None:
         await settle()
         (inbound,) = b._serving._calls
         link = call.call.link  # type: ignore[attr-defined]
-        inbound.send(messages.encode(messages.Result(4711, *codec.encode(1))))
-        inbound.send(messages.encode(messages.Error(4711, b"\xc1")))
-        link.send(messages.encode(messages.Cancel(4711)))
+        inbound.send(messages.encode(messages.ResultRecord(4711, *codec.encode(1))))
+        inbound.send(messages.encode(messages.ErrorRecord(4711, b"\xc1")))
+        link.send(messages.encode(messages.CancelRecord(4711)))
         link.send(
-            messages.encode(messages.Call(1, "hang", None, 0, "", b""))
+            messages.encode(messages.CallRecord(1, "hang", None, 0, "", b""))
         )  # an id that is in use
         await settle()
         assert a.statistics().late_answers == 2
         assert b.statistics().running == 1
-        inbound.send(messages.encode(messages.Result(1, b"\xc1")))
+        inbound.send(messages.encode(messages.ResultRecord(1, b"\xc1")))
         with pytest.raises(MisuseError, match=r"result of b-0\.hang\(\) cannot be read here"):
             await call
         assert await a.call("b-0", "echo", (1,)) == 1

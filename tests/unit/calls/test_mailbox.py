@@ -104,10 +104,10 @@ async def test_records_to_oneself_go_round_by_the_loop_and_are_copied() -> None:
     out.send(Record(b"2"))
     into.send(Record(b"3"))
     assert seen == []
-    assert out.queued_bytes() == 4
+    assert out.count_queued_bytes() == 4
     mine[:] = b"next"
     await asyncio.sleep(0)
-    assert out.queued_bytes() == 0
+    assert out.count_queued_bytes() == 0
     assert seen == [(into, (b"1", [b"mine"])), (into, (b"2", [])), (out, (b"3", []))]
     assert (out.outbound, into.outbound, out.peer) == (True, False, "a-0.1")
     out.send(Record(b"4"))

@@ -12,7 +12,7 @@ import pytest
 from runtime import Packet, Timeout
 from runtime.dataflow import BaseTask, QueueDescriptor, Router, StopSignal, TaskContext, tasks
 from runtime.dataflow.contexts import Wiring
-from runtime.dataflow.graph import Node
+from runtime.dataflow.graph import GraphNode
 from runtime.dataflow.router import Edge
 from tests.unit.dataflow.support import PATIENCE_S, make_queue, take_all, take_batches, take_items
 
@@ -21,7 +21,7 @@ class Replica:
     """A task with its queues. After `run` it has the `items` that it gave, and its `reports`."""
 
     def __init__(self, kind, operator, *args, producers=1, inbox=None, **options):
-        node = Node(kind, operator, args, {}, name="operator", **options)
+        node = GraphNode(kind, operator, args, {}, name="operator", **options)
         self.inbox = inbox or make_queue()
         self.outbox = make_queue()
         self._reports = make_queue()

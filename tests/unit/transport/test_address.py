@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from runtime.errors import ConfigError
-from runtime.transport.address import Address, local_path, nearest, parse, parse_all, write_all
+from runtime.transport.address import (
+    Address,
+    choose_nearest,
+    derive_unix_path,
+    format_all,
+    parse,
+    parse_all,
+)
 
 KEY = "ab" * 32
 
@@ -37,24 +44,24 @@ def test_several_addresses_have_a_space_between_them_and_paths_may_have_one_too(
     text = f"ipc:///run/my dir/a tcp://10.0.0.1:80?key={KEY} tcp://[::1]:81"
     some = parse_all(text)
     assert [one.target for one in some] == ["/run/my dir/a", "10.0.0.1", "::1"]
-    assert write_all(some) == text
+    assert format_all(some) == text
     assert parse_all("mem://a") == (Address("mem", "a"),)
 
 
 def test_a_process_in_our_own_folder_is_reached_there_any_other_by_the_first_tcp_address() -> None:
     ipc, first, second = some = parse_all("ipc:///run/job/a tcp://h:1 tcp://h:2")
-    assert nearest(some, "/run/job") is ipc
-    assert nearest(some, "/run/other") is first
-    assert nearest(some, None) is first
-    assert nearest([second, ipc], "/run/job") is ipc
-    assert nearest([ipc], "/run/other") is ipc
+    assert choose_nearest(some, "/run/job") is ipc
+    assert choose_nearest(some, "/run/other") is first
+    assert choose_nearest(some, None) is first
+    assert choose_nearest([second, ipc], "/run/job") is ipc
+    assert choose_nearest([ipc], "/run/other") is ipc
 
 
 def test_the_local_lane_is_beside_an_ipc_socket_whose_path_is_short_enough() -> None:
-    assert local_path(parse("ipc:///run/a")) == "/run/a.u"
-    assert local_path(parse("tcp://h:1")) is None
-    assert local_path(parse("ipc:///" + "x" * 104)) == "/" + "x" * 104 + ".u"
-    assert local_path(parse("ipc:///" + "x" * 105)) is None
+    assert derive_unix_path(parse("ipc:///run/a")) == "/run/a.u"
+    assert derive_unix_path(parse("tcp://h:1")) is None
+    assert derive_unix_path(parse("ipc:///" + "x" * 104)) == "/" + "x" * 104 + ".u"
+    assert derive_unix_path(parse("ipc:///" + "x" * 105)) is None
 
 
 @pytest.mark.parametrize(

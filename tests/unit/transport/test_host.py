@@ -13,22 +13,22 @@ import pytest
 
 from runtime.errors import ConfigError
 from runtime.transport.address import parse
-from runtime.transport.allowance import Allowances
-from runtime.transport.base import Lane, Record
+from runtime.transport.arena import ArenaTable
+from runtime.transport.base import Record, TrafficClass
 from runtime.transport.host import HostTransport
-from runtime.transport.link import SocketLink
-from runtime.transport.local import LocalTransport
-from runtime.transport.local_link import LocalLink
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared import Pool
-from runtime.transport.sockets import mint
+from runtime.transport.shared_memory import SharedMemoryPool
+from runtime.transport.unix_link import UnixLink
+from runtime.transport.unix_transport import UnixTransport
+from runtime.transport.zmq_link import ZmqLink
+from runtime.transport.zmq_transport import generate_keys
 from tests.support.transport_contract import Inbox, Network, Peers, TransportContract, echo
 
 SETTINGS = SocketSettings(connect_s=0.6)
 
 
 class HostNetwork:
-    def __init__(self, directory: Path, local: bool, pool: Pool | None = None) -> None:
+    def __init__(self, directory: Path, local: bool, pool: SharedMemoryPool | None = None) -> None:
         self.directory = directory
         self.local = local
         self.pool = pool
@@ -41,8 +41,10 @@ class HostNetwork:
 class TestContract(TransportContract):
     @pytest.fixture(params=["inline", "shared memory"])
     def network(self, directory: Path, request: pytest.FixtureRequest) -> Iterator[Network]:
-        allowances = Allowances(0 if request.param == "inline" else 1 << 27, 1)
-        yield HostNetwork(directory, local=True, pool=Pool.of(allowances.spec(0)))
+        allowances = ArenaTable(0 if request.param == "inline" else 1 << 27, 1)
+        yield HostNetwork(
+            directory, local=True, pool=SharedMemoryPool.from_spec(allowances.make_spec(0))
+        )
         os.close(allowances._fd)
 
 
@@ -56,13 +58,16 @@ async def peers(directory: Path) -> AsyncIterator[Peers]:
 async def test_within_a_host_calls_and_control_have_a_unix_socket_each(peers: Peers) -> None:
     a, _ = await peers.start("a.1")
     b, inbox = await peers.start("b.1")
-    rpc, control = a.connect("b.1", b.address), a.connect("b.1", b.address, Lane.CONTROL)
-    assert isinstance(rpc, LocalLink)
-    assert isinstance(control, LocalLink)
+    rpc, control = a.connect("b.1", b.address), a.connect("b.1", b.address, TrafficClass.CONTROL)
+    assert isinstance(rpc, UnixLink)
+    assert isinstance(control, UnixLink)
     rpc.send(Record(b"x"))
     control.send(Record(b"y"))
     await inbox.until_count(2)
-    assert {link.lane for link, _ in inbox.records} == {Lane.RPC, Lane.CONTROL}
+    assert {link.traffic_class for link, _ in inbox.records} == {
+        TrafficClass.RPC,
+        TrafficClass.CONTROL,
+    }
     total = a.statistics()
     assert (total.links, total.records_out, total.messages_out) == (2, 2, 2)
 
@@ -72,7 +77,7 @@ async def test_without_the_local_lane_there_is_no_socket_for_it(directory: Path)
     a, _ = await peers.start("a.1")
     b, _ = await peers.start("b.1")
     assert os.listdir(directory) in (["a.1", "b.1"], ["b.1", "a.1"])
-    assert isinstance(a.connect("b.1", b.address), SocketLink)
+    assert isinstance(a.connect("b.1", b.address), ZmqLink)
     data = bytes(1_000_000)
     assert a.stage([data])[0] is data, "no memory is shared there"
     await peers.close()
@@ -96,7 +101,7 @@ async def test_another_process_at_the_path_of_a_peer_is_not_told_what_was_meant_
     a, at_a = await peers.start("a.1")
     b, _ = await peers.start("b.1")
     os.unlink(directory / "b.1.u")
-    other, at_other = LocalTransport("b.2", parse(f"ipc://{directory}/b.1")), Inbox()
+    other, at_other = UnixTransport("b.2", parse(f"ipc://{directory}/b.1")), Inbox()
     await other.start(at_other)
     a.connect("b.1", b.address).send(Record(b"for b.1 only"))
     await at_a.until(lambda: at_a.lost)
@@ -111,7 +116,7 @@ async def test_a_link_that_was_cut_is_made_anew(peers: Peers) -> None:
     link = a.connect("b.1", b.address)
     link.send(Record(b"before"))
     await at_b.until_count(1)
-    assert isinstance(link, LocalLink)
+    assert isinstance(link, UnixLink)
     assert link.pipe is not None
     link.pipe._socket.shutdown(socket.SHUT_RDWR)
     await at_a.until(lambda: at_a.lost)
@@ -136,7 +141,7 @@ async def test_a_peer_of_this_host_is_reached_by_the_local_lane_and_of_another_o
     directory: Path,
 ) -> None:
     os.mkdir(directory / "there")
-    settings = replace(SETTINGS, security=mint())
+    settings = replace(SETTINGS, security=generate_keys())
     made = {}
     for name in ("a", "b", "there/c"):
         text = f"tcp://127.0.0.1:0 ipc://{directory}/{name}"
@@ -144,14 +149,14 @@ async def test_a_peer_of_this_host_is_reached_by_the_local_lane_and_of_another_o
         await made[name][0].start(made[name][1])
     (a, _), (b, at_b), (c, at_c) = made.values()
     near, far = a.connect(b.peer, b.address), a.connect(c.peer, c.address)
-    assert isinstance(near, LocalLink)
-    assert isinstance(far, SocketLink)
+    assert isinstance(near, UnixLink)
+    assert isinstance(far, ZmqLink)
     assert far.where.startswith("tcp://127.0.0.1:")
-    for link in (near, far, a.connect(c.peer, c.address, Lane.CONTROL)):
+    for link in (near, far, a.connect(c.peer, c.address, TrafficClass.CONTROL)):
         link.send(Record(b"x", [bytes(3_000_000)]))
     await at_b.until_count(1)
     await at_c.until_count(2)
-    assert isinstance(c.connect(a.peer, a.address), SocketLink)
+    assert isinstance(c.connect(a.peer, a.address), ZmqLink)
     assert at_b.lost == at_c.lost == []
     for transport, _ in made.values():
         await transport.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from runtime.transport.outbox import Outbox
-from runtime.wire.frames import Limits, Record
+from runtime.wire.frames import FrameLimits, Record
 
 
 def test_what_fits_leaves_at_once() -> None:
@@ -25,7 +25,7 @@ def test_a_batch_ends_before_it_is_too_large() -> None:
 
 
 def test_a_batch_has_no_more_records_or_buffers_than_the_other_side_takes() -> None:
-    limits = Limits(records=3, buffers=4)
+    limits = FrameLimits(records=3, buffers=4)
     outbox = Outbox(10_000, limits)
     for _ in range(7):
         outbox.put(Record(b"h"), 1)

@@ -15,14 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.errors import WireError
-from runtime.transport.allowance import Allowances
+from runtime.transport.arena import ArenaTable
 from runtime.transport.pieces import Arrivals, Departures, split
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared import Pool, shown_by
+from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
 from runtime.wire import frames
-from runtime.wire.frames import Buffer, Limits, Record
+from runtime.wire.frames import Buffer, FrameLimits, Record
 
-LIMITS = Limits(buffer_bytes=1000, record_buffers=50)
+LIMITS = FrameLimits(buffer_bytes=1000, record_buffers=50)
 SETTINGS = SocketSettings(batch_bytes=100, split_bytes=10, piece_bytes=8, limits=LIMITS)
 
 Plan = list[tuple[bool, list[int]]]
@@ -61,7 +61,7 @@ def test_all_records_come_together_and_ordered_ones_in_order(plan: Plan, draw) -
     assert in_order == [header for header, (ordered, _) in sent.items() if ordered]
 
 
-def pass_through(record: Record, arrivals: Arrivals, limits: Limits = LIMITS) -> Record:
+def pass_through(record: Record, arrivals: Arrivals, limits: FrameLimits = LIMITS) -> Record:
     departures = Departures(replace(SETTINGS, limits=limits))
     put(departures, record)
     arrived: list[Record] = []
@@ -72,7 +72,7 @@ def pass_through(record: Record, arrivals: Arrivals, limits: Limits = LIMITS) ->
 
 
 def test_a_record_may_have_more_large_buffers_than_a_header_can_list() -> None:
-    limits = Limits(header_bytes=100)
+    limits = FrameLimits(header_bytes=100)
     buffers = [bytes([number]) * SETTINGS.split_bytes for number in range(20)]
     assert pass_through(Record(b"experts", buffers), Arrivals(limits), limits).buffers == buffers
 
@@ -90,14 +90,14 @@ def test_pieces_go_into_shared_memory_as_long_as_there_is_some(
         return real_write(fd, data, offset)
 
     monkeypatch.setattr(os, "pwrite", write)
-    allowances = Allowances(1 << 20, 1)
-    pool = Pool.of(allowances.spec(0))
+    allowances = ArenaTable(1 << 20, 1)
+    pool = SharedMemoryPool.from_spec(allowances.make_spec(0))
     data = random.Random(0)
     buffers = [data.randbytes(size) for size in (81, 1, 70)]
     arrivals = Arrivals(LIMITS, lambda header, sizes: pool.reserve(sizes))
     arrived = pass_through(Record(b"weights", buffers), arrivals).buffers
     assert arrived == buffers
-    assert (shown_by(arrived[0]) is not None) == (writes == 1000)
+    assert (find_segment_use(arrived[0]) is not None) == (writes == 1000)
     del arrived
     pool.close()
     os.close(allowances._fd)
@@ -176,7 +176,7 @@ def test_what_does_not_fit_has_a_name(reason: str, messages: list[list[Buffer]])
 
 
 def test_a_buffer_of_more_than_there_is_memory_for_is_refused() -> None:
-    arrivals = Arrivals(Limits(buffer_bytes=2**62))
+    arrivals = Arrivals(FrameLimits(buffer_bytes=2**62))
     take(arrivals, announced((0, 2**61)))
     with pytest.raises(WireError, match="no memory"):
         take(arrivals, piece(1))

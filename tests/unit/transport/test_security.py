@@ -5,11 +5,11 @@ from __future__ import annotations
 import pickle
 
 from runtime.transport.security import Security
-from runtime.transport.sockets import mint
+from runtime.transport.zmq_transport import generate_keys
 
 
 def test_keys_are_new_each_time_and_allow_their_own_owners_only() -> None:
-    keys, others = mint(), mint()
+    keys, others = generate_keys(), generate_keys()
     assert len({keys.public, keys.secret, others.public, others.secret}) == 4
     assert {len(key) for key in (keys.public, keys.secret)} == {32}
     assert keys.allowed == {keys.public}

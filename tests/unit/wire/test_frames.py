@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from runtime.errors import WireError
 from runtime.wire import frames, messages
-from runtime.wire.frames import BYE, DATA, HELLO, WELCOME, Limits, Record
+from runtime.wire.frames import BYE, DATA, HELLO, WELCOME, FrameLimits, Record
 
 buffers = st.lists(st.binary(max_size=20), max_size=4).map(tuple)
 records = st.lists(st.builds(Record, st.binary(max_size=40), buffers), max_size=12)
@@ -114,14 +114,16 @@ def test_what_is_wrong_has_a_name(parts: list[bytes], reason: str) -> None:
     ],
 )
 def test_limits_hold(sent: list[Record], reason: str) -> None:
-    limits = Limits(header_bytes=100, batch_bytes=1000, records=10, record_buffers=2, buffers=6)
+    limits = FrameLimits(
+        header_bytes=100, batch_bytes=1000, records=10, record_buffers=2, buffers=6
+    )
     with pytest.raises(WireError) as caught:
         frames.decode_batch(frames.encode_batch(sent), limits)
     assert caught.value.reason == reason
 
 
 def test_a_record_is_measured_before_it_is_sent() -> None:
-    limits = Limits(header_bytes=10, record_buffers=2, buffer_bytes=100)
+    limits = FrameLimits(header_bytes=10, record_buffers=2, buffer_bytes=100)
     view = memoryview(bytearray(80)).cast("d")
     assert frames.check_record(Record(b"12", [b"345", view]), limits) == 85
     for record, reason in (
@@ -148,12 +150,12 @@ _MUTATIONS = int(os.environ.get("RUNTIME_FUZZ", "30000"))
 
 def _samples() -> list[list[bytes]]:
     some = [
-        messages.encode(messages.Call(7, "ns.method", 2.5, 0, "", b"\x91\x01", (b"buffer",))),
-        messages.encode(messages.Call(8, "m", None, 1, "a-0.1", b"\xc0")),
-        messages.encode(messages.Result(1, bytes(40_000))),
-        messages.encode(messages.Error(2, b"\x90")),
-        messages.encode(messages.Cancel(3)),
-        messages.encode(messages.Taken(4)),
+        messages.encode(messages.CallRecord(7, "ns.method", 2.5, 0, "", b"\x91\x01", (b"buffer",))),
+        messages.encode(messages.CallRecord(8, "m", None, 1, "a-0.1", b"\xc0")),
+        messages.encode(messages.ResultRecord(1, bytes(40_000))),
+        messages.encode(messages.ErrorRecord(2, b"\x90")),
+        messages.encode(messages.CancelRecord(3)),
+        messages.encode(messages.TakenRecord(4)),
     ]
     batches = [frames.encode_batch(some), *(frames.encode_batch([record]) for record in some)]
     return [[bytes(part) for part in batch] for batch in batches]

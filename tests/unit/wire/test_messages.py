@@ -14,7 +14,14 @@ from hypothesis import strategies as st
 from runtime.errors import MisuseError, WireError
 from runtime.wire import messages
 from runtime.wire.frames import Record
-from runtime.wire.messages import Call, Cancel, Error, Lost, Result, Taken
+from runtime.wire.messages import (
+    CallRecord,
+    CancelRecord,
+    ErrorRecord,
+    LostRecord,
+    ResultRecord,
+    TakenRecord,
+)
 
 ids = st.integers(0, 2**63 - 1)
 names = st.text(
@@ -24,17 +31,19 @@ bodies = st.binary(max_size=50) | st.just(bytes(100_000))
 buffers = st.lists(st.binary(max_size=5), max_size=3).map(tuple)
 deadlines = st.none() | st.floats(0, 1e9)
 some_messages = (
-    st.builds(Call, ids, names, deadlines, st.integers(0, 2), st.just("") | names, bodies, buffers)
-    | st.builds(Result, ids, bodies, buffers)
-    | st.builds(Error, ids, bodies, buffers)
-    | st.builds(Cancel, ids)
-    | st.builds(Taken, ids)
-    | st.builds(Lost, names)
+    st.builds(
+        CallRecord, ids, names, deadlines, st.integers(0, 2), st.just("") | names, bodies, buffers
+    )
+    | st.builds(ResultRecord, ids, bodies, buffers)
+    | st.builds(ErrorRecord, ids, bodies, buffers)
+    | st.builds(CancelRecord, ids)
+    | st.builds(TakenRecord, ids)
+    | st.builds(LostRecord, names)
 )
 
 
 @given(some_messages)
-def test_messages_come_out_as_they_went_in(sent: messages.Message) -> None:
+def test_messages_come_out_as_they_went_in(sent: messages.DecodedRecord) -> None:
     got = messages.decode(messages.encode(sent))
     assert type(got) is type(sent)
     assert [tuple(field) if isinstance(field, list) else field for field in got] == list(sent)
@@ -42,14 +51,14 @@ def test_messages_come_out_as_they_went_in(sent: messages.Message) -> None:
 
 def test_a_plain_call_keeps_the_form_that_every_version_reads() -> None:
     header = msgpack.packb([1, 5, "m", None, 0, b"body"])
-    call = Call(5, "m", None, 0, "", b"body", ())
+    call = CallRecord(5, "m", None, 0, "", b"body", ())
     assert messages.encode(call).header == header
     assert messages.decode(Record(header)) == call
 
 
 def test_a_long_body_is_a_buffer_and_the_header_stays_short() -> None:
     body = bytes(messages.INLINE_BODY + 1)
-    record = messages.encode(Result(1, body, (b"other",)))
+    record = messages.encode(ResultRecord(1, body, (b"other",)))
     assert len(record.header) < 20
     assert record.buffers[0] is body
 
@@ -57,7 +66,7 @@ def test_a_long_body_is_a_buffer_and_the_header_stays_short() -> None:
 @pytest.mark.parametrize("name", ["", "x" * 513, "tab\tß", "\ud800"])
 def test_a_method_name_that_no_peer_accepts_is_refused(name: str) -> None:
     with pytest.raises(MisuseError, match="method name"):
-        messages.check_name(name)
+        messages.check_method_name(name)
 
 
 _GOOD: list[Any] = [1, 5, "m", None, 0, "", b""]
@@ -84,7 +93,7 @@ def test_wrong_fields_are_refused(fields: object) -> None:
 
 
 def test_messages_without_body_have_no_buffers() -> None:
-    for message in (Cancel(1), Taken(1)):
+    for message in (CancelRecord(1), TakenRecord(1)):
         with pytest.raises(WireError):
             messages.decode(Record(messages.encode(message).header, [b"x"]))
 

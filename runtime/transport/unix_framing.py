@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 from runtime.errors import WireError
 from runtime.transport.memory import allocate
-from runtime.wire.frames import Buffer, Limits
+from runtime.wire.frames import Buffer, FrameLimits
 
 PREFIX = struct.Struct("<III")
 SHARED = 1 << 63
@@ -58,11 +58,11 @@ def encode(parts: Sequence[Buffer], shared: frozenset[int], descriptors: int) ->
     return list(filter(len, chunks))
 
 
-class Decoder:
+class StreamDecoder:
     """Takes the messages of one stream apart: receive into `room()`, say how much came when asking for the `next`
     message, and ask again until there is none. `space` is shared: all that is done without a pause."""
 
-    def __init__(self, space: memoryview, limits: Limits) -> None:
+    def __init__(self, space: memoryview, limits: FrameLimits) -> None:
         self.descriptors = 0
         """That belong to the last message."""
         self.shared: list[int] = []

@@ -3,7 +3,7 @@
 A socket's FD is edge-triggered: it fires when libzmq has news, which every call into it may swallow. So after each
 send and each receive we ask for what is there, and go on until there is nothing, at most for `turn_s`: then the loop
 gets its turn, and with it the other sockets. The bound one takes messages from its connections in turn, so that small
-ones of the control lane wait for one piece of a large buffer at most. The first record of a pass of the loop leaves at
+ones of the control traffic_class wait for one piece of a large buffer at most. The first record of a pass of the loop leaves at
 once (a lone call must not wait for the loop), those after it leave as one message per link, and so do those sent
 while we receive. A link whose peer does not keep up gets EAGAIN, keeps its records and tries again when the socket has
 news. What messages mean, and when links begin and end, is `router`'s business.
@@ -20,11 +20,11 @@ from runtime.base import limits
 from runtime.errors import WireError
 from runtime.transport.base import Receiver, Record
 from runtime.transport.failures import report_failure
-from runtime.transport.link import SocketLink
 from runtime.transport.pieces import Arrivals
-from runtime.transport.router_socket import RouterSocket
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared import Block, Pool
+from runtime.transport.shared_memory import SegmentWriter, SharedMemoryPool
+from runtime.transport.zmq_link import ZmqLink
+from runtime.transport.zmq_socket import RouterSocket
 from runtime.wire import frames
 
 _log = logging.getLogger(__name__)
@@ -42,14 +42,14 @@ class Hub:
         peer: str,
         settings: SocketSettings,
         receiver: Receiver,
-        pool: Pool | None = None,
+        pool: SharedMemoryPool | None = None,
     ) -> None:
         self.peer = peer
         self.settings = settings
         self._receiver = receiver
         self._pool = pool
-        self.received = receiver.received
-        self.lost = receiver.link_lost
+        self.received = receiver.on_record
+        self.lost = receiver.on_link_lost
         self.counts: Counter[str] = Counter()
         self.rejected: Counter[str] = Counter()
         self._silent_until: dict[str, float] = {}
@@ -58,9 +58,9 @@ class Hub:
         self.gone = asyncio.Event()
         """Set whenever a link has ended."""
 
-    def reserve(self, header: bytes, sizes: list[int]) -> Block | None:
+    def reserve(self, header: bytes, sizes: list[int]) -> SegmentWriter | None:
         """Return shared memory for the large buffers of a record, if the receiver passes it on."""
-        if self._pool is None or not self._receiver.passes_on(header):
+        if self._pool is None or not self._receiver.is_relayed(header):
             return None
         return self._pool.reserve(sizes, broadcast=True)
 
@@ -97,11 +97,11 @@ class Engine(ABC):
         self.hub = hub
         self.settings = hub.settings
         self.socket = socket
-        self.links: dict[bytes, SocketLink | None] = {}
+        self.links: dict[bytes, ZmqLink | None] = {}
         """None: a connection that we dropped and ignore from now on."""
         self.loop = asyncio.get_running_loop()
-        self._dirty: list[SocketLink] = []
-        self.blocked: set[SocketLink] = set()
+        self._dirty: list[ZmqLink] = []
+        self.blocked: set[ZmqLink] = set()
         self._pumping = False
         self._flush_handle: asyncio.Handle | None = None
         self._nudge_handle: asyncio.TimerHandle | None = None
@@ -120,7 +120,7 @@ class Engine(ABC):
             link.clear()
         self.socket.close(linger_s)
 
-    def living(self) -> list[SocketLink]:
+    def living(self) -> list[ZmqLink]:
         return [link for link in self.links.values() if link is not None]
 
     # receiving
@@ -182,7 +182,7 @@ class Engine(ABC):
                 self.fail(link, error)
         return True
 
-    def deliver(self, link: SocketLink, records: list[Record]) -> None:
+    def deliver(self, link: ZmqLink, records: list[Record]) -> None:
         self.hub.counts["records_in"] += len(records)
         received = self.hub.received
         for record in records:
@@ -193,7 +193,7 @@ class Engine(ABC):
             except Exception as error:  # noqa: BLE001 - it ends this link, and no other
                 self.fail(link, error)
 
-    def fail(self, link: SocketLink, error: Exception) -> None:
+    def fail(self, link: ZmqLink, error: Exception) -> None:
         """End a link for a fault of this process, and tell the other end why."""
         reason = report_failure(self.hub.peer, link, error)
         self.say(link.route, frames.BYE, reason)
@@ -201,22 +201,22 @@ class Engine(ABC):
         self.end(link, reason)
 
     @abstractmethod
-    def end(self, link: SocketLink, reason: str) -> None:
+    def end(self, link: ZmqLink, reason: str) -> None:
         """Tell the receiver that the link is lost."""
 
     @abstractmethod
-    def handshake(self, link: SocketLink | None, route: bytes, batch: frames.Batch) -> None:
+    def handshake(self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch) -> None:
         """A message about a link came in. `link`: None from a stranger. May raise `WireError`."""
 
     @abstractmethod
-    def reject(self, link: SocketLink | None, route: bytes, error: WireError) -> None:
+    def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
         """End a connection for what it sent."""
 
     @abstractmethod
-    def connection_lost(self, link: SocketLink, reason: str) -> None: ...
+    def connection_lost(self, link: ZmqLink, reason: str) -> None: ...
 
     @abstractmethod
-    def flushed(self, link: SocketLink) -> None:
+    def flushed(self, link: ZmqLink) -> None:
         """ZeroMQ has taken all that the link could send."""
 
     @abstractmethod
@@ -225,7 +225,7 @@ class Engine(ABC):
 
     # sending
 
-    def flush_soon(self, link: SocketLink) -> None:
+    def flush_soon(self, link: ZmqLink) -> None:
         if self.look_soon() and not link.blocked:
             self.flush(link)
         else:
@@ -253,7 +253,7 @@ class Engine(ABC):
             if not link.blocked:
                 self.flush(link)
 
-    def flush(self, link: SocketLink) -> None:
+    def flush(self, link: ZmqLink) -> None:
         """Hand the link's records to ZeroMQ, as far as it takes them."""
         departures = link.departures
         while departures.queued and link.up:
@@ -281,7 +281,7 @@ class Engine(ABC):
             self.blocked.discard(link)
         self.flushed(link)
 
-    def _stop_sending(self, link: SocketLink, error: Exception) -> None:
+    def _stop_sending(self, link: ZmqLink, error: Exception) -> None:
         """Give up the message that was begun, and with it the link."""
         self.socket.abort()
         link.up = False
@@ -290,7 +290,7 @@ class Engine(ABC):
         # Not at once: whoever is sending a call now has yet to note that it went by this link.
         self.loop.call_soon(self.fail, link, error)
 
-    def _open(self, link: SocketLink) -> bool:
+    def _open(self, link: ZmqLink) -> bool:
         """Begin a message to the link's peer; False when its pipe is full, or the link is gone."""
         try:
             return self.socket.begin(link.route)
@@ -298,7 +298,7 @@ class Engine(ABC):
             self.connection_lost(link, f"connection lost: {error}")
             return False
 
-    def block(self, link: SocketLink) -> None:
+    def block(self, link: ZmqLink) -> None:
         if link.up:
             link.blocked = True
             self.blocked.add(link)

@@ -1,4 +1,4 @@
-"""The local lane: the contract over unix sockets, with and without an arena, and what only they do."""
+"""The local traffic_class: the contract over unix sockets, with and without an arena, and what only they do."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ import pytest
 
 from runtime.errors import ConfigError
 from runtime.transport.address import Address, parse
-from runtime.transport.allowance import Allowances
-from runtime.transport.base import Lane, Link, Record
-from runtime.transport.local import LocalTransport
-from runtime.transport.local_link import LocalLink
+from runtime.transport.arena import ArenaTable
+from runtime.transport.base import Link, Record, TrafficClass
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared import Pool, shown_by
-from runtime.transport.stream import Decoder, encode, new_space
+from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
+from runtime.transport.unix_framing import StreamDecoder, encode, new_space
+from runtime.transport.unix_link import UnixLink
+from runtime.transport.unix_transport import UnixTransport
 from runtime.wire import frames
 from tests.support.transport_contract import Inbox, Peers
 
@@ -33,16 +33,18 @@ SETTINGS = SocketSettings(connect_s=0.6)
 MIB = 1024 * 1024
 
 
-class Local(LocalTransport):
+class Local(UnixTransport):
     """With the addresses of all transports."""
 
-    def __init__(self, directory: Path, peer: str, pool: Pool | None = None) -> None:
+    def __init__(self, directory: Path, peer: str, pool: SharedMemoryPool | None = None) -> None:
         self.address = f"ipc://{directory}/{peer}"
         self.pool = pool
         super().__init__(peer, parse(self.address), pool, SETTINGS)
 
-    def connect(self, peer: str, address: str, lane: Lane = Lane.RPC) -> LocalLink | None:
-        return super().connect(peer, parse(address), lane)
+    def connect(
+        self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
+    ) -> UnixLink | None:
+        return super().connect(peer, parse(address), traffic_class)
 
 
 class LocalNetwork:
@@ -50,11 +52,15 @@ class LocalNetwork:
 
     def __init__(self, directory: Path, size: int = 0) -> None:
         self.directory = directory
-        self.allowances = Allowances(size, 16)
-        self.pools: list[Pool] = []
+        self.allowances = ArenaTable(size, 16)
+        self.pools: list[SharedMemoryPool] = []
 
     def transport(self, peer: str) -> Local:
-        self.pools += [made] if (made := Pool.of(self.allowances.spec(len(self.pools)))) else []
+        self.pools += (
+            [made]
+            if (made := SharedMemoryPool.from_spec(self.allowances.make_spec(len(self.pools))))
+            else []
+        )
         return Local(self.directory, peer, self.pools[-1])
 
     def in_use(self) -> int:
@@ -108,7 +114,7 @@ async def test_a_file_left_by_a_dead_process_is_taken_over(directory: Path) -> N
 
 async def test_an_address_that_cannot_be_used_is_named() -> None:
     with pytest.raises(ConfigError, match="/nowhere/at/all"):
-        await LocalTransport("a.1", Address("ipc", "/nowhere/at/all")).start(Inbox())
+        await UnixTransport("a.1", Address("ipc", "/nowhere/at/all")).start(Inbox())
 
 
 async def test_whoever_is_not_there_is_not_reached(peers: Peers) -> None:
@@ -116,7 +122,7 @@ async def test_whoever_is_not_there_is_not_reached(peers: Peers) -> None:
     assert a.connect("b.1", a.address.replace("a.1", "b.1")) is None
 
 
-async def given_back(link: LocalLink) -> None:
+async def given_back(link: UnixLink) -> None:
     """The other end uses none of our memory any more."""
     async with asyncio.timeout(5):
         while link._lent:  # noqa: ASYNC110 - nothing tells of it
@@ -127,11 +133,11 @@ def open_descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-async def connected(peers: Peers, inbox_answer=None) -> tuple[LocalLink, Inbox, Inbox]:
+async def connected(peers: Peers, inbox_answer=None) -> tuple[UnixLink, Inbox, Inbox]:
     a, at_a = await peers.start("a.1")
     b, at_b = await peers.start("b.1", inbox_answer)
     link = a.connect("b.1", b.address)
-    assert isinstance(link, LocalLink)
+    assert isinstance(link, UnixLink)
     link.send(Record(b"hello"))
     await at_b.until_count(1)
     return link, at_a, at_b
@@ -163,8 +169,13 @@ async def test_large_buffers_are_copied_once_and_their_memory_is_used_again(
     addresses = set()
     for _ in range(5):
         staged = peers.made[0].stage([data[:size] for size in sizes])
-        assert [shown_by(buffer) is not None for buffer in staged] == [True, True, False, True]
-        addresses.add(shown_by(staged[0]).memory.address)
+        assert [find_segment_use(buffer) is not None for buffer in staged] == [
+            True,
+            True,
+            False,
+            True,
+        ]
+        addresses.add(find_segment_use(staged[0]).memory.address)
         link.send(Record(b"h", staged))
         del staged
         await inbox.until_count(2)
@@ -180,7 +191,7 @@ async def test_large_buffers_are_copied_once_and_their_memory_is_used_again(
     await peers.close()
 
 
-async def lent(peers: Peers, count: int) -> tuple[LocalLink, Inbox, Inbox]:
+async def lent(peers: Peers, count: int) -> tuple[UnixLink, Inbox, Inbox]:
     """The other end has got so many memories, and has just released the last."""
     link, at_a, at_b = await connected(peers)
     for _ in range(count):
@@ -197,7 +208,7 @@ async def lent(peers: Peers, count: int) -> tuple[LocalLink, Inbox, Inbox]:
 async def test_a_release_soon_after_another_rides_with_the_next_message(
     shared: LocalNetwork, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    monkeypatch.setattr("runtime.transport.local_link._RELEASE_S", 60.0)
+    monkeypatch.setattr("runtime.transport.unix_link._RELEASE_S", 60.0)
     peers = Peers(shared)
     link, at_a, at_b = await lent(peers, 3)
     back = at_b.records.pop()[0]
@@ -247,7 +258,7 @@ async def test_a_descriptor_passes_once_however_little_the_socket_takes(
     await peers.close()
 
 
-def fail_writes(link: LocalLink, *outcomes: int) -> None:
+def fail_writes(link: UnixLink, *outcomes: int) -> None:
     """Make the next writes of a message with buffers fail with these error numbers."""
     left = list(outcomes)
 
@@ -279,8 +290,8 @@ async def test_refused_descriptors_give_way_to_the_bytes(
     await inbox.until_count(3)
     first, second = [record.buffers[0] for _, record in inbox.records[1:]]
     assert (first, second) == (b"x" * MIB, b"y" * MIB)
-    assert shown_by(first) is None
-    assert shown_by(second) is not None
+    assert find_segment_use(first) is None
+    assert find_segment_use(second) is not None
     assert list(link._lent) == [0], "both ends count the same descriptors"
     await peers.close()
 
@@ -497,7 +508,7 @@ async def test_what_a_listener_may_do_to_a_dialler(
         met.socket.close()
     await inbox.until(lambda: inbox.lost)
     assert reason in inbox.lost[0][1]
-    assert link.queued_bytes() == 0
+    assert link.count_queued_bytes() == 0
 
 
 async def test_a_slow_reader_costs_its_sender_what_was_sent_and_nothing_is_lost(
@@ -520,8 +531,8 @@ async def test_a_slow_reader_costs_its_sender_what_was_sent_and_nothing_is_lost(
         answered[0].send(Record(b"%d" % number, [piece]))
         answered[0].send(Record(b"small"))
     await asyncio.sleep(0)
-    assert 62 * MIB < answered[0].queued_bytes() <= 64 * (MIB + 10)
-    decoder, headers = Decoder(new_space(), frames.LIMITS), []
+    assert 62 * MIB < answered[0].count_queued_bytes() <= 64 * (MIB + 10)
+    decoder, headers = StreamDecoder(new_space(), frames.LIMITS), []
     while len(headers) < 128:
         room = decoder.room()
         data = await slow.read(len(room))
@@ -534,7 +545,7 @@ async def test_a_slow_reader_costs_its_sender_what_was_sent_and_nothing_is_lost(
                 assert all(buffer == piece for buffer in record.buffers)
             parts = decoder.next()
     assert headers == [name for number in range(64) for name in (b"%d" % number, b"small")]
-    assert answered[0].queued_bytes() == 0
+    assert answered[0].count_queued_bytes() == 0
     assert b.statistics().records_out == 128
 
 
@@ -542,7 +553,7 @@ async def test_a_closed_link_waits_for_a_slow_reader_no_longer_than_the_linger_t
     directory: Path, stranger
 ) -> None:
     settings = SocketSettings(linger_s=0.2)
-    b = LocalTransport("b.1", Address("ipc", f"{directory}/b.1"), settings=settings)
+    b = UnixTransport("b.1", Address("ipc", f"{directory}/b.1"), settings=settings)
     inbox = Inbox()
     await b.start(inbox)
     slow = stranger(directory / "b.1.u")
@@ -553,9 +564,9 @@ async def test_a_closed_link_waits_for_a_slow_reader_no_longer_than_the_linger_t
     link.send(Record(b"large", [bytes(4 * MIB)]))
     link.close()
     await asyncio.sleep(0.05)
-    assert (b.statistics().links, link.queued_bytes() > 3 * MIB) == (1, True)
+    assert (b.statistics().links, link.count_queued_bytes() > 3 * MIB) == (1, True)
     await asyncio.sleep(0.3)
-    assert (b.statistics().links, link.queued_bytes()) == (0, 0)
+    assert (b.statistics().links, link.count_queued_bytes()) == (0, 0)
     assert inbox.lost == []
     await b.close()
 

@@ -2,7 +2,7 @@
 between threads more.
 
 A process that listens at "ipc:///path" has a socket at "/path.u" besides (mode 0600; processes of other users are
-turned away). The dialler says HELLO (who it is, whom it wants, which lane), and records follow at once: a path is that of one
+turned away). The dialler says HELLO (who it is, whom it wants, which traffic_class), and records follow at once: a path is that of one
 start of one process. A BYE ends a link, and so does the end of the connection.
 """
 
@@ -18,39 +18,46 @@ from collections.abc import Sequence
 
 from runtime.base import limits
 from runtime.errors import Closed, ConfigError, MisuseError, WireError
-from runtime.transport.address import Address, local_path
-from runtime.transport.base import Buffer, Lane, Link, Receiver, TransportStatistics, own_copies
+from runtime.transport.address import Address, derive_unix_path
+from runtime.transport.base import (
+    Buffer,
+    Link,
+    Receiver,
+    TrafficClass,
+    TransportStatistics,
+    copy_buffers,
+)
 from runtime.transport.failures import FailedLink, report_failure
-from runtime.transport.listener import Acceptor
-from runtime.transport.local_link import LocalHub, LocalLink
-from runtime.transport.pipe import Pipe
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared import Pool
+from runtime.transport.shared_memory import SharedMemoryPool
+from runtime.transport.unix_connection import Pipe
+from runtime.transport.unix_link import UnixHub, UnixLink
+from runtime.transport.unix_listener import Acceptor
 from runtime.wire import frames
 
 _BACKLOG = 1024
-_LANES = {str(int(lane)): lane for lane in Lane}
+_LANES = {str(int(traffic_class)): traffic_class for traffic_class in TrafficClass}
 
 
-class LocalTransport:
+class UnixTransport:
     """One process's access to the others of its host."""
 
     def __init__(
         self,
         peer: str,
         address: Address,
-        pool: Pool | None = None,
+        pool: SharedMemoryPool | None = None,
         settings: SocketSettings | None = None,
     ) -> None:
-        """`address`: one with a `local_path`. `pool`: for large buffers; it is closed here."""
+        """`address`: one with a `derive_unix_path`. `pool`: for large buffers; it is closed here."""
         self.peer = peer
         self._address = address
         self._pool = pool
         self._settings = settings or SocketSettings()
-        self._hub: LocalHub | None = None
+        self._hub: UnixHub | None = None
         self._acceptor: Acceptor | None = None
-        self._links: set[LocalLink] = set()
-        self._by_peer: dict[tuple[str, Lane], LocalLink] = {}
+        self._links: set[UnixLink] = set()
+        self._by_peer: dict[tuple[str, TrafficClass], UnixLink] = {}
         self._gone = asyncio.Event()
         """Set whenever a link has ended."""
         self._closed = False
@@ -58,51 +65,53 @@ class LocalTransport:
     async def start(self, receiver: Receiver) -> None:
         """Listen. Raises `ConfigError`."""
         settings = self._settings
-        hub = self._hub = LocalHub(self.peer, settings, receiver, self._handshake, self._forget)
+        hub = self._hub = UnixHub(self.peer, settings, receiver, self._handshake, self._forget)
         if self._pool is not None:
             self._pool.watch(hub.loop)
         listen = functools.partial(_listen, self._address)
         listening = await asyncio.to_thread(listen)
         self._acceptor = Acceptor(listening, listen, functools.partial(self._meet, hub))
 
-    def connect(self, peer: str, address: Address, lane: Lane = Lane.RPC) -> Link | None:
-        """A new outbound link, or the living one to that peer on that lane. None when nobody is there now."""
+    def connect(
+        self, peer: str, address: Address, traffic_class: TrafficClass = TrafficClass.RPC
+    ) -> Link | None:
+        """A new outbound link, or the living one to that peer on that traffic_class. None when nobody is there now."""
         if self._closed:
             raise Closed(f"the transport of {self.peer} is closed")
         if self._hub is None:
             raise MisuseError(f"the transport of {self.peer} is not started")
-        link = self._by_peer.get((peer, lane))
-        path = local_path(address)
+        link = self._by_peer.get((peer, traffic_class))
+        path = derive_unix_path(address)
         if path is None or (link is not None and not link.closing):
             return link
-        link = LocalLink(self._hub, peer, lane, outbound=True)
+        link = UnixLink(self._hub, peer, traffic_class, outbound=True)
         try:
             pipe = self._attach(link, _connected(path))
         except OSError as error:
             if not limits.is_reached(error):
                 return None
             # ZeroMQ would meet the same limit, and could not name it.
-            return FailedLink(self.peer, peer, lane, error, self._hub.lost)
-        self._by_peer[peer, lane] = link
+            return FailedLink(self.peer, peer, traffic_class, error, self._hub.lost)
+        self._by_peer[peer, traffic_class] = link
         self._greet(link, pipe)
         return link
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
         """See `base.Transport`."""
-        return own_copies(buffers) if self._pool is None else self._pool.stage(buffers, broadcast)
+        return copy_buffers(buffers) if self._pool is None else self._pool.stage(buffers, broadcast)
 
     # making links
 
-    def _greet(self, link: LocalLink, pipe: Pipe) -> None:
+    def _greet(self, link: UnixLink, pipe: Pipe) -> None:
         """Connected: say who we are. Records may follow at once: the path is that of one start of one process."""
         if pipe.user() != os.geteuid():
             reason = f"the socket of {link.peer} belongs to another user ({pipe.user()})"
             link.expect(0, lambda: link.end(reason))
             return
-        link.say(frames.HELLO, self.peer, link.peer, str(int(link.lane)))
+        link.say(frames.HELLO, self.peer, link.peer, str(int(link.traffic_class)))
         link.set_up()
 
-    def _attach(self, link: LocalLink, made: socket.socket) -> Pipe:
+    def _attach(self, link: UnixLink, made: socket.socket) -> Pipe:
         """Give `link` its socket. Raises `OSError`, and closes the socket then."""
         try:
             pipe = Pipe(made, readable=link.readable, room=link.flush, broken=link.stop_sending)
@@ -113,9 +122,9 @@ class LocalTransport:
         self._links.add(link)
         return pipe
 
-    def _meet(self, hub: LocalHub, made: socket.socket) -> None:
+    def _meet(self, hub: UnixHub, made: socket.socket) -> None:
         """Make a link of a connection that was accepted."""
-        link = LocalLink(hub, "", Lane.RPC, outbound=False)
+        link = UnixLink(hub, "", TrafficClass.RPC, outbound=False)
         try:
             pipe = self._attach(link, made)
         except OSError as error:
@@ -127,30 +136,30 @@ class LocalTransport:
         late = WireError("no hello", f"within {self._settings.connect_s:g} s")
         link.expect(self._settings.connect_s, functools.partial(hub.reject, link, late))
 
-    def _handshake(self, link: LocalLink, batch: frames.Batch) -> None:
+    def _handshake(self, link: UnixLink, batch: frames.RecordBatch) -> None:
         """A message about the link itself."""
         if not link.up:
             self._hello(link, batch)
         elif batch.kind == frames.BYE:
-            link.end(frames.texts(batch, 1)[0][:1000] or "closed by the peer")
+            link.end(frames.decode_texts(batch, 1)[0][:1000] or "closed by the peer")
         else:
             raise WireError("unexpected message", f"kind {batch.kind} on a link that is up")
 
-    def _hello(self, link: LocalLink, batch: frames.Batch) -> None:
+    def _hello(self, link: UnixLink, batch: frames.RecordBatch) -> None:
         if batch.kind != frames.HELLO:
             raise WireError("no hello", f"kind {batch.kind} came first")
-        peer, wanted, lane = frames.texts(batch, 3)
+        peer, wanted, traffic_class = frames.decode_texts(batch, 3)
         if wanted != self.peer:
             raise WireError("wrong peer", f"{wanted} was wanted, this is {self.peer}")
-        if lane not in _LANES:
-            raise WireError("malformed handshake", f"lane {lane!r}")
-        link.peer, link.lane = peer, _LANES[lane]
+        if traffic_class not in _LANES:
+            raise WireError("malformed handshake", f"traffic_class {traffic_class!r}")
+        link.peer, link.traffic_class = peer, _LANES[traffic_class]
         link.set_up()
 
-    def _forget(self, link: LocalLink) -> None:
+    def _forget(self, link: UnixLink) -> None:
         self._links.discard(link)
-        if self._by_peer.get((link.peer, link.lane)) is link:
-            del self._by_peer[link.peer, link.lane]
+        if self._by_peer.get((link.peer, link.traffic_class)) is link:
+            del self._by_peer[link.peer, link.traffic_class]
         self._gone.set()
 
     # end
@@ -162,7 +171,7 @@ class LocalTransport:
             return
         if self._acceptor is not None:
             self._acceptor.close()
-            await asyncio.to_thread(_unlink, str(local_path(self._address)))
+            await asyncio.to_thread(_unlink, str(derive_unix_path(self._address)))
         hub.linger_s = linger
         for link in list(self._links):
             link.close()
@@ -187,7 +196,7 @@ class LocalTransport:
 
 
 def _listen(address: Address) -> socket.socket:
-    made, path = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), str(local_path(address))
+    made, path = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), str(derive_unix_path(address))
     try:
         made.setblocking(False)
         os.fchmod(made.fileno(), 0o600)  # of the file to be made

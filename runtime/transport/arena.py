@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from runtime.base import syscalls
 from runtime.processes import cgroups, descriptors
-from runtime.transport.listener import Listener
+from runtime.transport.unix_listener import UnixListener
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ _PART = 4
 """By default it is this part of the memory that the host's processes may use."""
 
 
-class AllowanceSpec(NamedTuple):
+class ArenaSpec(NamedTuple):
     """What the agent tells a worker: the table, its own cell there, and the bytes that all may use."""
 
     path: str
@@ -34,7 +34,7 @@ class AllowanceSpec(NamedTuple):
     bytes: int
 
 
-class Allowances:
+class ArenaTable:
     """The agent's side."""
 
     def __init__(self, size: int, members: int) -> None:
@@ -46,19 +46,19 @@ class Allowances:
         self._path = f"/proc/{os.getpid()}/fd/{self._fd}"
 
     @classmethod
-    def make(cls, size: int | None, members: int) -> Allowances | None:
+    def create(cls, size: int | None, members: int) -> ArenaTable | None:
         """For so many workers; None where there is to be no shared memory. `size` None: the default."""
         if not members or size == 0:
             return None
         try:
-            return cls(default_size() if size is None else size, members)
+            return cls(compute_default_size() if size is None else size, members)
         except OSError as error:
             logger.warning("no shared memory for large buffers between workers: %s", error)
             return None
 
-    def serve(self, path: str) -> Listener:
+    def serve(self, path: str) -> UnixListener:
         """Hand the table out at a socket, which later specs name. The caller closes the listener."""
-        listener = Listener(path, self._send_table)
+        listener = UnixListener(path, self._send_table)
         listener.open()
         self._path = path
         return listener
@@ -68,24 +68,24 @@ class Allowances:
         with connection, suppress(OSError):
             descriptors.send(connection, self._fd)
 
-    def spec(self, place: int) -> AllowanceSpec:
+    def make_spec(self, place: int) -> ArenaSpec:
         """For the worker of that place."""
-        return AllowanceSpec(self._path, place, self._size)
+        return ArenaSpec(self._path, place, self._size)
 
-    def take(self) -> AllowanceSpec | None:
+    def claim_slot(self) -> ArenaSpec | None:
         """For a new worker; None when all places are taken."""
-        return self.spec(self._free.pop()) if self._free else None
+        return self.make_spec(self._free.pop()) if self._free else None
 
-    def clear(self, place: int) -> None:
+    def release_slot(self, place: int) -> None:
         """The worker there is dead."""
         os.pwrite(self._fd, bytes(_CELL_BYTES), _CELL_BYTES * place)
         self._free.append(place)
 
 
-class Allowance:
+class ArenaAccount:
     """A worker's side. Methods are called under a lock of the caller's."""
 
-    def __init__(self, spec: AllowanceSpec) -> None:
+    def __init__(self, spec: ArenaSpec) -> None:
         """Raises `OSError` where the agent is gone."""
         fd = _open_table(spec.path)
         try:
@@ -110,12 +110,12 @@ class Allowance:
         self._cells[self._place] = max(0, self._cells[self._place] - size)  # the agent may clear it
 
 
-def default_size() -> int:
-    """Return the part of `memory_limit` that the workers of a host may share by default."""
-    return memory_limit() // _PART
+def compute_default_size() -> int:
+    """Return the part of `read_memory_limit` that the workers of a host may share by default."""
+    return read_memory_limit() // _PART
 
 
-def memory_limit() -> int:
+def read_memory_limit() -> int:
     """Return the memory that this host's processes may use: our cgroups' least limit, or all."""
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return min([physical, *(limit.size for limit in cgroups.find_memory_limits())])

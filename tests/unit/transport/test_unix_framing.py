@@ -9,16 +9,24 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from runtime.errors import WireError
-from runtime.transport.stream import LARGE, PREFIX, SHARED, SPACE, Decoder, encode, new_space
-from runtime.wire.frames import Limits
+from runtime.transport.unix_framing import (
+    LARGE,
+    PREFIX,
+    SHARED,
+    SPACE,
+    StreamDecoder,
+    encode,
+    new_space,
+)
+from runtime.wire.frames import FrameLimits
 
-LIMITS = Limits()
+LIMITS = FrameLimits()
 SIZES = st.sampled_from([0, 1, 7, 5000, LARGE - 1, LARGE, LARGE + 1, 200_000, SPACE + 3])
 
 
 def decoded(data: bytes, cuts: list[int], space: memoryview) -> list[tuple[list[bytes], int]]:
     """Every message of `data`, which comes in pieces of these sizes, over and over."""
-    decoder, found, at, turn = Decoder(space, LIMITS), [], 0, 0
+    decoder, found, at, turn = StreamDecoder(space, LIMITS), [], 0, 0
     while at < len(data):
         room = decoder.room()
         assert len(room) > 0
@@ -66,7 +74,7 @@ def test_large_parts_are_written_from_where_they_lie_and_received_writable() -> 
     assert [len(chunk) for chunk in chunks] == [12 + 16 + 1, LARGE, 1]
     large[0] = 7
     assert chunks[1][0] == 7
-    decoder, data, parts = Decoder(new_space(), LIMITS), b"".join(chunks), None
+    decoder, data, parts = StreamDecoder(new_space(), LIMITS), b"".join(chunks), None
     while parts is None:
         room = decoder.room()
         piece, data = data[: len(room)], data[len(room) :]
@@ -80,7 +88,7 @@ def test_large_parts_are_written_from_where_they_lie_and_received_writable() -> 
 
 def test_handles_are_told_apart_from_buffers() -> None:
     data = b"".join(encode([b"h", b"buffer", bytes(20)], frozenset({2}), 0))
-    decoder = Decoder(new_space(), LIMITS)
+    decoder = StreamDecoder(new_space(), LIMITS)
     decoder.room()[: len(data)] = data
     assert decoder.next(len(data)) == [b"h", b"buffer", bytes(20)]
     assert decoder.shared == [2]
@@ -102,7 +110,7 @@ def test_handles_are_told_apart_from_buffers() -> None:
     ],
 )
 def test_what_is_more_than_allowed_is_refused_before_it_comes(data: bytes, phrase: str) -> None:
-    decoder = Decoder(new_space(), LIMITS)
+    decoder = StreamDecoder(new_space(), LIMITS)
     decoder.room()[: len(data)] = data
     with pytest.raises(WireError) as caught:
         decoder.next(len(data))

@@ -1,6 +1,6 @@
 """Large buffers between the processes of a host: copied once, into memory whose file descriptor goes to the receiver.
 
-`Pool.stage` copies the large buffers of a record into one memfd. A link passes the descriptor on, and keeps the memory
+`SharedMemoryPool.stage` copies the large buffers of a record into one memfd. A link passes the descriptor on, and keeps the memory
 in use until its receiver has said that it needs it no longer (see `local_link`). Then it is used again: new pages cost
 many times a copy into warm ones. Memory of a receiver that died first is closed instead, and the kernel frees what nobody has.
 
@@ -27,14 +27,14 @@ from functools import cache, partial
 
 from runtime.base import limits, syscalls
 from runtime.errors import WireError
-from runtime.transport.allowance import Allowance, AllowanceSpec
+from runtime.transport.arena import ArenaAccount, ArenaSpec
 from runtime.transport.memory import allocate, lack_of_memory
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes
 
 logger = logging.getLogger(__name__)
 
-LEAST_BYTES = 128 * 1024
+MIN_SHARED_BYTES = 128 * 1024
 """Smaller buffers are quicker through the socket."""
 
 _LEAST_BROADCAST_BYTES = 4096
@@ -62,13 +62,15 @@ _madvise.argtypes = [ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int]
 _FAILED = ctypes.c_size_t(-1).value
 
 
-class Memory:
+class SharedSegment:
     """A memfd that is mapped here. `unused(memory)` is called, on any thread, when nothing that was made of `show()` is
     left. `again`: it may be used for something else then."""
 
     __slots__ = ("address", "again", "counts", "fd", "idle_since", "size", "unused", "uses")
 
-    def __init__(self, fd: int, size: int, how: int, unused: Callable[[Memory], None]) -> None:
+    def __init__(
+        self, fd: int, size: int, how: int, unused: Callable[[SharedSegment], None]
+    ) -> None:
         """`fd` is ours from here on. Raises `OSError`."""
         try:
             address = _map(fd, size, how | _NO_RESERVE)
@@ -96,7 +98,7 @@ class Memory:
 
     def show(self) -> memoryview:
         """Its bytes. What is made of them keeps it in use."""
-        shown = Shown.from_address(self.address)
+        shown = SegmentUse.from_address(self.address)
         shown.memory = self
         return memoryview(shown).cast("B")[: self.size]
 
@@ -130,24 +132,24 @@ def _mmap(at: int | None, size: int, access: int, flags: int, fd: int) -> int:
     return address
 
 
-class Shown(ctypes.Array[ctypes.c_char]):
-    """What the views of one use of a `Memory` have in common. It is as long as they are."""
+class SegmentUse(ctypes.Array[ctypes.c_char]):
+    """What the views of one use of a `SharedSegment` have in common. It is as long as they are."""
 
     _type_ = ctypes.c_char
     _length_ = 1 << 46  # more than any memory has: nothing behind its end is ever looked at
-    memory: Memory
+    memory: SharedSegment
 
     def __del__(self) -> None:
         self.memory.unused(self.memory)
 
 
-def shown_by(buffer: Buffer) -> Shown | None:
+def find_segment_use(buffer: Buffer) -> SegmentUse | None:
     """The use of shared memory that these bytes lie in, if any."""
     found = buffer.obj if type(buffer) is memoryview else None
-    return found if type(found) is Shown else None
+    return found if type(found) is SegmentUse else None
 
 
-def offset_of(buffer: Buffer, shown: Shown) -> int:
+def offset_of(buffer: Buffer, shown: SegmentUse) -> int:
     """Where the bytes of `buffer` begin in the memory that shows them."""
     address: int = shown.memory.address
     return int(ctypes.addressof(ctypes.c_char.from_buffer(buffer))) - address
@@ -156,10 +158,10 @@ def offset_of(buffer: Buffer, shown: Shown) -> int:
 # sending
 
 
-class Block:
-    """One use of a `Memory`, which is filled with buffers from front to back."""
+class SegmentWriter:
+    """One use of a `SharedSegment`, which is filled with buffers from front to back."""
 
-    def __init__(self, memory: Memory) -> None:
+    def __init__(self, memory: SharedSegment) -> None:
         memory.uses += 1
         self._memory = memory
         self._shown = memory.show()
@@ -207,14 +209,14 @@ class Block:
         return True
 
 
-class Pool:
+class SharedMemoryPool:
     """The memory that this process shares with others of its host. `stage` is for any thread."""
 
-    def __init__(self, allowance: Allowance) -> None:
+    def __init__(self, allowance: ArenaAccount) -> None:
         self._allowance = allowance
         self._lock = threading.Lock()
-        self._free: list[Memory] = []
-        self._returned: deque[Memory] = deque()
+        self._free: list[SharedSegment] = []
+        self._returned: deque[SharedSegment] = deque()
         """Not in use any more, and not yet in `_free`."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -223,12 +225,12 @@ class Pool:
         _pools.add(self)
 
     @classmethod
-    def of(cls, spec: tuple[str, int, int] | None) -> Pool | None:
+    def from_spec(cls, spec: tuple[str, int, int] | None) -> SharedMemoryPool | None:
         """Within what the agent allows; None where it allows nothing, or is gone."""
         if spec is None:
             return None
         try:
-            return cls(Allowance(AllowanceSpec(*spec)))
+            return cls(ArenaAccount(ArenaSpec(*spec)))
         except OSError as error:
             logger.debug("no shared memory: %s", error)
             return None
@@ -236,9 +238,9 @@ class Pool:
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> list[Buffer]:
         """Copy `buffers`, the large ones into shared memory. See `Transport.stage`."""
         sources = [_as_bytes(buffer) for buffer in buffers]
-        least = _LEAST_BROADCAST_BYTES if broadcast else LEAST_BYTES
+        least = _LEAST_BROADCAST_BYTES if broadcast else MIN_SHARED_BYTES
         sizes = [len(source) for source in sources if len(source) >= least]
-        block = self.reserve(sizes, broadcast) if sum(sizes) >= LEAST_BYTES else None
+        block = self.reserve(sizes, broadcast) if sum(sizes) >= MIN_SHARED_BYTES else None
         if block is None:
             return [bytes(source) for source in sources]
         staged: list[Buffer] = []
@@ -251,13 +253,13 @@ class Pool:
                 return [bytes(source) for source in sources]
         return staged
 
-    def reserve(self, sizes: Sequence[int], broadcast: bool = False) -> Block | None:
+    def reserve(self, sizes: Sequence[int], broadcast: bool = False) -> SegmentWriter | None:
         """Return room for buffers of these sizes, or None. A `broadcast` may exceed the bound."""
         size = _round_up(sum(map(_aligned, sizes)))
         memory = self._take(size)
         if memory is None and broadcast and not self._closed:
             memory = self._take_beyond_allowance(size)
-        return None if memory is None else Block(memory)
+        return None if memory is None else SegmentWriter(memory)
 
     def watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Give idle memory back to the system, from now on, by threads of `loop`."""
@@ -273,7 +275,7 @@ class Pool:
         self._closed = True
         self.tidy(0.0)
 
-    def _take(self, size: int) -> Memory | None:
+    def _take(self, size: int) -> SharedSegment | None:
         # A signal handler that sends may have interrupted the very thread that holds the lock.
         if not self._wait_until_unlocked():
             return None
@@ -296,7 +298,7 @@ class Pool:
             self._allowance.give_back(size)
             return None
 
-    def _take_beyond_allowance(self, size: int) -> Memory | None:
+    def _take_beyond_allowance(self, size: int) -> SharedSegment | None:
         """Make memory for one use. It is always less than a copy in each receiver would be."""
         try:
             memory = self._create(size, 2 * _most_descriptors())
@@ -316,7 +318,7 @@ class Pool:
             )
         return memory
 
-    def _create(self, size: int, descriptor_limit: int) -> Memory:
+    def _create(self, size: int, descriptor_limit: int) -> SharedSegment:
         """Make new memory with a descriptor below `descriptor_limit`. Raises `OSError`."""
         fd = syscalls.memfd_create("runtime")
         try:
@@ -326,7 +328,7 @@ class Pool:
         except OSError:
             os.close(fd)
             raise
-        return Memory(fd, size, mmap.MAP_SHARED, self._unused)
+        return SharedSegment(fd, size, mmap.MAP_SHARED, self._unused)
 
     def _wait_until_unlocked(self) -> bool:
         """Wait briefly for the lock to be free, and return whether it was."""
@@ -337,7 +339,7 @@ class Pool:
             time.sleep(0.001)
         return True
 
-    def _unused(self, memory: Memory) -> None:
+    def _unused(self, memory: SharedSegment) -> None:
         """Wherever the collector runs, under our own lock, too."""
         memory.idle_since = time.monotonic()
         self._returned.append(memory)
@@ -414,7 +416,7 @@ def receive(fd: int, released: Callable[[bool], object]) -> memoryview:
         released(True)
         return data
     try:
-        memory = Memory(fd, size, mmap.MAP_PRIVATE, partial(_release, os.getpid(), released))
+        memory = SharedSegment(fd, size, mmap.MAP_PRIVATE, partial(_release, os.getpid(), released))
     except OSError as error:
         raise lack_of_memory(size, error) from None
     if fd >= _most_descriptors():
@@ -426,10 +428,10 @@ def receive(fd: int, released: Callable[[bool], object]) -> memoryview:
 
 def copy_privately(buffers: Sequence[Buffer]) -> list[Buffer]:
     """Return writable copies of `buffers`. Those in shared memory are mapped, as by a receiver."""
-    mappings: dict[Memory, memoryview] = {}
+    mappings: dict[SharedSegment, memoryview] = {}
     copies: list[Buffer] = []
     for buffer in buffers:
-        shown = shown_by(buffer)
+        shown = find_segment_use(buffer)
         if shown is not None and shown.memory not in mappings:
             with suppress(OSError, WireError):  # then it is copied
                 fd = os.dup(shown.memory.fd)
@@ -442,14 +444,14 @@ def copy_privately(buffers: Sequence[Buffer]) -> list[Buffer]:
     return copies
 
 
-def _give_back(held: list[Shown], again: bool) -> None:
+def _give_back(held: list[SegmentUse], again: bool) -> None:
     """Let go of the memory that this process has lent to itself."""
     shown = held.pop()
     if not again:
         shown.memory.again = False
 
 
-def _release(pid: int, released: Callable[[bool], object], memory: Memory) -> None:
+def _release(pid: int, released: Callable[[bool], object], memory: SharedSegment) -> None:
     if os.getpid() == pid:
         del _received[memory.address]
         memory.close()
@@ -461,8 +463,8 @@ def _most_descriptors() -> int:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
 
 
-_pools = weakref.WeakSet[Pool]()
-_received: dict[int, Memory] = {}
+_pools = weakref.WeakSet[SharedMemoryPool]()
+_received: dict[int, SharedSegment] = {}
 
 
 def _before_fork() -> None:

@@ -20,14 +20,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from runtime.errors import MisuseError, WireError
-from runtime.transport import shared
-from runtime.transport.base import Buffer, Lane, Receiver, Record
+from runtime.transport import shared_memory
+from runtime.transport.base import Buffer, Receiver, Record, TrafficClass
 from runtime.transport.failures import describe_rejection, report_failure
+from runtime.transport.link_timer import Timed
 from runtime.transport.outbox import Outbox
-from runtime.transport.pipe import MAX_DESCRIPTORS, Pipe
 from runtime.transport.settings import SocketSettings
-from runtime.transport.stream import HANDLE, PREFIX, Decoder, encode, new_space
-from runtime.transport.timed import Timed
+from runtime.transport.unix_connection import MAX_DESCRIPTORS, Pipe
+from runtime.transport.unix_framing import HANDLE, PREFIX, StreamDecoder, encode, new_space
 from runtime.wire import frames
 
 _log = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ _RELEASE_S = 0.005
 _SMALL_BYTES = 4096
 
 
-class LocalHub:
+class UnixHub:
     """What the links of a transport share: who we are, whom to tell, which of them are to be written."""
 
     def __init__(
@@ -45,14 +45,14 @@ class LocalHub:
         peer: str,
         settings: SocketSettings,
         receiver: Receiver,
-        handshake: Callable[[LocalLink, frames.Batch], None],
-        forget: Callable[[LocalLink], None],
+        handshake: Callable[[UnixLink, frames.RecordBatch], None],
+        forget: Callable[[UnixLink], None],
     ) -> None:
         """`handshake` is told of messages about the link itself, `forget` when one has ended."""
         self.peer = peer
         self.settings = settings
-        self.received = receiver.received
-        self.lost = receiver.link_lost
+        self.received = receiver.on_record
+        self.lost = receiver.on_link_lost
         self.handshake, self.forget = handshake, forget
         self.counts = defaultdict[str, int](int)  # counts in half the time of a `Counter`
         self.rejected: Counter[str] = Counter()
@@ -61,7 +61,7 @@ class LocalHub:
         self.loop = asyncio.get_running_loop()
         self.corked = False
         """Records wait for the end of this pass, or until what came in is dealt with."""
-        self.dirty: list[LocalLink] = []
+        self.dirty: list[UnixLink] = []
         self._corked_for_pass = False
         self._sent_at = 0.0
 
@@ -87,7 +87,7 @@ class LocalHub:
                 link.dirty = False
                 link.flush()
 
-    def reject(self, link: LocalLink, error: WireError) -> None:
+    def reject(self, link: UnixLink, error: WireError) -> None:
         """End a link for what came by it."""
         self.rejected[error.reason] += 1
         if self.rejected[error.reason] == 1:
@@ -97,15 +97,17 @@ class LocalHub:
         link.end(describe_rejection(error))
 
 
-class LocalLink(Timed):
+class UnixLink(Timed):
     """One end of a link. Implements `base.Link`."""
 
-    delivers = True
+    delivers_after_death = True
 
-    def __init__(self, hub: LocalHub, peer: str, lane: Lane, *, outbound: bool) -> None:
+    def __init__(
+        self, hub: UnixHub, peer: str, traffic_class: TrafficClass, *, outbound: bool
+    ) -> None:
         settings = hub.settings
         self.peer = peer
-        self.lane = lane
+        self.traffic_class = traffic_class
         self.outbound = outbound
         self.up = False
         """Both sides know each other: records may flow."""
@@ -115,8 +117,8 @@ class LocalLink(Timed):
         self._early = settings.batch_bytes
         self._limits = settings.limits
         self._outbox = Outbox(settings.batch_bytes, settings.limits)
-        self._decoder = Decoder(hub.space, settings.limits)
-        self._lent: dict[int, shared.Shown] = {}
+        self._decoder = StreamDecoder(hub.space, settings.limits)
+        self._lent: dict[int, shared_memory.SegmentUse] = {}
         """Memory of ours that the other end uses, by number."""
         self._sent_descriptors = self._got_descriptors = 0
         self._released: deque[bytes] = deque()
@@ -166,7 +168,7 @@ class LocalLink(Timed):
         while outbox.queued and not pipe.unsent:
             records, size = outbox.take()
             self._write_records(pipe, records, size)
-        if self.closing and not self.queued_bytes():
+        if self.closing and not self.count_queued_bytes():
             self.say(frames.BYE, "closed by the peer")
             self.drop()
 
@@ -186,16 +188,16 @@ class LocalLink(Timed):
         if len(parts) == 1:
             pipe.write(rider + _framed(parts[0]))
             return
-        lent: dict[shared.Memory, shared.Shown] = {}
+        lent: dict[shared_memory.SharedSegment, shared_memory.SegmentUse] = {}
         handles: dict[int, bytes] = {}
         for index, part in enumerate(parts):
-            shown = shared.shown_by(part)
+            shown = shared_memory.find_segment_use(part)
             if shown is None or shown.memory.fd < 0:
                 continue
             if shown.memory in lent or len(lent) < MAX_DESCRIPTORS:
                 lent[shown.memory] = shown
                 place = list(lent).index(shown.memory)
-                handles[index] = HANDLE.pack(place, shared.offset_of(part, shown), len(part))
+                handles[index] = HANDLE.pack(place, shared_memory.offset_of(part, shown), len(part))
         chunks = _encode(rider, parts, handles, len(lent))
         if not lent:
             pipe.put(chunks)
@@ -221,7 +223,7 @@ class LocalLink(Timed):
         if self.pipe is not None and not self.pipe.unsent:
             self._write(self.pipe, frames.encode_batch(records, kind))
 
-    def queued_bytes(self) -> int:
+    def count_queued_bytes(self) -> int:
         return self._outbox.queued + (self.pipe.unsent if self.pipe is not None else 0)
 
     # receiving
@@ -299,7 +301,7 @@ class LocalLink(Timed):
         for descriptor in pipe.descriptors(self._decoder.descriptors):
             released = partial(self._release, self._got_descriptors)
             self._got_descriptors += 1
-            views.append(shared.receive(descriptor, released))
+            views.append(shared_memory.receive(descriptor, released))
         for index in self._decoder.shared:
             place, offset, size = HANDLE.unpack(parts[index])
             if place >= len(views) or offset + size > len(views[place]):
@@ -324,7 +326,7 @@ class LocalLink(Timed):
             numbers = [self._released.popleft() for _ in range(len(self._released))]
             self.pipe.write(_release_message(b"".join(numbers)))
 
-    def _take_back(self, batch: frames.Batch) -> None:
+    def _take_back(self, batch: frames.RecordBatch) -> None:
         text = batch.records[0].header if len(batch.records) == 1 else b""
         if not text or len(text) % 8:
             raise WireError("malformed release", f"{len(text)} bytes")
@@ -363,7 +365,7 @@ class LocalLink(Timed):
         self.timer = self._hub.loop.call_later(self._hub.linger_s, self.drop)
         if self.up:
             self.flush()
-        elif not self.queued_bytes():
+        elif not self.count_queued_bytes():
             self.drop()
 
     def end(self, reason: str) -> None:

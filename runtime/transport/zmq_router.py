@@ -1,11 +1,11 @@
 """The routers of a process: how links over ZeroMQ are made, used and ended. Knows no zmq (see `sockets`).
 
-A process has one bound ROUTER socket, which peers dial, and one that dials for each lane in use. Answers go back on
+A process has one bound ROUTER socket, which peers dial, and one that dials for each traffic_class in use. Answers go back on
 the link that a question came by, so two peers that dial each other have two links and nothing to sort out. Every dial
-has routing ids of its own, on both sides (ours is "<peer id>#<lane>.<n>"): libzmq ignores a second connection with an
+has routing ids of its own, on both sides (ours is "<peer id>#<traffic_class>.<n>"): libzmq ignores a second connection with an
 id that it has, and would abort the process if we named two connections alike.
 
-The making of a link. The dialler says HELLO (who it is, whom it wants, the lane), the other side answers WELCOME (who it
+The making of a link. The dialler says HELLO (who it is, whom it wants, the traffic_class), the other side answers WELCOME (who it
 is) or BYE (why not). Records wait until then: a link that never came up has delivered nothing. A BYE also ends a
 link, and so does the end of the connection, which the socket's monitor reports by its file descriptor; the
 descriptor of a link is known from the message that made it. Events of the monitor are older than the message that is read
@@ -21,18 +21,18 @@ from abc import abstractmethod
 from runtime.base import limits
 from runtime.errors import WireError
 from runtime.transport.address import Address
-from runtime.transport.base import Lane
-from runtime.transport.engine import Engine, Hub
+from runtime.transport.base import TrafficClass
 from runtime.transport.failures import describe_rejection
-from runtime.transport.link import SocketLink
-from runtime.transport.router_socket import ACCEPTED, CONNECTED, DISCONNECTED, RouterSocket
+from runtime.transport.zmq_engine import Engine, Hub
+from runtime.transport.zmq_link import ZmqLink
+from runtime.transport.zmq_socket import ACCEPTED, CONNECTED, DISCONNECTED, RouterSocket
 from runtime.wire import frames
 
-_LANES = {lane.name: lane for lane in Lane}
+_LANES = {traffic_class.name: traffic_class for traffic_class in TrafficClass}
 _DRAIN_S = 0.25
 
 
-class Router(Engine):
+class LinkRouter(Engine):
     """What both sides of a link have in common: its mate, its end, the monitor of the socket."""
 
     def __init__(self, hub: Hub, socket: RouterSocket) -> None:
@@ -51,21 +51,21 @@ class Router(Engine):
         self.loop.remove_reader(self.socket.monitor_fd)
         super().stop(linger_s)
 
-    def reject(self, link: SocketLink | None, route: bytes, error: WireError) -> None:
+    def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
         assert link is not None, "messages of strangers are not looked at"
         self.hub.count_rejected(link.peer, error)
         self.say(route, frames.BYE, str(error))
         link.flushed = True
         self.end(link, describe_rejection(error))
 
-    def _said_bye(self, link: SocketLink, batch: frames.Batch) -> None:
+    def _said_bye(self, link: ZmqLink, batch: frames.RecordBatch) -> None:
         if batch.kind != frames.BYE:
             raise WireError("unexpected message", f"kind {batch.kind} on a link that is up")
         if not link.outbound:  # all was read: a dialler that closes may disconnect
             self.say(link.route, frames.BYE, "")
-        self.end(link, frames.texts(batch, 1)[0][:1000] or "closed by the peer")
+        self.end(link, frames.decode_texts(batch, 1)[0][:1000] or "closed by the peer")
 
-    def flushed(self, link: SocketLink) -> None:
+    def flushed(self, link: ZmqLink) -> None:
         if not link.closing or not link.up:
             return
         if not link.flushed and not self.say(link.route, frames.BYE, "closed by the peer"):
@@ -77,7 +77,7 @@ class Router(Engine):
 
     # ends
 
-    def close_link(self, link: SocketLink) -> None:
+    def close_link(self, link: ZmqLink) -> None:
         """Flush and end; at the latest after the linger time."""
         link.stop_timer()
         link.timer = self.loop.call_later(self.linger_s, self.drop, link)
@@ -87,7 +87,7 @@ class Router(Engine):
         elif not link.departures.queued:
             self.drop(link)
 
-    def drop(self, link: SocketLink) -> None:
+    def drop(self, link: ZmqLink) -> None:
         """Forget a link without telling the receiver."""
         if link.ended:
             return
@@ -97,9 +97,9 @@ class Router(Engine):
         self.hub.gone.set()
 
     @abstractmethod
-    def forget(self, link: SocketLink) -> None: ...
+    def forget(self, link: ZmqLink) -> None: ...
 
-    def end(self, link: SocketLink, reason: str) -> None:
+    def end(self, link: ZmqLink, reason: str) -> None:
         """The link is lost."""
         if link.ended:
             return
@@ -108,7 +108,7 @@ class Router(Engine):
         if not silent:
             self.hub.lost(link, reason)
 
-    def connection_lost(self, link: SocketLink, reason: str) -> None:
+    def connection_lost(self, link: ZmqLink, reason: str) -> None:
         """The connection is gone; what came by it is still to be read."""
         if not link.ended and link.leaving is None:
             link.leaving = reason, self.loop.time() + _DRAIN_S
@@ -150,19 +150,19 @@ class Router(Engine):
             self.by_fd[fd] = route
 
 
-class Listener(Router):
+class BoundRouter(LinkRouter):
     """The bound socket: links that others make."""
 
     strangers = True
 
     def __init__(self, hub: Hub, socket: RouterSocket) -> None:
         super().__init__(hub, socket)
-        self._peers: dict[tuple[str, Lane], SocketLink] = {}
+        self._peers: dict[tuple[str, TrafficClass], ZmqLink] = {}
         self._alive: set[int] = set()
         self._silent: set[int] = set()
         """Connections over tcp:// that no message has come by: libzmq has not authenticated them, as far as we know."""
 
-    def handshake(self, link: SocketLink | None, route: bytes, batch: frames.Batch) -> None:
+    def handshake(self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch) -> None:
         if link is not None:
             self._said_bye(link, batch)
             return
@@ -171,25 +171,25 @@ class Listener(Router):
             return
         if batch.kind != frames.HELLO:
             raise WireError("no hello", f"kind {batch.kind} came first")
-        peer, wanted, name = frames.texts(batch, 3)
-        lane = _LANES.get(name)
-        if lane is None:
-            raise WireError("malformed handshake", f"lane {name!r}")
+        peer, wanted, name = frames.decode_texts(batch, 3)
+        traffic_class = _LANES.get(name)
+        if traffic_class is None:
+            raise WireError("malformed handshake", f"traffic_class {name!r}")
         if wanted != self.hub.peer:
             raise WireError("wrong peer", f"{wanted} was wanted, this is {self.hub.peer}")
         self.read_monitor()
-        before = self._peers.get((peer, lane))
+        before = self._peers.get((peer, traffic_class))
         if before is not None and before.leaving is None:
             raise WireError("duplicate peer", f"{peer} has a link here")
-        link = self.links[route] = SocketLink(self, peer, route, lane)
+        link = self.links[route] = ZmqLink(self, peer, route, traffic_class)
         if not self._answer(route, frames.WELCOME, self.hub.peer):
             link.closing = True  # gone again: nobody needs to hear of this link
             self.connection_lost(link, "connection lost")
             return
-        self._peers[peer, lane] = link
+        self._peers[peer, traffic_class] = link
         link.fd = self.socket.descriptor()
 
-    def reject(self, link: SocketLink | None, route: bytes, error: WireError) -> None:
+    def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
         if link is not None:
             super().reject(link, route, error)
             return
@@ -212,9 +212,9 @@ class Listener(Router):
         self.bind_fd(route, fd)
         return True
 
-    def forget(self, link: SocketLink) -> None:
-        if self._peers.get((link.peer, link.lane)) is link:
-            del self._peers[link.peer, link.lane]
+    def forget(self, link: ZmqLink) -> None:
+        if self._peers.get((link.peer, link.traffic_class)) is link:
+            del self._peers[link.peer, link.traffic_class]
         if self.by_fd.get(link.fd) == link.route:
             self.links[link.route] = None  # still connected: ignored until it is not
         else:
@@ -237,15 +237,15 @@ class Listener(Router):
         super().bind_fd(route, fd)
 
 
-class Dialler(Router):
-    """A socket that connects: links that we make, all for one lane."""
+class DiallingRouter(LinkRouter):
+    """A socket that connects: links that we make, all for one traffic_class."""
 
-    def __init__(self, hub: Hub, socket: RouterSocket, lane: Lane) -> None:
+    def __init__(self, hub: Hub, socket: RouterSocket, traffic_class: TrafficClass) -> None:
         super().__init__(hub, socket)
-        self._lane = lane
+        self._lane = traffic_class
         self._dials = 0
 
-    def dial(self, peer: str, address: Address) -> SocketLink:
+    def dial(self, peer: str, address: Address) -> ZmqLink:
         endpoint = address.endpoint
         for link in self.living():
             if link.where == endpoint:
@@ -254,7 +254,7 @@ class Dialler(Router):
                 self.end(link, f"replaced: {endpoint} is {peer} now")
         self._dials += 1
         route = b"%d" % self._dials
-        link = SocketLink(self, peer, route, self._lane, address)
+        link = ZmqLink(self, peer, route, self._lane, address)
         self.links[route] = link
         self.look_soon()
         try:
@@ -267,16 +267,16 @@ class Dialler(Router):
         link.expect(self.settings.connect_s, functools.partial(self._give_up, link))
         return link
 
-    def link_to(self, peer: str) -> SocketLink | None:
+    def link_to(self, peer: str) -> ZmqLink | None:
         for link in self.living():
             if link.peer == peer and not link.closing:
                 return link
         return None
 
-    def _give_up(self, link: SocketLink) -> None:
+    def _give_up(self, link: ZmqLink) -> None:
         self.end(link, self._explain_silence(link))
 
-    def _explain_silence(self, link: SocketLink) -> str:
+    def _explain_silence(self, link: ZmqLink) -> str:
         """Say why a link has not come up. libzmq tells nothing of the errors that it meets."""
         seconds = f"{self.settings.connect_s:g} s"
         if link.connected:
@@ -289,20 +289,20 @@ class Dialler(Router):
             return f"{self.hub.peer} cannot connect: {limits.explain(error)}"
         return f"connection refused: nobody listens at {link.where} ({seconds})"
 
-    def handshake(self, link: SocketLink | None, route: bytes, batch: frames.Batch) -> None:
+    def handshake(self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch) -> None:
         assert link is not None, "messages of strangers are not looked at"
         if link.up:
             self._said_bye(link, batch)
         elif batch.kind == frames.BYE:
-            self.end(link, f"refused: {frames.texts(batch, 1)[0]}")
+            self.end(link, f"refused: {frames.decode_texts(batch, 1)[0]}")
         elif batch.kind != frames.WELCOME:
             raise WireError("no welcome", f"kind {batch.kind} came first")
-        elif frames.texts(batch, 1)[0] != link.peer:
-            raise WireError("wrong peer", f"{link.where} is {frames.texts(batch, 1)[0]}")
+        elif frames.decode_texts(batch, 1)[0] != link.peer:
+            raise WireError("wrong peer", f"{link.where} is {frames.decode_texts(batch, 1)[0]}")
         else:
             self._up(link, self.socket.descriptor())
 
-    def _up(self, link: SocketLink, fd: int) -> None:
+    def _up(self, link: ZmqLink, fd: int) -> None:
         link.up = True
         link.fd = fd
         self.bind_fd(link.route, fd)
@@ -310,7 +310,7 @@ class Dialler(Router):
             link.stop_timer()
         self.flush(link)
 
-    def forget(self, link: SocketLink) -> None:
+    def forget(self, link: ZmqLink) -> None:
         self.links.pop(link.route, None)
         if self.by_fd.get(link.fd) == link.route:
             del self.by_fd[link.fd]

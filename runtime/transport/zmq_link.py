@@ -7,11 +7,11 @@ from typing import Protocol
 
 from runtime.errors import MisuseError, WireError
 from runtime.transport.address import Address
-from runtime.transport.base import Lane, Record
+from runtime.transport.base import Record, TrafficClass
+from runtime.transport.link_timer import Timed
 from runtime.transport.pieces import Arrivals, Departures
-from runtime.transport.router_socket import Tracker
 from runtime.transport.settings import SocketSettings
-from runtime.transport.timed import Timed
+from runtime.transport.zmq_socket import Tracker
 from runtime.wire import frames
 
 
@@ -20,27 +20,27 @@ class LinkOwner(Protocol):
 
     settings: SocketSettings
 
-    def flush(self, link: SocketLink) -> None: ...
-    def flush_soon(self, link: SocketLink) -> None: ...
+    def flush(self, link: ZmqLink) -> None: ...
+    def flush_soon(self, link: ZmqLink) -> None: ...
     def look_soon(self) -> bool: ...
-    def close_link(self, link: SocketLink) -> None: ...
+    def close_link(self, link: ZmqLink) -> None: ...
 
 
-class SocketLink(Timed):
+class ZmqLink(Timed):
     """One end of a link. Implements `base.Link`."""
 
-    delivers = False
+    delivers_after_death = False
 
     def __init__(
         self,
         router: LinkOwner,
         peer: str,
         route: bytes,
-        lane: Lane,
+        traffic_class: TrafficClass,
         endpoint: Address | None = None,
     ) -> None:
         self.peer = peer
-        self.lane = lane
+        self.traffic_class = traffic_class
         self.outbound = endpoint is not None
         self.route = route
         self.where = endpoint.endpoint if endpoint is not None else ""
@@ -87,7 +87,7 @@ class SocketLink(Timed):
     def send_now(self, record: Record) -> bool:
         return False
 
-    def queued_bytes(self) -> int:
+    def count_queued_bytes(self) -> int:
         self.reap()
         return self.departures.queued + self.unsent
 

@@ -1,7 +1,7 @@
 """Links over ZeroMQ: the one module that knows zmq.
 
 `RouterSocket` is one ROUTER socket with its monitor, as plain calls that never block. What is said over it and
-when is decided in `transport.router`; `SocketTransport` puts the two together. `zmq.asyncio` is not used: it costs
+when is decided in `transport.router`; `ZmqTransport` puts the two together. `zmq.asyncio` is not used: it costs
 ten times what the socket itself does. The context is made by `start`, so a process that only forks others never has one.
 
 tcp:// is encrypted by CURVE, and `Authenticator` lets in nobody but clients whose keys are known; ipc:// needs neither,
@@ -22,15 +22,22 @@ import zmq
 from zmq.utils import z85
 
 from runtime.errors import Closed, ConfigError, MisuseError
-from runtime.transport.address import Address, nearest, parse_all, write_all
-from runtime.transport.base import Buffer, Lane, Link, Receiver, TransportStatistics, own_copies
-from runtime.transport.engine import Hub
+from runtime.transport.address import Address, choose_nearest, format_all, parse_all
+from runtime.transport.base import (
+    Buffer,
+    Link,
+    Receiver,
+    TrafficClass,
+    TransportStatistics,
+    copy_buffers,
+)
 from runtime.transport.failures import FailedLink
-from runtime.transport.router import Dialler, Listener
-from runtime.transport.router_socket import RouterSocket
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared import Pool
+from runtime.transport.shared_memory import SharedMemoryPool
+from runtime.transport.zmq_engine import Hub
+from runtime.transport.zmq_router import BoundRouter, DiallingRouter
+from runtime.transport.zmq_socket import RouterSocket
 
 # Plain ints: the operators of zmq's flag enums cost more than the calls that they are for.
 _NOBLOCK, _MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -41,7 +48,7 @@ _ZAP_TURN, _ZAP_PAUSE_S = 20, 0.01
 """So many handshakes are let through at once, and the pause after them: at most 2,000 a second."""
 
 
-def mint() -> Security:
+def generate_keys() -> Security:
     """New keys for a job. Only who has them gets in."""
     public, secret = (z85.decode(key) for key in zmq.curve_keypair())
     return Security(public, secret, frozenset([public]))
@@ -93,7 +100,7 @@ class Authenticator:
         self._socket.close()
 
 
-class SocketTransport:
+class ZmqTransport:
     """One process's access to the network by ZeroMQ. Implements `base.Transport`."""
 
     def __init__(
@@ -101,7 +108,7 @@ class SocketTransport:
         peer: str,
         address: str,
         settings: SocketSettings | None = None,
-        pool: Pool | None = None,
+        pool: SharedMemoryPool | None = None,
     ) -> None:
         """`address`: ipc:// (the file is made, mode 0600, and removed) or tcp:// (port 0: any), or several. Raises
         `ConfigError` for tcp:// without keys.
@@ -124,8 +131,8 @@ class SocketTransport:
         self.address = address
         self._context: zmq.Context[Any] | None = None
         self._hub: Hub | None = None
-        self._listener: Listener | None = None
-        self._diallers: dict[Lane, Dialler] = {}
+        self._listener: BoundRouter | None = None
+        self._diallers: dict[TrafficClass, DiallingRouter] = {}
         self._authenticator: Authenticator | None = None
         self._closed = False
 
@@ -134,11 +141,11 @@ class SocketTransport:
             raise MisuseError(f"the transport of {self.peer} was started before")
         hub = self._hub = Hub(self.peer, self._settings, receiver, self._pool)
         _keep_freed_memory()
-        context = self._context = zmq.Context(io_threads=1)  # `Listener` relies on its order
+        context = self._context = zmq.Context(io_threads=1)  # `BoundRouter` relies on its order
         if self._settings.security is not None:
             self._authenticator = Authenticator(context, self._settings.security, hub)
         bound = RouterSocket(context, self._settings)
-        self._listener = Listener(hub, bound)
+        self._listener = BoundRouter(hub, bound)
         wanted, self._bound = self._bound, []
         try:
             for one in wanted:
@@ -147,21 +154,23 @@ class SocketTransport:
             self._closed = True
             await self._end(0.0)
             raise
-        self.address = write_all(self._bound)
+        self.address = format_all(self._bound)
         self._listener.start()
 
-    def connect(self, peer: str, address: str, lane: Lane = Lane.RPC) -> Link:
+    def connect(
+        self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
+    ) -> Link:
         if self._closed:
             raise Closed(f"the transport of {self.peer} is closed")
         if self._listener is None:
             raise MisuseError(f"the transport of {self.peer} is not started")
         way = self.way_to(address)
         self._check_keys(way, bool(way.key))
-        return self._dial(peer, way, lane)
+        return self._dial(peer, way, traffic_class)
 
     def way_to(self, address: str) -> Address:
         """Which of a peer's addresses we take."""
-        return nearest(parse_all(address), self._folder)
+        return choose_nearest(parse_all(address), self._folder)
 
     def _check_keys(self, address: Address, encrypted: bool) -> None:
         """Raises `ConfigError` where something would go unencrypted, or we could not decrypt it."""
@@ -172,21 +181,23 @@ class SocketTransport:
             who = "this address has no key" if keys else "this process has no keys"
             raise ConfigError(f"{address.endpoint} is not encrypted: {who}")
 
-    def _dial(self, peer: str, endpoint: Address, lane: Lane) -> Link:
-        dialler = self._diallers.get(lane)
+    def _dial(self, peer: str, endpoint: Address, traffic_class: TrafficClass) -> Link:
+        dialler = self._diallers.get(traffic_class)
         if dialler is None:
             assert self._context is not None
             assert self._hub is not None
             try:
                 socket = RouterSocket(self._context, self._settings)
             except (OSError, zmq.ZMQError) as error:
-                return FailedLink(self.peer, peer, lane, error, self._hub.lost)
-            dialler = self._diallers[lane] = Dialler(self._hub, socket, lane)
+                return FailedLink(self.peer, peer, traffic_class, error, self._hub.lost)
+            dialler = self._diallers[traffic_class] = DiallingRouter(
+                self._hub, socket, traffic_class
+            )
             dialler.start()
         return dialler.link_to(peer) or dialler.dial(peer, endpoint)
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
-        return own_copies(buffers)
+        return copy_buffers(buffers)
 
     async def close(self, linger: float = 1.0) -> None:
         if self._closed or self._hub is None:
@@ -221,7 +232,7 @@ class SocketTransport:
             paths = [one.target for one in self._bound if one.scheme == "ipc"]
             await asyncio.to_thread(_terminate, context, paths)
 
-    def _routers(self) -> list[Listener | Dialler]:
+    def _routers(self) -> list[BoundRouter | DiallingRouter]:
         return [*([self._listener] if self._listener else []), *self._diallers.values()]
 
     def statistics(self) -> TransportStatistics:

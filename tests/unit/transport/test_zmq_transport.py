@@ -13,12 +13,12 @@ import pytest
 
 from runtime.errors import ConfigError, MisuseError
 from runtime.transport.address import parse, parse_all
-from runtime.transport.base import Lane, Record
+from runtime.transport.base import Record, TrafficClass
 from runtime.transport.settings import SocketSettings
-from runtime.transport.sockets import SocketTransport, mint
+from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 from tests.support.transport_contract import Inbox, Network, Peers, TransportContract, echo
 
-KEYS = mint()
+KEYS = generate_keys()
 SETTINGS = SocketSettings(connect_s=1.5, security=KEYS)
 
 
@@ -26,8 +26,8 @@ class IpcNetwork:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
-    def transport(self, peer: str) -> SocketTransport:
-        return SocketTransport(peer, f"ipc://{self.directory}/{peer}", SETTINGS)
+    def transport(self, peer: str) -> ZmqTransport:
+        return ZmqTransport(peer, f"ipc://{self.directory}/{peer}", SETTINGS)
 
 
 class TcpNetwork:
@@ -36,10 +36,10 @@ class TcpNetwork:
     def __init__(self) -> None:
         self._addresses: dict[str, str] = {}
 
-    def transport(self, peer: str) -> SocketTransport:
+    def transport(self, peer: str) -> ZmqTransport:
         fresh = f"tcp://127.0.0.1:{_free_port()}?key={KEYS.public.hex()}"
         address = self._addresses.setdefault(peer, fresh)
-        return SocketTransport(peer, address, SETTINGS)
+        return ZmqTransport(peer, address, SETTINGS)
 
 
 def _free_port() -> int:
@@ -55,7 +55,7 @@ class TestContract(TransportContract):
 
 
 async def test_the_socket_file_is_private_and_removed(directory: Path) -> None:
-    transport = SocketTransport("a.1", f"ipc://{directory}/a")
+    transport = ZmqTransport("a.1", f"ipc://{directory}/a")
     await transport.start(Inbox())
     assert stat.S_IMODE(os.stat(directory / "a").st_mode) == 0o600
     await transport.close()
@@ -65,7 +65,7 @@ async def test_the_socket_file_is_private_and_removed(directory: Path) -> None:
 async def test_a_file_left_by_a_dead_process_is_taken_over(directory: Path) -> None:
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(directory / "a"))
-    transport = SocketTransport("a.1", f"ipc://{directory}/a")
+    transport = ZmqTransport("a.1", f"ipc://{directory}/a")
     await transport.start(Inbox())
     await transport.close()
 
@@ -82,7 +82,7 @@ async def test_a_failed_bind_leaves_the_owner_of_the_address_alone(directory: Pa
 
 
 async def test_port_zero_becomes_a_real_port() -> None:
-    transport = SocketTransport("a.1", "tcp://127.0.0.1:0", SETTINGS)
+    transport = ZmqTransport("a.1", "tcp://127.0.0.1:0", SETTINGS)
     await transport.start(Inbox())
     bound = parse(transport.address)
     assert (bound.target, bound.key) == ("127.0.0.1", KEYS.public)
@@ -91,7 +91,7 @@ async def test_port_zero_becomes_a_real_port() -> None:
 
 
 async def test_a_directory_that_is_missing_is_named() -> None:
-    transport = SocketTransport("a.1", "ipc:///nowhere/at/all")
+    transport = ZmqTransport("a.1", "ipc:///nowhere/at/all")
     with pytest.raises(ConfigError, match="ipc:///nowhere/at/all"):
         await transport.start(Inbox())
     await transport.close()
@@ -99,11 +99,11 @@ async def test_a_directory_that_is_missing_is_named() -> None:
 
 def test_wrong_ids_and_addresses_are_refused_at_once() -> None:
     with pytest.raises(MisuseError, match="peer id"):
-        SocketTransport("", "ipc:///tmp/a")
+        ZmqTransport("", "ipc:///tmp/a")
     with pytest.raises(MisuseError, match="peer id"):
-        SocketTransport("x" * 300, "ipc:///tmp/a")
+        ZmqTransport("x" * 300, "ipc:///tmp/a")
     with pytest.raises(ConfigError, match="mem://a"):
-        SocketTransport("a.1", "mem://a")
+        ZmqTransport("a.1", "mem://a")
 
 
 async def test_one_transport_is_reached_by_ipc_from_its_folder_and_by_tcp_from_elsewhere(
@@ -115,14 +115,17 @@ async def test_one_transport_is_reached_by_ipc_from_its_folder_and_by_tcp_from_e
     }
     made = {}
     for name, text in texts.items():
-        made[name] = SocketTransport(f"{name}.1", text, SETTINGS), Inbox()
+        made[name] = ZmqTransport(f"{name}.1", text, SETTINGS), Inbox()
         await made[name][0].start(made[name][1])
     (b, at_b), reached = made["b"], {}
     ipc, tcp = parse_all(b.address)
     assert (str(ipc), tcp.key) == (f"ipc://{directory}/b", KEYS.public)
     for name in ("a", "elsewhere/c"):
-        for lane in (Lane.CONTROL, Lane.RPC):  # one socket that dials connects both ways, in turn
-            link = made[name][0].connect("b.1", b.address, lane)
+        for traffic_class in (
+            TrafficClass.CONTROL,
+            TrafficClass.RPC,
+        ):  # one socket that dials connects both ways, in turn
+            link = made[name][0].connect("b.1", b.address, traffic_class)
             link.send(Record(b"x", [bytes(3_000_000)]))
             reached[name] = link.where
         itself = made[name][0].connect(f"{name}.1", made[name][0].address)
@@ -138,13 +141,13 @@ async def test_one_transport_is_reached_by_ipc_from_its_folder_and_by_tcp_from_e
 async def test_a_socket_that_dials_has_encrypted_and_plain_connections_at_once(
     directory: Path,
 ) -> None:
-    a, at_a = SocketTransport("a.1", f"ipc://{directory}/a", SETTINGS), Inbox()
+    a, at_a = ZmqTransport("a.1", f"ipc://{directory}/a", SETTINGS), Inbox()
     await a.start(at_a)
     others = []
     for number, text in enumerate(
         ["tcp://127.0.0.1:0", f"ipc://{directory}/c", "tcp://[::1]:0"] * 2
     ):
-        other = SocketTransport(f"b.{number}", text.replace("/c", f"/c{number}"), SETTINGS)
+        other = ZmqTransport(f"b.{number}", text.replace("/c", f"/c{number}"), SETTINGS)
         await other.start(Inbox(echo))
         others.append(other)
         a.connect(other.peer, other.address).send(Record(b"%d" % number))
@@ -161,7 +164,7 @@ async def test_a_port_is_one_of_the_range_and_a_full_range_is_named() -> None:
         taken = stack.enter_context(socket.socket())
         taken.bind(("127.0.0.1", low))
         settings = replace(SETTINGS, ports=(low, low + 3))
-        made = [SocketTransport(f"a.{n}", "tcp://127.0.0.1:0", settings) for n in range(5)]
+        made = [ZmqTransport(f"a.{n}", "tcp://127.0.0.1:0", settings) for n in range(5)]
         started = 0
         words = rf"cannot bind 127\.0\.0\.1: none of the 4 ports {low} to {low + 3} is free"
         with pytest.raises(ConfigError, match=words):  # noqa: PT012 - how many are free is not known
@@ -177,7 +180,7 @@ async def test_a_port_is_one_of_the_range_and_a_full_range_is_named() -> None:
 
 async def test_a_range_that_may_not_be_bound_is_not_tried_to_its_end() -> None:
     settings = replace(SETTINGS, ports=(20_000, 29_999))
-    transport = SocketTransport("a.1", "tcp://192.0.2.1:0", settings)
+    transport = ZmqTransport("a.1", "tcp://192.0.2.1:0", settings)
     with pytest.raises(ConfigError, match=r"cannot bind tcp://192\.0\.2\.1:2\d+: "):
         await transport.start(Inbox())
     await transport.close()
@@ -185,7 +188,7 @@ async def test_a_range_that_may_not_be_bound_is_not_tried_to_its_end() -> None:
 
 async def test_a_bind_that_fails_takes_the_other_addresses_along(directory: Path) -> None:
     text = f"tcp://192.0.2.1:0 ipc://{directory}/a"
-    transport = SocketTransport("a.1", text, SETTINGS)
+    transport = ZmqTransport("a.1", text, SETTINGS)
     with pytest.raises(ConfigError, match=r"192\.0\.2\.1"):
         await transport.start(Inbox())
     assert os.listdir(directory) == []
@@ -195,14 +198,14 @@ async def test_a_bind_that_fails_takes_the_other_addresses_along(directory: Path
 async def test_nothing_goes_over_tcp_without_keys(directory: Path) -> None:
     plain = SocketSettings()
     with pytest.raises(ConfigError, match="is not encrypted: this process has no keys"):
-        SocketTransport("a.1", f"ipc://{directory}/a tcp://127.0.0.1:0", plain)
+        ZmqTransport("a.1", f"ipc://{directory}/a tcp://127.0.0.1:0", plain)
     for settings, key, words in (
         (plain, "", "is not encrypted: this process has no keys"),
         (plain, f"?key={KEYS.public.hex()}", "is encrypted, and this process has no keys"),
         (SETTINGS, "", "is not encrypted: this address has no key"),
         (replace(SETTINGS, insecure=True), "", "is not encrypted: this address has no key"),
     ):
-        transport = SocketTransport("a.1", f"ipc://{directory}/a", settings)
+        transport = ZmqTransport("a.1", f"ipc://{directory}/a", settings)
         await transport.start(Inbox())
         with pytest.raises(ConfigError, match=words):
             transport.connect("b.1", f"tcp://127.0.0.1:1{key}")
@@ -220,7 +223,7 @@ async def test_a_filter_that_would_let_in_nobody_or_everybody_is_refused(
     accept_from: tuple[str, ...], words: str
 ) -> None:
     settings = replace(SETTINGS, accept_from=accept_from)
-    transport = SocketTransport("a.1", "tcp://127.0.0.1:0", settings)
+    transport = ZmqTransport("a.1", "tcp://127.0.0.1:0", settings)
     with pytest.raises(ConfigError, match=words):
         await transport.start(Inbox())
     await transport.close()
@@ -230,7 +233,7 @@ async def test_a_filter_that_would_let_in_nobody_or_everybody_is_refused(
 async def test_addresses_of_both_kinds_may_be_let_in(host: str, directory: Path) -> None:
     settings = replace(SETTINGS, accept_from=("127.0.0.1", "::1", "fe80::1%of-another"))
     where = f"[{host}]" if ":" in host else host
-    a, b = (SocketTransport(f"{n}.1", f"tcp://{where}:0", settings) for n in "ab")
+    a, b = (ZmqTransport(f"{n}.1", f"tcp://{where}:0", settings) for n in "ab")
     inbox = Inbox(echo)
     await a.start(Inbox())
     await b.start(inbox)

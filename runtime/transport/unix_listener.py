@@ -97,7 +97,7 @@ def _is_readable(listening: socket.socket) -> bool:
     return bool(poll.poll(0))
 
 
-class Listener:
+class UnixListener:
     """Listens at `path`. See `Acceptor` for `on_connection`."""
 
     def __init__(self, path: str, on_connection: Callable[[socket.socket], None]) -> None:

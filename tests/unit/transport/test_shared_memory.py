@@ -10,17 +10,23 @@ import pytest
 
 from runtime.base import syscalls
 from runtime.errors import WireError
-from runtime.transport import shared
-from runtime.transport.allowance import Allowances
-from runtime.transport.shared import LEAST_BYTES, Pool, copy_privately, receive, shown_by
+from runtime.transport import shared_memory
+from runtime.transport.arena import ArenaTable
+from runtime.transport.shared_memory import (
+    MIN_SHARED_BYTES,
+    SharedMemoryPool,
+    copy_privately,
+    find_segment_use,
+    receive,
+)
 
 MIB = 1024 * 1024
 
 
 @pytest.fixture
-def pool() -> Iterator[Pool]:
-    allowances = Allowances(64 * MIB, 2)
-    made = Pool.of(allowances.spec(0))
+def pool() -> Iterator[SharedMemoryPool]:
+    allowances = ArenaTable(64 * MIB, 2)
+    made = SharedMemoryPool.from_spec(allowances.make_spec(0))
     assert made is not None
     yield made
     gc.collect()
@@ -30,27 +36,27 @@ def pool() -> Iterator[Pool]:
 
 
 def address(buffer: object) -> int:
-    shown = shown_by(buffer)  # type: ignore[arg-type]
+    shown = find_segment_use(buffer)  # type: ignore[arg-type]
     assert shown is not None
     return shown.memory.address
 
 
 def handed_over(buffer: memoryview, told: Callable[[bool], object]) -> memoryview:
     """As another process has it."""
-    shown = shown_by(buffer)
+    shown = find_segment_use(buffer)
     assert shown is not None
     return receive(os.dup(shown.memory.fd), told)[: len(buffer)]
 
 
-def test_what_is_staged_is_a_copy_and_small_buffers_are_not_shared(pool: Pool) -> None:
-    source = [bytearray(b"a" * 10), bytearray(b"b" * LEAST_BYTES), memoryview(b"")]
+def test_what_is_staged_is_a_copy_and_small_buffers_are_not_shared(pool: SharedMemoryPool) -> None:
+    source = [bytearray(b"a" * 10), bytearray(b"b" * MIN_SHARED_BYTES), memoryview(b"")]
     staged = pool.stage(source)
     source[0][0] = source[1][0] = 0
-    assert [bytes(one) for one in staged] == [b"a" * 10, b"b" * LEAST_BYTES, b""]
-    assert [shown_by(one) is not None for one in staged] == [False, True, False]
+    assert [bytes(one) for one in staged] == [b"a" * 10, b"b" * MIN_SHARED_BYTES, b""]
+    assert [find_segment_use(one) is not None for one in staged] == [False, True, False]
 
 
-def test_memory_is_used_again_once_nothing_shows_it(pool: Pool) -> None:
+def test_memory_is_used_again_once_nothing_shows_it(pool: SharedMemoryPool) -> None:
     first = pool.stage([bytes(MIB), bytes(MIB)])
     where, part = address(first[0]), memoryview(first[1])[5:7]
     del first
@@ -63,7 +69,9 @@ def test_memory_is_used_again_once_nothing_shows_it(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("size", [MIB, 5 * MIB + 1])
-def test_memory_that_is_used_often_stays_private_to_each_receiver(pool: Pool, size: int) -> None:
+def test_memory_that_is_used_often_stays_private_to_each_receiver(
+    pool: SharedMemoryPool, size: int
+) -> None:
     """It lies in huge pages from its second use on, if the kernel has some."""
     for use in range(4):
         staged = pool.stage([bytes([use]) * size])[0]
@@ -72,11 +80,11 @@ def test_memory_that_is_used_often_stays_private_to_each_receiver(pool: Pool, si
         assert one[0] == use
         one[-1] = 255
         assert bytes(other) == bytes(staged) == bytes([use]) * size
-        assert shown_by(staged).memory.uses == use + 1
+        assert find_segment_use(staged).memory.uses == use + 1
         del staged, one, other
 
 
-def test_idle_memory_goes_back_to_the_system(pool: Pool) -> None:
+def test_idle_memory_goes_back_to_the_system(pool: SharedMemoryPool) -> None:
     pool.stage([bytes(MIB)])
     assert pool.tidy(1.0)
     assert not pool.tidy(0.0)
@@ -84,14 +92,17 @@ def test_idle_memory_goes_back_to_the_system(pool: Pool) -> None:
 
 
 def test_all_processes_have_one_bound_and_a_dead_one_counts_no_more() -> None:
-    allowances = Allowances(10 * MIB, 2)
-    one, other = Pool.of(allowances.spec(0)), Pool.of(allowances.spec(1))
+    allowances = ArenaTable(10 * MIB, 2)
+    one, other = (
+        SharedMemoryPool.from_spec(allowances.make_spec(0)),
+        SharedMemoryPool.from_spec(allowances.make_spec(1)),
+    )
     assert one is not None
     assert other is not None
     held = one.stage([bytes(8 * MIB)])
-    assert shown_by(other.stage([bytes(4 * MIB)])[0]) is None
-    allowances.clear(0)  # it was killed
-    assert shown_by(other.stage([bytes(4 * MIB)])[0]) is not None
+    assert find_segment_use(other.stage([bytes(4 * MIB)])[0]) is None
+    allowances.release_slot(0)  # it was killed
+    assert find_segment_use(other.stage([bytes(4 * MIB)])[0]) is not None
     del held
     os.close(allowances._fd)
 
@@ -99,13 +110,13 @@ def test_all_processes_have_one_bound_and_a_dead_one_counts_no_more() -> None:
 def test_a_broadcast_is_shared_beyond_the_bound_and_not_kept(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    shared._warn_once.cache_clear()
-    allowances = Allowances(MIB, 1)
-    pool = Pool.of(allowances.spec(0))
+    shared_memory._warn_once.cache_clear()
+    allowances = ArenaTable(MIB, 1)
+    pool = SharedMemoryPool.from_spec(allowances.make_spec(0))
     buffers = [b"l" * (2 * MIB), b"m" * 5000, b"s"]
     staged = pool.stage(buffers, broadcast=True)
     assert staged == buffers
-    assert [shown_by(one) is not None for one in staged] == [True, True, False]
+    assert [find_segment_use(one) is not None for one in staged] == [True, True, False]
     assert "beyond --arena" in caplog.text
     del staged
     assert not pool.tidy(1000.0)
@@ -113,12 +124,12 @@ def test_a_broadcast_is_shared_beyond_the_bound_and_not_kept(
     os.close(allowances._fd)
 
 
-def test_a_private_copy_is_mapped_and_keeps_the_memory_in_use(pool: Pool) -> None:
+def test_a_private_copy_is_mapped_and_keeps_the_memory_in_use(pool: SharedMemoryPool) -> None:
     staged = pool.stage([b"x" * MIB, b"small", b"y" * MIB])
     where = address(staged[0])
     copies = copy_privately(staged)
     assert copies == staged
-    assert shown_by(copies[0]) is shown_by(copies[2]) is not None
+    assert find_segment_use(copies[0]) is find_segment_use(copies[2]) is not None
     copies[0][0] = copies[1][0] = 0
     assert (staged[0][0], staged[1][0]) == (ord("x"), ord("s"))
     del staged
@@ -128,7 +139,7 @@ def test_a_private_copy_is_mapped_and_keeps_the_memory_in_use(pool: Pool) -> Non
     assert address(pool.stage([bytes(2 * MIB)])[0]) == where != address(other[0])
 
 
-def test_receivers_may_write_and_say_once_that_they_are_done(pool: Pool) -> None:
+def test_receivers_may_write_and_say_once_that_they_are_done(pool: SharedMemoryPool) -> None:
     told: list[bool] = []
     staged = pool.stage([b"x" * MIB])[0]
     one, other = handed_over(staged, told.append), handed_over(staged, told.append)
@@ -142,10 +153,10 @@ def test_receivers_may_write_and_say_once_that_they_are_done(pool: Pool) -> None
 
 
 def test_with_few_descriptors_left_the_memory_is_mapped_without_one(
-    pool: Pool, monkeypatch: pytest.MonkeyPatch
+    pool: SharedMemoryPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     staged = pool.stage([b"x" * MIB])[0]
-    monkeypatch.setattr(shared, "_most_descriptors", lambda: 0)
+    monkeypatch.setattr(shared_memory, "_most_descriptors", lambda: 0)
     before = len(os.listdir("/proc/self/fd"))
     view = handed_over(staged, lambda again: None)
     assert len(os.listdir("/proc/self/fd")) == before

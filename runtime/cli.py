@@ -383,7 +383,7 @@ async def _coordinator(arguments: argparse.Namespace) -> int:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
     async with service.CoordinatorService(settings, address=arguments.address) as coordinator:
         _print(
-            f"the coordinator listens at {coordinator.address}; workers need its key, {access.key_file()}"
+            f"the coordinator listens at {coordinator.address}; workers need its key, {access.get_key_path()}"
         )
         await stopped.wait()
     return 0

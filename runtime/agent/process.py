@@ -36,7 +36,7 @@ from runtime.agent.supervisor import Supervisor
 from runtime.base.logs import LogSpec, configure_logging
 from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
-from runtime.control.machine import Message
+from runtime.control.state_machine import Message
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.processes import child, lease, reaper, spawn, zygote

@@ -20,9 +20,9 @@ from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.failures import HOST_LOST, STOPPED
-from runtime.control.leading import VOTERS
+from runtime.control.leader import VOTER_COUNT
 from runtime.control.master import Master
-from runtime.control.plane import Plane, standard_machines
+from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.replica import ELECTION_S, Replica
 from runtime.control.service import ControlService
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
@@ -88,7 +88,7 @@ class Tie(Service):
         self._limit = beat.heartbeat_timeout_ms / 1000
         can_move = self._can_move = assignment.address and not assignment.embedded
         self._election_s = min(ELECTION_S, self._limit / 2)
-        master = Master(Plane(standard_machines(assignment.job.driver_role)), self._limit)
+        master = Master(ControlPlane(build_state_machines(assignment.job.driver_role)), self._limit)
         self._replica = Replica(
             endpoint.peer,
             master,
@@ -105,7 +105,7 @@ class Tie(Service):
             endpoint,
             first or endpoint.address._replace(host=assignment.host),
             me=None,
-            patience=self._limit,
+            unreachable_timeout=self._limit,
         )
         self.control = Control(
             lambda: self.client.address,
@@ -134,7 +134,7 @@ class Tie(Service):
 
     @property
     def is_master(self) -> bool:
-        return self._replica.leading is not None
+        return self._replica.leader is not None
 
     def voters(self) -> list[str]:
         """As far as this agent knows; the master's list counts."""
@@ -149,9 +149,9 @@ class Tie(Service):
         """Say who must hear of it if this agent dies now: the master and who may succeed it."""
         me = self._replica.me
         agents = self._replica.master.plane.agents
-        ends_job = self._is_alone and len(agents) < VOTERS
+        ends_job = self._is_alone and len(agents) < VOTER_COUNT
         peers = list(agents) if ends_job else self._replica.voters
-        known = {peer: self._service.agent(peer) for peer in peers}
+        known = {peer: self._service.get_agent_address(peer) for peer in peers}
         known[self.client.address.peer] = self.client.address
         recipients = [agent for agent in known.values() if agent.address and agent.peer != me]
         return death_notice.Notice(me, recipients, ends_job)
@@ -182,8 +182,8 @@ class Tie(Service):
 
     def _note(self, event: Mapping[str, Any]) -> None:
         was_master = self.client.address.peer == self._replica.me
-        if event["kind"] == "master" and self.client.move(
-            event["view"], self._service.agent(event["peer"])
+        if event["kind"] == "master" and self.client.switch_master(
+            event["view"], self._service.get_agent_address(event["peer"])
         ):
             if not was_master:
                 # Its new lease began with the election, however late it hears of that.
@@ -197,7 +197,12 @@ class Tie(Service):
             self._emitted({**event, "node": self.client.address.rank})
         elif event["kind"] == "voters":
             self._emitted(
-                {**event, "voters": [self._service.agent(peer).rank for peer in event["voters"]]}
+                {
+                    **event,
+                    "voters": [
+                        self._service.get_agent_address(peer).rank for peer in event["voters"]
+                    ],
+                }
             )
         elif event["kind"] == "lost" and event["peer"] == self._replica.me and self._is_alone:
             # It sends no heartbeat that could be refused.
@@ -230,7 +235,7 @@ class Tie(Service):
             await self.ask("membership", {"op": "begin", **entry, **where})
         else:
             # A new master tells only the agents that it knows, and a deposed one does not answer.
-            following = self.spawn(self.client.follow(self.client.address), "master")
+            following = self.spawn(self.client.follow_master(self.client.address), "master")
             self._node = await self.ask(
                 "membership", {"op": "agent", "node": self._node, "joins": entry, **where}
             )
@@ -392,7 +397,7 @@ class Tie(Service):
                 self._was_answered.set()
             except TimeoutError:
                 if clock() >= self._answered + limit:
-                    moves = self._can_move and max(agents, len(self._replica.voters)) >= VOTERS
+                    moves = self._can_move and max(agents, len(self._replica.voters)) >= VOTER_COUNT
                     no_majority = "; QuorumLost, unless only this host is cut off" if moves else ""
                     self._lose(f"its heartbeat was not answered for {limit:g} s{no_majority}")
             except MisuseError as refusal:

@@ -127,7 +127,7 @@ class Attachment:
                 stack.callback(remove_job_dir, folder)
                 own = replace(spec, address=f"ipc://{folder}/0", host_address=address, arena=None)
                 peer = self._start(own, stack)
-                peer.run(peer.node.control.members(), _REACH_S)
+                peer.run(peer.node.control.list_members(), _REACH_S)
                 return peer
         raise MisuseError(
             f"the workers of job {self._job.job_id} cannot be called from this machine; "

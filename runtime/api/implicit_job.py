@@ -11,7 +11,7 @@ from typing import Any
 from runtime.api import run
 from runtime.base import program
 from runtime.calls import context
-from runtime.control.public import blocking
+from runtime.control.public import run_with_client
 from runtime.errors import MisuseError
 from runtime.job import OpenJob
 from runtime.plan import by_value
@@ -72,7 +72,9 @@ def used(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Itera
 def ask(op: str, *, timeout: float | None = None, **values: Any) -> Any:
     """Ask the master's machine "membership", and wait for the answer."""
     message = {"op": op, **values}
-    return blocking(lambda client: client.ask("membership", message, timeout), "asyncio.to_thread")
+    return run_with_client(
+        lambda client: client.ask("membership", message, timeout), "asyncio.to_thread"
+    )
 
 
 def agent_of(node: Mapping[str, Any]) -> context.PeerAddress:
@@ -85,4 +87,4 @@ def ask_agent(agent: context.PeerAddress, method: str, *args: Any) -> Any:
             agent, f"agent.{method}", args, timeout=_AGENT_S
         )
 
-    return blocking(call, "asyncio.to_thread")
+    return run_with_client(call, "asyncio.to_thread")

@@ -12,7 +12,7 @@ from typing import Any
 from runtime.api.builder import JobBuilder
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
-from runtime.control.public import awaited, blocking
+from runtime.control.public import run_with_client, run_with_client_async
 from runtime.errors import MisuseError
 from runtime.job import JobSpec, validate
 from runtime.plan import shipping
@@ -32,7 +32,7 @@ def add_roles(
     If they do not fit, it raises `ResourceInsufficientError`; with `wait` it waits for room instead, and raises `Timeout`
     after `timeout` seconds. A name that is taken is a `MisuseError`, unless `exist_ok`: then the role stays as it is.
     """
-    return blocking(_adding(roles, wait, timeout, exist_ok), "add_roles_async")
+    return run_with_client(_adding(roles, wait, timeout, exist_ok), "add_roles_async")
 
 
 async def add_roles_async(
@@ -43,7 +43,7 @@ async def add_roles_async(
     exist_ok: bool = False,
 ) -> RoleGroup:
     """As `add_roles`. Cancelling withdraws a request that waits."""
-    return await awaited(_adding(roles, wait, timeout, exist_ok))
+    return await run_with_client_async(_adding(roles, wait, timeout, exist_ok))
 
 
 def remove_role(name: str) -> None:
@@ -51,12 +51,12 @@ def remove_role(name: str) -> None:
     worker of that role, at once.
     Later calls to its workers raise `PeerLostError`. Raises `MisuseError` if the job has no such role.
     """
-    blocking(partial(_remove, name), "remove_role_async")
+    run_with_client(partial(_remove, name), "remove_role_async")
 
 
 async def remove_role_async(name: str) -> None:
     """As `remove_role`. If it is cancelled, the role is removed all the same."""
-    await awaited(partial(_remove, name))
+    await run_with_client_async(partial(_remove, name))
 
 
 def addition(given: JobBuilder | JobSpec) -> dict[str, Any]:

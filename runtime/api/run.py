@@ -27,7 +27,7 @@ from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
 from runtime.control.failures import HOST_LOST, STOPPED
-from runtime.control.public import awaited, blocking
+from runtime.control.public import run_with_client, run_with_client_async
 from runtime.errors import (
     Closed,
     Failure,
@@ -261,7 +261,7 @@ class Run:
             is_finished = self._launch.run.options.driven and not program.is_failure(error)
             if is_finished and self._is_peer:
                 with suppress(Closed, MisuseError):  # the job has ended meanwhile
-                    is_finished = await awaited(self._finish_calls)
+                    is_finished = await run_with_client_async(self._finish_calls)
             self._launch.stop(0 if is_finished else STOPPED)
             await self.wait_async()
         finally:
@@ -422,7 +422,7 @@ def _at_exit() -> None:
     if code:
         return
     with suppress(Closed, MisuseError):  # the job has ended meanwhile
-        blocking(partial(run._finish_calls, at_exit=True), "asyncio.to_thread")
+        run_with_client(partial(run._finish_calls, at_exit=True), "asyncio.to_thread")
     # A job of groups or pipelines has no work but the program's. Any other is stopped unfinished.
     is_the_programs = isinstance(run._launch.run.options.job, OpenJob)
     if is_the_programs and code == 0 and program.get_failure() is None:

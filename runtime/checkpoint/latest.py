@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from runtime.base.checks import as_json, whole
 from runtime.control.client import ControlClient
-from runtime.control.public import awaited, blocking
+from runtime.control.public import run_with_client, run_with_client_async
 
 log = logging.getLogger(__name__)
 
@@ -28,12 +28,12 @@ class RecoveryInfo(NamedTuple):
 
 def latest_checkpoint() -> RecoveryInfo | None:
     """What any role of this job has last committed with `save`, or told with `notify_checkpoint`. None at a job's start."""
-    return recovery_info(blocking(_asking({"op": "latest"}), "latest_checkpoint_async"))
+    return recovery_info(run_with_client(_asking({"op": "latest"}), "latest_checkpoint_async"))
 
 
 async def latest_checkpoint_async() -> RecoveryInfo | None:
     """As `latest_checkpoint`."""
-    return recovery_info(await awaited(_asking({"op": "latest"})))
+    return recovery_info(await run_with_client_async(_asking({"op": "latest"})))
 
 
 def notify_checkpoint(
@@ -43,7 +43,7 @@ def notify_checkpoint(
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
     """Tell the job of a checkpoint that was written in another way than by `save`."""
-    blocking(_asking(notice(step, path, size, metadata)), "notify_checkpoint_async")
+    run_with_client(_asking(notice(step, path, size, metadata)), "notify_checkpoint_async")
 
 
 async def notify_checkpoint_async(
@@ -53,7 +53,7 @@ async def notify_checkpoint_async(
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
     """As `notify_checkpoint`."""
-    await awaited(_asking(notice(step, path, size, metadata)))
+    await run_with_client_async(_asking(notice(step, path, size, metadata)))
 
 
 def recovery_info(found: dict[str, Any] | None) -> RecoveryInfo | None:

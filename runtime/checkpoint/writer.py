@@ -29,7 +29,7 @@ from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import part_name, parts_folder
 from runtime.control.commits.state_machine import Commits
-from runtime.control.machine import Call, Reply
+from runtime.control.state_machine import CallId, Reply
 from runtime.errors import CheckpointError
 from runtime.processes import descriptors
 from runtime.storage.paths import role_folder, store_at
@@ -112,7 +112,7 @@ def by_itself(begin: Mapping[str, Any]) -> Ask:
     machine = Commits()
 
     def ask(op: str, **values: Any) -> Any:
-        answer = machine.handle({**begin, "op": op, **values}, Call("", 0), 0.0)[0]
+        answer = machine.handle({**begin, "op": op, **values}, CallId("", 0), 0.0)[0]
         assert isinstance(answer, Reply)
         return answer.value
 

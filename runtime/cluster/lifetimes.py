@@ -18,7 +18,7 @@ from runtime.base import program
 from runtime.calls import holds, unfinished
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.supervisor import GroupSupervisor
-from runtime.control.public import blocking
+from runtime.control.public import run_with_client
 from runtime.errors import Closed, ResourceInsufficientError, listed
 
 log = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ def _finish_calls(
     cause = f"the call was cut off, since its group was shut down {when}"
     endpoint = supervisors[0].endpoint
     try:
-        late = blocking(
+        late = run_with_client(
             lambda _: unfinished.finish_calls(endpoint, roles, timeout_s, cause, at_exit=at_exit),
             "asyncio.to_thread",
         )

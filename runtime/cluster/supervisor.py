@@ -24,7 +24,7 @@ from runtime.calls.group import RoleGroup
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.calls import CallPart, GroupCaller, MultiWorkerFuture
 from runtime.control.membership.state import TiedBundles
-from runtime.control.public import blocking
+from runtime.control.public import run_with_client
 from runtime.errors import (
     Closed,
     MisuseError,
@@ -154,7 +154,7 @@ class GroupSupervisor:
     def create(self, ranks: Sequence[int]) -> None:
         """Run the constructor in these ranks."""
         self._broken.update(ranks)
-        blocking(lambda client: client.refresh(), "asyncio.to_thread")
+        run_with_client(lambda client: client.refresh(), "asyncio.to_thread")
         if len(ranks) == len(self.places):
             self._release_port()
             self._master = self.bundles.reserve_port(self._tied[0][0])
@@ -365,7 +365,9 @@ class GroupSupervisor:
 
         def ask_names(peer: str) -> list[str]:
             question = {"op": "names", "owner": peer}
-            return blocking(lambda client: client.ask("directory", question), "asyncio.to_thread")
+            return run_with_client(
+                lambda client: client.ask("directory", question), "asyncio.to_thread"
+            )
 
         try:
             return any(ask_names(member["peer"]) for member in self.members())

@@ -19,8 +19,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.machine import Call, Effect, Fail, Message, Reply
 from runtime.control.messages import Operation, asked, flag, operation, text
+from runtime.control.state_machine import CallId, Effect, Fail, Message, Reply
 from runtime.errors import BarrierBroken, MisuseError, listed
 
 EVERYBODY = "*"
@@ -60,32 +60,32 @@ class Barrier:
         """By scope, its members and those gone for good: an arrival need not look at all members."""
         self._actor_of: dict[str, str] = {}
         """Peer id to actor, of the newest incarnations only."""
-        self._arrived: dict[_Key, dict[str, list[Call]]] = {}
-        self._waits: dict[Call, tuple[_Key, str]] = {}
+        self._arrived: dict[_Key, dict[str, list[CallId]]] = {}
+        self._waits: dict[CallId, tuple[_Key, str]] = {}
         self._completed = 0
         self._operations: dict[str, Operation] = {"arrive": self._arrive, "member": self._member}
 
     # -- the machine --------------------------------------------------------------------------
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         return operation("barrier", self._operations, message)(message, call, now)
 
     def tick(self, now: float) -> list[Effect]:
         return []
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         return None
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         self._withdraw(call)
         return []
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         for call in [call for call in self._waits if call.client == peer]:
             self._withdraw(call)
         return []
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         if call not in self._waits:
             return None
         key, _ = self._waits[call]
@@ -117,12 +117,12 @@ class Barrier:
         for scope, barrier, there in state["arrived"]:
             for actor, calls in there:
                 for call in calls:
-                    self._enter((scope, barrier), actor, Call(*call))
+                    self._enter((scope, barrier), actor, CallId(*call))
         self._completed = state["completed"]
 
     # -- arrivals -----------------------------------------------------------------------------
 
-    def _arrive(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _arrive(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call, name = asked(message, call), text(message, "name")
         actor = self._actor_of.get(call.client)
         if actor is None:
@@ -145,13 +145,13 @@ class Barrier:
         self._enter((role, name), actor, call)
         return self._maybe_complete((role, name))
 
-    def _enter(self, key: _Key, actor: str, call: Call) -> None:
+    def _enter(self, key: _Key, actor: str, call: CallId) -> None:
         calls = self._arrived.setdefault(key, {}).setdefault(actor, [])
         if call not in calls:
             calls.append(call)
         self._waits[call] = (key, actor)
 
-    def _withdraw(self, call: Call) -> None:
+    def _withdraw(self, call: CallId) -> None:
         if call not in self._waits:
             return
         key, actor = self._waits.pop(call)
@@ -171,7 +171,7 @@ class Barrier:
         self._completed += 1
         return [Reply(call, {"generation": self._completed}) for call in self._forget(key)]
 
-    def _forget(self, key: _Key) -> list[Call]:
+    def _forget(self, key: _Key) -> list[CallId]:
         calls = [call for calls in self._arrived.pop(key).values() for call in calls]
         for call in calls:
             del self._waits[call]
@@ -204,14 +204,16 @@ class Barrier:
             if member.gone:
                 self._gone[scope].add(name)
 
-    def _member(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _member(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         name, role = text(message, "name"), text(message, "role")
         state, peer = text(message, "state"), text(message, "peer", "")
         new = _Member(role, state, peer, flag(message, "gone"), text(message, "cause", ""))
         old = self._members.get(name)
         if old is not None and old.peer and (old.peer != peer or state not in _LIVE):
             self._actor_of.pop(old.peer, None)
-            self.lost(old.peer, "ended", now)  # What an older incarnation arrived at is void.
+            self.handle_loss(
+                old.peer, "ended", now
+            )  # What an older incarnation arrived at is void.
         if state == "removed":
             return self._remove(name, role)
         self._note(name, new)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.base.aio import Backoff, Service
 from runtime.calls.context import PeerAddress
-from runtime.control.asking import Asker
-from runtime.control.machine import Message
+from runtime.control.requester import Requester
+from runtime.control.state_machine import Message
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.job import ActorInfo, ranks_of
 
@@ -50,7 +50,7 @@ class ControlClient(Service):
     """One process's access to the control plane at `control`; implements `peer.context.Directory`.
 
     `me`: which actor this process is (None: not an actor; it then hears nothing of the others). `actors`: those of the
-    job as of the news `version`. `patience`: seconds for which a question is repeated when the control plane cannot be
+    job as of the news `version`. `unreachable_timeout`: seconds for which a question is repeated when the control plane cannot be
     reached.
     """
 
@@ -62,7 +62,7 @@ class ControlClient(Service):
         me: ActorInfo | None,
         version: int = 0,
         actors: Sequence[ActorInfo] = (),
-        patience: float = 3.0,
+        unreachable_timeout: float = 3.0,
     ) -> None:
         super().__init__("control client")
         self._endpoint, self._control = endpoint, control
@@ -71,7 +71,9 @@ class ControlClient(Service):
         """Replaced as a whole: other threads read it."""
         for actor in sorted(actors, key=lambda actor: actor.rank):
             self._roles.setdefault(actor.role, []).append(actor)
-        self._asker = Asker(self._carry, self._give_up, Random(endpoint.peer), patience)
+        self._asker = Requester(
+            self._carry, self._give_up, Random(endpoint.peer), unreachable_timeout
+        )
         self._known: dict[str, PeerAddress] = {}
         self._resolving: dict[str, asyncio.Task[PeerAddress | RuntimeFault]] = {}
         self._causes: dict[str, str] = {}
@@ -84,19 +86,19 @@ class ControlClient(Service):
         Cancelling withdraws the question."""
         return await self._asker.ask(machine, message, timeout)
 
-    def move(self, view: int, master: PeerAddress) -> bool:
+    def switch_master(self, view: int, master: PeerAddress) -> bool:
         """Ask the master of that view from now on; False if that is no news."""
         if is_news := view > self.view:
             self.view, self._control = view, master
             self._asker.moved()
         return is_news
 
-    async def follow(self, home: PeerAddress) -> None:
+    async def follow_master(self, home: PeerAddress) -> None:
         """Hear from this host's agent whenever the master has moved."""
         while True:
             try:
                 view, *master = await self._endpoint.call(home, "control.master", (self.view,))
-                self.move(view, PeerAddress(*master))
+                self.switch_master(view, PeerAddress(*master))
             except RuntimeFault:
                 await asyncio.sleep(1.0)
 
@@ -108,7 +110,7 @@ class ControlClient(Service):
             "membership", {"op": "join", "address": address, "metadata": dict(metadata or {})}
         )
 
-    async def all_returned(self) -> None:
+    async def wait_until_all_returned(self) -> None:
         """Tell the job that this process's program has returned, and wait until all others have."""
         await self.ask("membership", {"op": "returned"})
         await self.ask("membership", {"op": "finished", "quiet": True})
@@ -123,7 +125,7 @@ class ControlClient(Service):
         except (PeerLostError, TimeoutError, Closed) as error:
             logger.info("left without being heard: %s", error)
 
-    async def members(self, timeout: float | None = None) -> list[Member]:
+    async def list_members(self, timeout: float | None = None) -> list[Member]:
         """Every actor of the job, in plan order."""
         steps = (await self.ask("master", {"op": "heard"}, timeout))["steps"]
         facts = await self.ask("membership", {"op": "members"}, timeout)
@@ -152,7 +154,7 @@ class ControlClient(Service):
             metadata={},
         )
 
-    async def owned_names(self) -> list[str]:
+    async def list_owned_names(self) -> list[str]:
         """What this process owns of the names of the job: its queues."""
         names: list[str] = await self.ask("directory", {"op": "names", "owner": self._peer})
         return names

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.machine import Call, Changed, Effect, Later, Message, Reply, Waitless
 from runtime.control.messages import Operation, asked, flag, operation, text
+from runtime.control.state_machine import CallId, Changed, Effect, Later, Message, Reply, Waitless
 from runtime.errors import MisuseError
 
 
@@ -40,10 +40,10 @@ class NameDirectory(Waitless):
 
     # -- the machine --------------------------------------------------------------------------
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         return operation("directory", self._operations, message)(message, call, now)
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         self._names = {name: item for name, item in self._names.items() if item.owner != peer}
         return []
 
@@ -57,7 +57,7 @@ class NameDirectory(Waitless):
 
     # -- operations ---------------------------------------------------------------------------
 
-    def _register(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _register(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call, name = asked(message, call), text(message, "name")
         taken = self._names.get(name)
         if taken is not None and taken.owner not in ("", call.client):
@@ -66,13 +66,13 @@ class NameDirectory(Waitless):
         self._names[name] = _Name(owner, message.get("value"))
         return [Reply(call, {}), Changed(f"name {name}")]
 
-    def _lookup(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _lookup(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call, name = asked(message, call), text(message, "name")
         if name in self._names:
             return [Reply(call, asdict(self._names[name]))]
         return [Later(f"name {name}", f"waiting for somebody to own the name {name!r}")]
 
-    def _list(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _list(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         owner = text(message, "owner", "")
         found = sorted(name for name, item in self._names.items() if owner in ("", item.owner))
         return [Reply(asked(message, call), found)]

@@ -13,8 +13,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.machine import Call, Changed, Effect, Later, Message, Reply
 from runtime.control.messages import Operation, asked, operation, seconds, text, whole
+from runtime.control.state_machine import CallId, Changed, Effect, Later, Message, Reply
 from runtime.errors import MisuseError, VersionConflict
 
 
@@ -24,7 +24,7 @@ class _Entry:
     version: int
 
 
-class Kv:
+class KvStore:
     """The machine "kv".
 
     Operations: get{key} -> {"value", "version", "lease"} (version 0 when absent; lease:
@@ -48,7 +48,7 @@ class Kv:
 
     # -- the machine --------------------------------------------------------------------------
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         return operation("kv", self._operations, message)(message, call, now)
 
     def tick(self, now: float) -> list[Effect]:
@@ -58,16 +58,16 @@ class Kv:
             effects += _changed(key)
         return effects
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         return min(self._expires.values(), default=None)
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         return []
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         return []
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         return None
 
     def dump(self) -> dict[str, Any]:
@@ -84,10 +84,10 @@ class Kv:
 
     # -- operations ---------------------------------------------------------------------------
 
-    def _get(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _get(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         return [Reply(asked(message, call), self._facts(_key(message), now))]
 
-    def _put(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _put(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call, key, ttl_s = asked(message, call), _key(message), seconds(message, "ttl_s")
         self._check(message, key, now)
         self._version += 1
@@ -98,7 +98,7 @@ class Kv:
             self._expires[key] = now + ttl_s
         return [Reply(call, {"version": self._version}), *_changed(key)]
 
-    def _delete(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _delete(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call, key = asked(message, call), _key(message)
         self._check(message, key, now)
         if self._live(key, now) is None:
@@ -107,7 +107,7 @@ class Kv:
         self._expires.pop(key, None)
         return [Reply(call, {"deleted": True}), *_changed(key)]
 
-    def _watch(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _watch(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call, key, since = asked(message, call), _key(message), whole(message, "since", 0)
         if self._version_of(key, now) != since:
             return [Reply(call, self._facts(key, now))]

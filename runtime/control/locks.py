@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from runtime.control.machine import Call, Effect, Message, Reply
 from runtime.control.messages import asked, operation, text
+from runtime.control.state_machine import CallId, Effect, Message, Reply
 
 
 class Locks:
@@ -14,10 +14,10 @@ class Locks:
     whether it holds or waits. A process that is lost releases all."""
 
     def __init__(self) -> None:
-        self._queues: dict[str, list[tuple[Call, str]]] = {}
+        self._queues: dict[str, list[tuple[CallId, str]]] = {}
         self._granted = 0
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call, name, claim = asked(message, call), text(message, "name"), text(message, "claim")
         if operation("locks", {"acquire": False, "release": True}, message):
             return [
@@ -27,14 +27,14 @@ class Locks:
         self._queues.setdefault(name, []).append((call, claim))
         return self._grant(call) if len(self._queues[name]) == 1 else []
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         return [
             effect
             for name in list(self._queues)
             for effect in self._remove(name, lambda other, _: other == call)
         ]
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         return [
             effect
             for name in list(self._queues)
@@ -44,10 +44,10 @@ class Locks:
     def tick(self, now: float) -> list[Effect]:
         return []
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         return None
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         for name, queue in self._queues.items():
             if call in dict(queue):
                 return f"lock {name!r} is held by {queue[0][0].client.rpartition('.')[0]}"
@@ -65,16 +65,16 @@ class Locks:
     def load(self, state: dict[str, Any]) -> None:
         self._granted = state["granted"]
         self._queues = {
-            name: [(Call(*call), claim) for *call, claim in queue]
+            name: [(CallId(*call), claim) for *call, claim in queue]
             for name, queue in state["queues"].items()
         }
 
-    def _remove(self, name: str, is_meant: Callable[[Call, str], bool]) -> list[Effect]:
+    def _remove(self, name: str, is_meant: Callable[[CallId, str], bool]) -> list[Effect]:
         before = self._queues.pop(name, [])
         if left := [one for one in before if not is_meant(*one)]:
             self._queues[name] = left
         return self._grant(left[0][0]) if left and left[0] != before[0] else []
 
-    def _grant(self, call: Call) -> list[Effect]:
+    def _grant(self, call: CallId) -> list[Effect]:
         self._granted += 1
         return [Reply(call, self._granted)]

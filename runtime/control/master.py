@@ -11,9 +11,9 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
-from runtime.control.machine import Call, Changed, Effect, Emit, Fail, Later, Message, Reply
 from runtime.control.messages import asked, mapping, whole
-from runtime.control.plane import Plane
+from runtime.control.plane import ControlPlane
+from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Later, Message, Reply
 from runtime.errors import RuntimeFault
 
 
@@ -30,16 +30,16 @@ class Master:
     An agent that is silent for `heartbeat_timeout` seconds is lost.
     """
 
-    def __init__(self, plane: Plane, heartbeat_timeout: float = 10.0) -> None:
+    def __init__(self, plane: ControlPlane, heartbeat_timeout: float = 10.0) -> None:
         self.plane, self._timeout = plane, heartbeat_timeout
         self._waiting: dict[str, dict[int, _Question]] = {}
         """By client and number."""
-        self._by_topic: dict[str, dict[Call, None]] = {}
+        self._by_topic: dict[str, dict[CallId, None]] = {}
         self._seen: OrderedDict[str, float] = OrderedDict()
         """The agent that has been silent longest comes first."""
         self._steps: dict[str, int] = {}
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call = asked(message, call)
         try:
             effects = self.plane.refusal(call) or self._without_entry(message, call, now)
@@ -50,27 +50,27 @@ class Master:
         return self._after(self.plane.handle(message, call, now), now)
 
     def tick(self, now: float) -> list[Effect]:
-        due = self.plane.deadline()
+        due = self.plane.get_deadline()
         effects = self._after(self.plane.tick(now), now) if due is not None and due <= now else []
         for agent in [agent for agent, at in self._seen.items() if at + self._timeout <= now]:
-            effects += self.lost(agent, "host unreachable", now)
+            effects += self.handle_loss(agent, "host unreachable", now)
         return effects
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         due = [at + self._timeout for at in islice(self._seen.values(), 1)]
-        return min((at for at in (*due, self.plane.deadline()) if at is not None), default=None)
+        return min((at for at in (*due, self.plane.get_deadline()) if at is not None), default=None)
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
-        return [] if self._drop(call) else self._after(self.plane.cancelled(call, now), now)
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
+        return [] if self._drop(call) else self._after(self.plane.cancel(call, now), now)
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         self._forget(peer)
-        return self._after(self.plane.lost(peer, cause, now), now)
+        return self._after(self.plane.handle_loss(peer, cause, now), now)
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         question = self._waiting.get(call.client, {}).get(call.id)
         if question is None:
-            return self.plane.why(call)
+            return self.plane.explain_wait(call)
         # A machine says `Changed` only when there may be an answer. The reason changes more often,
         # as when some of the awaited ranks have come, so ask again.
         machine = self.plane.machines[question.command["machine"]]
@@ -86,11 +86,11 @@ class Master:
         leases = [(agent, seen.get(agent, now)) for agent in self.plane.agents]
         self._seen = OrderedDict(sorted(leases, key=lambda lease: lease[1]))
 
-    def _without_entry(self, command: Message, call: Call, now: float) -> list[Effect] | None:
+    def _without_entry(self, command: Message, call: CallId, now: float) -> list[Effect] | None:
         """None: the command is an entry."""
         if command.get("op") in ("why", "withdraw"):
-            about = Call(call.client, whole(command, "id"))
-            reply = Reply(call, {"why": self.why(about), "answer": None})
+            about = CallId(call.client, whole(command, "id"))
+            reply = Reply(call, {"why": self.explain_wait(about), "answer": None})
             return [reply] if command["op"] == "why" or self._drop(about) else None
         message, name = mapping(command, "message"), command.get("machine", "")
         if name == "master":
@@ -108,7 +108,7 @@ class Master:
             self._seen[client] = now
         return {"agents": len(self._seen)}
 
-    def _ask(self, command: Message, call: Call, now: float) -> list[Effect]:
+    def _ask(self, command: Message, call: CallId, now: float) -> list[Effect]:
         self._drop(call)
         try:
             (answer,) = self.plane.machines[command["machine"]].handle(
@@ -137,7 +137,7 @@ class Master:
                 answers += self._ask(self._waiting[call.client][call.id].command, call, now)
         return answers + [effect for effect in effects if not isinstance(effect, Changed)]
 
-    def _drop(self, call: Call) -> bool:
+    def _drop(self, call: CallId) -> bool:
         """Forget a question; False if there is none."""
         if (question := self._waiting.get(call.client, {}).pop(call.id, None)) is None:
             return False
@@ -149,6 +149,6 @@ class Master:
 
     def _forget(self, peer: str) -> None:
         for number in list(self._waiting.get(peer, ())):
-            self._drop(Call(peer, number))
+            self._drop(CallId(peer, number))
         self._waiting.pop(peer, None)
         self._seen.pop(peer, None)

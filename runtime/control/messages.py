@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from runtime import errors
-from runtime.control.machine import Call, Effect, Message
+from runtime.control.state_machine import CallId, Effect, Message
 from runtime.errors import MisuseError, RuntimeFault
 
 T = TypeVar("T")
 
-Operation = Callable[[Message, Call | None, float], list[Effect]]
+Operation = Callable[[Message, CallId | None, float], list[Effect]]
 """What a machine does for one verb."""
 
 
@@ -72,14 +72,14 @@ def seconds(message: Message, name: str) -> float | None:
     return float(value)
 
 
-def asked(message: Message, call: Call | None) -> Call:
+def asked(message: Message, call: CallId | None) -> CallId:
     """The call of a message that makes sense only when somebody awaits the answer."""
     if call is None:
         raise MisuseError(f"{message.get('op')!r} must be asked, not just sent: it has an answer")
     return call
 
 
-def error_state(error: Exception) -> dict[str, Any]:
+def encode_error(error: Exception) -> dict[str, Any]:
     """One of our errors as plain data: its class's name, its arguments and its attributes."""
     return {
         "type": type(error).__name__,
@@ -88,8 +88,8 @@ def error_state(error: Exception) -> dict[str, Any]:
     }
 
 
-def error_from(state: Mapping[str, Any]) -> RuntimeFault:
-    """The error that `error_state` wrote down. An unknown class becomes a plain `RuntimeFault`."""
+def decode_error(state: Mapping[str, Any]) -> RuntimeFault:
+    """The error that `encode_error` wrote down. An unknown class becomes a plain `RuntimeFault`."""
     kind = getattr(errors, state["type"], None)
     if not (isinstance(kind, type) and issubclass(kind, RuntimeFault)):
         return RuntimeFault(f"{state['type']}: {' '.join(map(str, state['args']))}")

@@ -1,11 +1,11 @@
 """The control plane: machines that it does not know, one log of entries, answers given once.
 
-Everything that changes the plane is an `Entry`: a message, a tick, a caller that gave up, a process
+Everything that changes the plane is an `LogEntry`: a message, a tick, a caller that gave up, a process
 that was lost. `apply` is the only way in, and what it does depends on nothing but the entries so far; so
 the same entries on another voter give the same state, waiting callers included. `handle`, `tick`, `cancelled`
 and `lost` make one each.
 
-A command carries a `Call`, (client, number), that stays the same when it is sent again. The plane
+A command carries a `CallId`, (client, number), that stays the same when it is sent again. The plane
 keeps each answer until the client no longer asks for it: every command brings the numbers that are
 still `open` over there, and whatever is lower and not among them is forgotten and never run again.
 
@@ -24,12 +24,12 @@ from typing import Any, Literal, NamedTuple
 from runtime.control.barrier import Barrier
 from runtime.control.commits.state_machine import Commits
 from runtime.control.directory import NameDirectory
-from runtime.control.kv import Kv
+from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
-from runtime.control.machine import Call, Effect, Emit, Fail, Machine, Message, Reply
 from runtime.control.membership.state_machine import Membership
-from runtime.control.messages import asked, error_from, error_state, mapping, text, whole
+from runtime.control.messages import asked, decode_error, encode_error, mapping, text, whole
 from runtime.control.shard_leases.state_machine import ShardLeases
+from runtime.control.state_machine import CallId, Effect, Emit, Fail, Machine, Message, Reply
 from runtime.errors import MisuseError, listed
 
 _FENCED_KEPT = 4096
@@ -38,13 +38,13 @@ _LISTENERS = ("barrier", "commits")
 """The machines that are told of each "member" event."""
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """One thing that happens to the plane, stamped with log time (seconds)."""
 
     kind: Literal["message", "tick", "cancelled", "lost"]
     now: float
     message: Message | None = None
-    call: Call | None = None
+    call: CallId | None = None
     peer: str = ""
     cause: str = ""
 
@@ -65,12 +65,12 @@ class _Client:
         return number >= self.newest or number in self.open
 
 
-def standard_machines(visitors: str = "") -> dict[str, Machine]:
+def build_state_machines(visitors: str = "") -> dict[str, Machine]:
     """The machines that every job's control plane has. `visitors`: the role of programs that attach."""
     return {
         "membership": Membership(visitors),
         "barrier": Barrier(visitors),
-        "kv": Kv(),
+        "kv": KvStore(),
         "locks": Locks(),
         "directory": NameDirectory(),
         "commits": Commits(),
@@ -78,7 +78,7 @@ def standard_machines(visitors: str = "") -> dict[str, Machine]:
     }
 
 
-class Plane:
+class ControlPlane:
     """Composes machines and is one itself.
 
     Messages: ask{machine, message, open}, withdraw{id, open} -> {"why", "answer"}.
@@ -106,7 +106,7 @@ class Plane:
         """The machines by name: to be read, never to be changed."""
         return self._machines
 
-    def refusal(self, call: Call) -> list[Effect]:
+    def refusal(self, call: CallId) -> list[Effect]:
         """The answer to a process that was lost; nothing for any other."""
         if (cause := self._fenced.get(call.client)) is None:
             return []
@@ -114,7 +114,7 @@ class Plane:
         who = "this host" if call.client.startswith("@agent") else call.client
         return [Fail(call, MisuseError(f"{who} was declared lost ({cause}); it is not heard"))]
 
-    def apply(self, entry: Entry) -> list[Effect]:
+    def apply(self, entry: LogEntry) -> list[Effect]:
         """Take the next entry of the log. Log time never goes back."""
         if self.journal is not None:
             self.journal.append(pickle.dumps(entry))
@@ -131,26 +131,26 @@ class Plane:
 
     # -- the machine --------------------------------------------------------------------------
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
-        return self.apply(Entry("message", now, message, asked(message, call)))
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
+        return self.apply(LogEntry("message", now, message, asked(message, call)))
 
     def tick(self, now: float) -> list[Effect]:
-        return self.apply(Entry("tick", now))
+        return self.apply(LogEntry("tick", now))
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
-        return self.apply(Entry("cancelled", now, call=call))
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
+        return self.apply(LogEntry("cancelled", now, call=call))
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
-        return self.apply(Entry("lost", now, peer=peer, cause=cause))
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
+        return self.apply(LogEntry("lost", now, peer=peer, cause=cause))
 
-    def deadline(self) -> float | None:
-        deadlines = (machine.deadline() for machine in self._machines.values())
+    def get_deadline(self) -> float | None:
+        deadlines = (machine.get_deadline() for machine in self._machines.values())
         return min((due for due in deadlines if due is not None), default=None)
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         client = self._clients.get(call.client)
         name = client.waiting.get(call.id) if client else None
-        return self._machines[name].why(call) if name else None
+        return self._machines[name].explain_wait(call) if name else None
 
     def dump(self) -> dict[str, Any]:
         clients = {
@@ -181,7 +181,7 @@ class Plane:
 
     # -- commands -----------------------------------------------------------------------------
 
-    def _apply_message(self, message: Message, call: Call, now: float) -> list[Effect]:
+    def _apply_message(self, message: Message, call: CallId, now: float) -> list[Effect]:
         if call.client in self._fenced:
             return self.refusal(call)
         client = self._clients.setdefault(call.client, _Client())
@@ -193,7 +193,7 @@ class Plane:
         return effects + self._run(message, call, now)
 
     def _acknowledge(
-        self, client: _Client, message: Message, call: Call, now: float
+        self, client: _Client, message: Message, call: CallId, now: float
     ) -> list[Effect]:
         """Forget what the client is through with, which it says with every new command."""
         if call.id <= client.newest:
@@ -207,11 +207,11 @@ class Plane:
         effects: list[Effect] = []
         for number in [number for number in client.waiting if not client.wants(number)]:
             name = client.waiting.pop(number)
-            cancelled = self._machines[name].cancelled(Call(call.client, number), now)
+            cancelled = self._machines[name].cancel(CallId(call.client, number), now)
             effects += self._sift(cancelled, now)
         return effects
 
-    def _run(self, message: Message, call: Call, now: float) -> list[Effect]:
+    def _run(self, message: Message, call: CallId, now: float) -> list[Effect]:
         try:
             if message.get("op") == "ask":
                 name = text(message, "machine")
@@ -228,11 +228,11 @@ class Plane:
         self._clients[call.client].waiting[call.id] = name
         return self._sift(effects, now)
 
-    def _withdraw(self, message: Message, call: Call, now: float) -> list[Effect]:
+    def _withdraw(self, message: Message, call: CallId, now: float) -> list[Effect]:
         if (op := message.get("op")) != "withdraw":
             raise MisuseError(f"the plane has no operation {op!r}; it has ask, withdraw")
-        about = Call(call.client, whole(message, "id"))
-        why, answer = self.why(about), self._clients[call.client].answers.get(about.id)
+        about = CallId(call.client, whole(message, "id"))
+        why, answer = self.explain_wait(about), self._clients[call.client].answers.get(about.id)
         if answer is not None:
             return [Reply(call, {"why": why, "answer": answer})]
         withdrawn = self._apply_cancelled(about, now)
@@ -243,12 +243,12 @@ class Plane:
     def _apply_tick(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
         for machine in self._machines.values():
-            due = machine.deadline()
+            due = machine.get_deadline()
             if due is not None and due <= now:
                 effects += self._sift(machine.tick(now), now)
         return effects
 
-    def _apply_cancelled(self, call: Call, now: float) -> list[Effect]:
+    def _apply_cancelled(self, call: CallId, now: float) -> list[Effect]:
         if call.client in self._fenced:
             return []
         client = self._clients.setdefault(call.client, _Client())
@@ -257,7 +257,7 @@ class Plane:
         name = client.waiting.pop(call.id, "")
         # Also when the command itself has not come yet: then it will find this.
         client.answers[call.id] = ["withdrawn"]
-        return self._sift(self._machines[name].cancelled(call, now), now) if name else []
+        return self._sift(self._machines[name].cancel(call, now), now) if name else []
 
     def _apply_lost(self, peer: str, cause: str, now: float) -> list[Effect]:
         if peer in self._fenced:
@@ -271,7 +271,7 @@ class Plane:
         self._clients.pop(peer, None)
         effects: list[Effect] = []
         for machine in self._machines.values():
-            effects += self._sift(machine.lost(peer, cause, now), now)
+            effects += self._sift(machine.handle_loss(peer, cause, now), now)
         return effects
 
     # -- effects ------------------------------------------------------------------------------
@@ -285,7 +285,7 @@ class Plane:
                     if self._keep(call, ["value", value]):
                         out.append(effect)
                 case Fail(call, error):
-                    if self._keep(call, ["error", error_state(error)]):
+                    if self._keep(call, ["error", encode_error(error)]):
                         out.append(effect)
                 case Emit(event):
                     out.append(effect)
@@ -294,7 +294,7 @@ class Plane:
                     out.append(effect)
         return out
 
-    def _keep(self, call: Call, answer: list[Any]) -> bool:
+    def _keep(self, call: CallId, answer: list[Any]) -> bool:
         """Note an answer; False when nobody waits for it any more."""
         client = self._clients.get(call.client)
         if client is None or call.id not in client.waiting:
@@ -321,10 +321,10 @@ class Plane:
         return effects
 
 
-def _repeated(call: Call, answer: list[Any]) -> list[Effect]:
+def _repeated(call: CallId, answer: list[Any]) -> list[Effect]:
     """The first answer, for a command that came again."""
     if answer[0] == "value":
         return [Reply(call, answer[1])]
     if answer[0] == "error":
-        return [Fail(call, error_from(answer[1]))]
+        return [Fail(call, decode_error(answer[1]))]
     return []

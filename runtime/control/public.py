@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 from runtime.base import futures
 from runtime.calls.context import current
 from runtime.control.client import ControlClient, Member
-from runtime.control.machine import Message
+from runtime.control.state_machine import Message
 from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.wire.codec import decode, encode
 
@@ -27,7 +27,7 @@ _VALUE_LIMIT = 1 << 20
 """Bytes of one value in `kv`."""
 
 
-class Entry(NamedTuple):
+class KeyEntry(NamedTuple):
     """A key's value, its version (0: there is no such key), and the seconds until it expires (None:
     never)."""
 
@@ -43,7 +43,7 @@ def _client() -> ControlClient:
     return client
 
 
-def blocking(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str) -> T:
+def run_with_client(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str) -> T:
     """Run `work` on the node's loop while this thread waits."""
     loop = current().loop
     if asyncio._get_running_loop() is loop:
@@ -54,7 +54,7 @@ def blocking(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str)
         raise Closed(_CLOSED) from None
 
 
-async def awaited(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
+async def run_with_client_async(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
     """Run `work` on the node's loop, from whichever loop this is."""
     loop = current().loop
     if asyncio.get_running_loop() is loop:
@@ -80,12 +80,12 @@ def barrier(name: str, role: str | None = None, timeout: float | None = None) ->
     again at once. Raises `Timeout` after `timeout` seconds (None: no limit; the arrival is withdrawn),
     `BarrierBroken` naming the members that are gone for good; one that is restarted is waited for.
     """
-    blocking(_arrive(name, role, timeout), "barrier_async")
+    run_with_client(_arrive(name, role, timeout), "barrier_async")
 
 
 async def barrier_async(name: str, role: str | None = None, timeout: float | None = None) -> None:
     """As `barrier`. Cancelling withdraws the arrival."""
-    await awaited(_arrive(name, role, timeout))
+    await run_with_client_async(_arrive(name, role, timeout))
 
 
 @contextmanager
@@ -97,7 +97,7 @@ def lock(name: str, timeout: float | None = None) -> Iterator[int]:
     Raises `Timeout` after `timeout` seconds, naming the holder."""
     claim = {"name": name, "claim": os.urandom(8).hex()}
     try:
-        yield blocking(
+        yield run_with_client(
             lambda client: client.ask("locks", {"op": "acquire", **claim}, timeout), "lock_async"
         )
         _release(claim)
@@ -111,7 +111,9 @@ async def lock_async(name: str, timeout: float | None = None) -> AsyncIterator[i
     """As `lock`, for `async with`."""
     claim = {"name": name, "claim": os.urandom(8).hex()}
     try:
-        yield await awaited(lambda client: client.ask("locks", {"op": "acquire", **claim}, timeout))
+        yield await run_with_client_async(
+            lambda client: client.ask("locks", {"op": "acquire", **claim}, timeout)
+        )
     finally:
         _release(claim)
 
@@ -124,12 +126,12 @@ def _release(claim: Message) -> None:
 
 def members(timeout: float | None = None) -> list[Member]:
     """Every actor of the job, in plan order, running or not."""
-    return blocking(lambda client: client.members(timeout), "members_async")
+    return run_with_client(lambda client: client.list_members(timeout), "members_async")
 
 
 async def members_async(timeout: float | None = None) -> list[Member]:
     """As `members`."""
-    return await awaited(lambda client: client.members(timeout))
+    return await run_with_client_async(lambda client: client.list_members(timeout))
 
 
 def master() -> Member:
@@ -151,7 +153,7 @@ class KeyValue:
 
     def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
         """The value of a key, `default` where there is none."""
-        entry = _read(blocking(_look_up(key, timeout), "kv.get_async"))
+        entry = _read(run_with_client(_look_up(key, timeout), "kv.get_async"))
         return entry.value if entry.version else default
 
     async def get_async(
@@ -161,13 +163,13 @@ class KeyValue:
         entry = await self.get_entry_async(key, timeout=timeout)
         return entry.value if entry.version else default
 
-    def get_entry(self, key: str, *, timeout: float | None = None) -> Entry:
+    def get_entry(self, key: str, *, timeout: float | None = None) -> KeyEntry:
         """Value, version and lease of a key; value None and version 0 where there is none."""
-        return _read(blocking(_look_up(key, timeout), "kv.get_entry_async"))
+        return _read(run_with_client(_look_up(key, timeout), "kv.get_entry_async"))
 
-    async def get_entry_async(self, key: str, *, timeout: float | None = None) -> Entry:
+    async def get_entry_async(self, key: str, *, timeout: float | None = None) -> KeyEntry:
         """As `get_entry`."""
-        return _read(await awaited(_look_up(key, timeout)))
+        return _read(await run_with_client_async(_look_up(key, timeout)))
 
     def put(
         self,
@@ -184,7 +186,7 @@ class KeyValue:
         `VersionConflict`. `ttl_s`: the key vanishes that many seconds after its last `put`.
         """
         message = _put_message(key, value, if_version, ttl_s)
-        return blocking(lambda client: _put(client, message, timeout), "kv.put_async")
+        return run_with_client(lambda client: _put(client, message, timeout), "kv.put_async")
 
     def put_async(
         self,
@@ -197,21 +199,21 @@ class KeyValue:
     ) -> Coroutine[Any, Any, int]:
         """As `put`. The value is taken now."""
         message = _put_message(key, value, if_version, ttl_s)
-        return awaited(lambda client: _put(client, message, timeout))
+        return run_with_client_async(lambda client: _put(client, message, timeout))
 
     def delete(
         self, key: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> bool:
         """Take a key away; whether there was one. `if_version` as in `put`."""
-        return blocking(lambda c: _delete(c, key, if_version, timeout), "kv.delete_async")
+        return run_with_client(lambda c: _delete(c, key, if_version, timeout), "kv.delete_async")
 
     async def delete_async(
         self, key: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> bool:
         """As `delete`."""
-        return await awaited(lambda client: _delete(client, key, if_version, timeout))
+        return await run_with_client_async(lambda client: _delete(client, key, if_version, timeout))
 
-    def watch(self, key: str, *, timeout: float | None = None) -> Iterator[Entry]:
+    def watch(self, key: str, *, timeout: float | None = None) -> Iterator[KeyEntry]:
         """The key's entry now (if there is one), then each time it has changed; version 0: deleted.
 
         A slow reader sees the newest state, not each one in between. `timeout` bounds each wait.
@@ -219,15 +221,17 @@ class KeyValue:
         seen = 0
         while True:
             wait = _watch_from(key, seen, timeout)
-            entry = _read(blocking(wait, "kv.watch_async"))
+            entry = _read(run_with_client(wait, "kv.watch_async"))
             seen = entry.version
             yield entry
 
-    async def watch_async(self, key: str, *, timeout: float | None = None) -> AsyncIterator[Entry]:
+    async def watch_async(
+        self, key: str, *, timeout: float | None = None
+    ) -> AsyncIterator[KeyEntry]:
         """As `watch`."""
         seen = 0
         while True:
-            entry = _read(await awaited(_watch_from(key, seen, timeout)))
+            entry = _read(await run_with_client_async(_watch_from(key, seen, timeout)))
             seen = entry.version
             yield entry
 
@@ -270,9 +274,9 @@ def _put_message(
     return {"op": "put", "key": key, "value": parts, "if_version": if_version, "ttl_s": ttl_s}
 
 
-def _read(facts: dict[str, Any]) -> Entry:
+def _read(facts: dict[str, Any]) -> KeyEntry:
     """Decode an entry. Not on the runtime's loop, since that may import a large library."""
     if facts["version"] == 0:
-        return Entry(None, 0)
+        return KeyEntry(None, 0)
     body, *buffers = facts["value"]
-    return Entry(decode(body, buffers), facts["version"], facts["lease"])
+    return KeyEntry(decode(body, buffers), facts["version"], facts["lease"])

@@ -1,7 +1,7 @@
 """One agent's part in replicating the control plane, after Viewstamped Replication (Liskov and Cowling, 2012). Pure.
 
 Each *view* has one master at most, chosen by a majority of the *voters*. It sends them its whole state, then each entry
-(`leading.py`), and nothing that it decides takes effect before a majority has it. Two majorities share a voter; that one
+(`leader.py`), and nothing that it decides takes effect before a majority has it. Two majorities share a voter; that one
 votes for nobody whose copy is older than its own, and takes nothing from an older view afterwards. So the next master has
 all that took effect. An agent never returns under its old name, so nothing is stored, and no log is repaired.
 
@@ -15,9 +15,9 @@ import pickle
 from collections.abc import Callable
 from typing import Any
 
-from runtime.control.leading import BEATS, Leading
-from runtime.control.machine import Call, Effect, Emit, Message, Send
+from runtime.control.leader import BEATS, Leader
 from runtime.control.master import Master
+from runtime.control.state_machine import CallId, Effect, Emit, Message, Send
 
 ELECTION_S = 3.0
 _DOUBT = 2 / 3
@@ -49,14 +49,14 @@ class Replica:
         self._ballot: tuple[int, bool] | None = None
         """The view that this agent asks for, and whether only on trial."""
         self._votes: set[str] = set()
-        self.leading = Leading(me, master, (0, 0), [me], election_s) if first else None
+        self.leader = Leader(me, master, (0, 0), [me], election_s) if first else None
 
     @property
     def voters(self) -> list[str]:
         """As far as this agent knows."""
-        return self.leading.voters if self.leading else self._voters
+        return self.leader.voters if self.leader else self._voters
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         if call is not None:  # a heartbeat's answer can wait for the next round
             return self._decide(
                 lambda at: self.master.handle(message, call, at),
@@ -68,40 +68,40 @@ class Replica:
         take = {"append": self._append, "ack": self._ack, "elect": self._elect, "vote": self._vote}
         return take[message["op"]](message, now)
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
-        return self._decide(lambda at: self.master.cancelled(call, at), now)
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
+        return self._decide(lambda at: self.master.cancel(call, at), now)
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
-        return self._decide(lambda at: self.master.lost(peer, cause, at), now)
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
+        return self._decide(lambda at: self.master.handle_loss(peer, cause, at), now)
 
     def tick(self, now: float) -> list[Effect]:
-        if not self.leading:
+        if not self.leader:
             return self._campaign(self.view + 1, now, trial=True)
-        due = self.master.deadline()
+        due = self.master.get_deadline()
         is_due = due is not None and due <= now + self._ahead
         decided = self._decide(self.master.tick, now) if is_due else []
-        return decided + self.leading.beat(now + self._ahead)
+        return decided + self.leader.beat(now + self._ahead)
 
-    def deadline(self) -> float | None:
-        if not self.leading:
+    def get_deadline(self) -> float | None:
+        if not self.leader:
             return self._ask_at if self.me in self._voters else None
-        due = (self.master.deadline(), self.leading.deadline())
+        due = (self.master.get_deadline(), self.leader.get_deadline())
         # A little later, so that it is past in log time, however that is rounded.
         return min((at - self._ahead + 1e-6 for at in due if at is not None), default=None)
 
     def _decide(
         self, work: Callable[[float], list[Effect]], now: float, *, urgent: bool = True
     ) -> list[Effect]:
-        if not self.leading:
+        if not self.leader:
             return []
         at = now + self._ahead
-        return self.leading.hold(work(at), at, urgent=urgent)
+        return self.leader.hold(work(at), at, urgent=urgent)
 
     def _enter(self, view: int, now: float) -> None:
-        if self.leading:
-            self._copy, self._voters = self.leading.copy, self.leading.voters
+        if self.leader:
+            self._copy, self._voters = self.leader.copy, self.leader.voters
         self.view, self._ballot = view, None
-        self.leading = self.master.plane.journal = None
+        self.leader = self.master.plane.journal = None
         self._wait(now, self._election_s / 3)
 
     def _wait(self, now: float, seconds: float) -> None:
@@ -136,9 +136,9 @@ class Replica:
 
     def _ack(self, message: Message, now: float) -> list[Effect]:
         """The answer to the append `number` of the view `of`: the sender's `copy`, and the `round` that it confirms."""
-        if not self.leading or message["of"] != self.view:
+        if not self.leader or message["of"] != self.view:
             return []
-        return self.leading.acknowledged(message, now + self._ahead)
+        return self.leader.acknowledged(message, now + self._ahead)
 
     def _hear_of(self, view: int, peer: str) -> list[Effect]:
         if (view, peer) <= self._known:
@@ -160,7 +160,7 @@ class Replica:
         if view < (self.view + 1 if trial else self.view):  # it is to hear of the newer view
             refusal = {"op": "vote", "view": self.view, "trial": False, "yes": False}
             return [Send(message["sender"], refusal)]
-        if self.leading or tuple(message["copy"]) < self._copy:
+        if self.leader or tuple(message["copy"]) < self._copy:
             return []
         if trial and now < self._heard + _DOUBT * self._election_s:
             return []
@@ -191,7 +191,7 @@ class Replica:
         at, last = now + self._ahead, self._known[1]
         since = at - _DOUBT * self._election_s
         self.master.take_over({last: since} if last != self.me else {}, at)
-        self.leading = Leading(
+        self.leader = Leader(
             self.me,
             self.master,
             (view, self._copy[1]),
@@ -199,7 +199,7 @@ class Replica:
             self._election_s,
             (last, since),
         )
-        return self._hear_of(view, self.me) + self.leading.beat(at)
+        return self._hear_of(view, self.me) + self.leader.beat(at)
 
 
 def is_heartbeat(command: Message) -> bool:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 
 from runtime.base.aio import Service
-from runtime.control.machine import Call, Driven, Effect, Fail, Message
+from runtime.control.state_machine import CallId, Effect, Fail, Message, Runnable
 from runtime.errors import RuntimeFault
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ _Entry = Callable[[float], list[Effect]]
 """Something to hand to the machine, given the time."""
 
 
-class Driver(Service):
+class StateMachineRunner(Service):
     """The asyncio side of one machine.
 
     `perform` is called on the loop's thread with each effect, in order; it must neither block nor
@@ -40,7 +40,7 @@ class Driver(Service):
 
     def __init__(
         self,
-        machine: Driven,
+        machine: Runnable,
         perform: Callable[[Effect], None],
         *,
         clock: Callable[[], float] | None = None,
@@ -52,18 +52,18 @@ class Driver(Service):
         self._arrived = asyncio.Event()
 
     @property
-    def machine(self) -> Driven:
+    def machine(self) -> Runnable:
         """The machine: to be read between turns, never to be changed."""
         return self._machine
 
-    def handle(self, message: Message, call: Call | None = None, *, wake: bool = True) -> None:
+    def handle(self, message: Message, call: CallId | None = None, *, wake: bool = True) -> None:
         """Post a message. An error of ours that the machine raises becomes a `Fail` of `call`. Without `wake` it
         waits for the next turn."""
         (self._post if wake else self._inbox.append)(partial(self._handle, message, call))
 
-    def cancelled(self, call: Call) -> None:
+    def cancel(self, call: CallId) -> None:
         """Post that the caller gave up."""
-        self._post(partial(self._machine.cancelled, call))
+        self._post(partial(self._machine.cancel, call))
 
     def _post(self, entry: _Entry) -> None:
         self._inbox.append(entry)
@@ -77,7 +77,7 @@ class Driver(Service):
         turns = 0
         while True:
             now = clock()
-            due = self._machine.deadline()
+            due = self._machine.get_deadline()
             ticks = due is not None and due <= now
             if ticks:
                 self._perform_all(self._machine.tick(now))
@@ -100,7 +100,7 @@ class Driver(Service):
         except TimeoutError:
             pass  # The deadline: the next turn ticks.
 
-    def _handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def _handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         try:
             return self._machine.handle(message, call, now)
         except RuntimeFault as error:

@@ -1,6 +1,6 @@
 """The control plane at work in the process that hosts it: commands in, answers and events out.
 
-One `Driver` runs the `Master`, or in an agent the `Replica` around it. What comes in by RPC, from the hosting agent itself
+One `StateMachineRunner` runs the `Master`, or in an agent the `Replica` around it. What comes in by RPC, from the hosting agent itself
 and from the clock all goes through the driver's inbox, in order.
 
 Its clock leaves out the time during which this process did not run (a stopped process, a suspended machine): nobody
@@ -18,11 +18,11 @@ from typing import Any
 from runtime.base.aio import Service
 from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint, current_call
-from runtime.control.machine import Call, Effect, Emit, Fail, Message, Reply, Send
 from runtime.control.master import Master
-from runtime.control.messages import error_state
+from runtime.control.messages import encode_error
 from runtime.control.replica import Replica, is_heartbeat
-from runtime.control.runner import Driver
+from runtime.control.runner import StateMachineRunner
+from runtime.control.state_machine import CallId, Effect, Emit, Fail, Message, Reply, Send
 from runtime.errors import Closed, RuntimeFault
 
 logger = logging.getLogger(__name__)
@@ -73,14 +73,16 @@ class ControlService(Service):
         """How far the workers of the hosting agent are: asked at each heartbeat."""
         self._senders: dict[str, Message] = {}
         """The agents that replication has had to do with. They stay within reach when lost: a voter votes until it is replaced."""
-        self._driver: Driver | None = None
-        self._waiting: dict[Call, list[asyncio.Future[Any]]] = {}
+        self._driver: StateMachineRunner | None = None
+        self._waiting: dict[CallId, list[asyncio.Future[Any]]] = {}
 
     # -- life ---------------------------------------------------------------------------------
 
     async def _on_start(self) -> None:
         clock = LogClock(asyncio.get_running_loop().time, self._heartbeat_interval)
-        self._driver = Driver(self._master, self._perform, clock=clock, name="control plane")
+        self._driver = StateMachineRunner(
+            self._master, self._perform, clock=clock, name="control plane"
+        )
         await self._driver.start()
         self.serve(self._driver.wait(), "plane")
         self.serve(self._beat(), "heartbeat")
@@ -106,18 +108,18 @@ class ControlService(Service):
         while True:
             beat = {"op": "heartbeat", "steps": self.steps()}
             self._running_driver().handle(
-                {"op": "ask", "machine": "master", "message": beat}, Call(self._me, 0)
+                {"op": "ask", "machine": "master", "message": beat}, CallId(self._me, 0)
             )
             await asyncio.sleep(self._heartbeat_interval)
 
-    def _running_driver(self) -> Driver:
+    def _running_driver(self) -> StateMachineRunner:
         if self._driver is None:
             raise Closed("the control plane has not been started")
         return self._driver
 
     # -- questions ----------------------------------------------------------------------------
 
-    def _enter(self, call: Call, command: Message) -> asyncio.Future[Any]:
+    def _enter(self, call: CallId, command: Message) -> asyncio.Future[Any]:
         """Hand a command to the plane; its answer will settle the future."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         if not self.running:
@@ -131,7 +133,7 @@ class ControlService(Service):
         self._running_driver().handle(command, call, wake=not can_wait)
         return future
 
-    def _forget(self, call: Call, future: asyncio.Future[Any]) -> None:
+    def _forget(self, call: CallId, future: asyncio.Future[Any]) -> None:
         futures = self._waiting.get(call, [])
         if future in futures:
             futures.remove(future)
@@ -142,14 +144,14 @@ class ControlService(Service):
         # When the caller's link breaks this handler is cancelled, but not the question: the caller
         # may ask again by the same number. What ends a question is `cancelled`, or the caller's death.
         peer = current_call().peer
-        return await self._enter(Call(peer, number), command)
+        return await self._enter(CallId(peer, number), command)
 
     async def _cancelled(self, number: int) -> None:
-        self._running_driver().cancelled(Call(current_call().peer, number))
+        self._running_driver().cancel(CallId(current_call().peer, number))
 
     # -- other replicas -----------------------------------------------------------------------
 
-    def agent(self, peer: str) -> PeerAddress:
+    def get_agent_address(self, peer: str) -> PeerAddress:
         """Where an agent is; its rank is the number of its node. One that is lost may have no address."""
         about = self._about(peer)
         return PeerAddress(
@@ -169,7 +171,7 @@ class ControlService(Service):
 
     def _send(self, peer: str, message: Message) -> None:
         with suppress(RuntimeFault):
-            if (there := self.agent(peer)).address:
+            if (there := self.get_agent_address(peer)).address:
                 sent = self._endpoint.call(
                     there, "control.replica", (self._about(self._me), message), timeout=_SEND_S
                 )
@@ -184,13 +186,13 @@ class ControlService(Service):
             case Fail(call, error):
                 if not isinstance(error, RuntimeFault):  # one that nobody has thought of
                     logger.error("the control plane failed at a request", exc_info=error)
-                self._settle(call, ["error", error_state(error)])
+                self._settle(call, ["error", encode_error(error)])
             case Emit(event):
                 self._note(event)
             case Send(peer, message):
                 self._send(peer, message)
 
-    def _settle(self, call: Call, answer: list[Any]) -> None:
+    def _settle(self, call: CallId, answer: list[Any]) -> None:
         for future in self._waiting.pop(call, []):
             if not future.done():
                 future.set_result(answer)

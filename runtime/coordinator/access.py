@@ -19,7 +19,7 @@ PEER = "@coordinator.0"
 _PORT = 50051
 
 
-def host_and_port(url: str) -> tuple[str, int]:
+def parse_url(url: str) -> tuple[str, int]:
     """Raises `ConfigError`."""
     with suppress(ValueError):
         parts = urlsplit(url.strip() if "://" in url else f"tcp://{url.strip()}")
@@ -28,12 +28,12 @@ def host_and_port(url: str) -> tuple[str, int]:
     raise ConfigError(f"{url!r} is no address of a coordinator: write tcp://HOST:PORT")
 
 
-def resolved(host: str) -> str:
+def resolve_host(host: str) -> str:
     """Its IP address, IPv4 by preference. Raises `OSError`."""
     return str(min(socket.getaddrinfo(host, None), key=lambda found: found[0])[4][0])
 
 
-def key_file() -> str:
+def get_key_path() -> str:
     return os.path.abspath(
         os.path.expanduser(os.environ.get("COORDINATOR_KEY_FILE") or "~/.runtime/coordinator.key")
     )
@@ -41,12 +41,12 @@ def key_file() -> str:
 
 def read_key() -> Security:
     """Raises `OSError`, `ConfigError`."""
-    with open(key_file(), encoding="utf-8-sig") as file, suppress(ValueError):
+    with open(get_key_path(), encoding="utf-8-sig") as file, suppress(ValueError):
         if len(pair := bytes.fromhex(file.read(1024))) == 64:
             _warn_if_exposed(os.fstat(file.fileno()).st_mode)
             return Security(pair[:32], pair[32:], frozenset([pair[:32]]))
     raise ConfigError(
-        f"{key_file()} is not the key of a coordinator, which makes that file itself if there is none"
+        f"{get_key_path()} is not the key of a coordinator, which makes that file itself if there is none"
     )
 
 
@@ -57,15 +57,15 @@ def _warn_if_exposed(mode: int) -> None:
             "the coordinator's key has mode %04o, and whoever reads it can run code in the "
             "coordinator and its workers: chmod 600 %s",
             stat.S_IMODE(mode),
-            key_file(),
+            get_key_path(),
         )
 
 
-def make_key() -> Security:
+def read_or_create_key() -> Security:
     """As `read_key`; the file is made if there is none."""
     from runtime.transport.zmq_transport import generate_keys
 
-    if not os.path.exists(path := key_file()):
+    if not os.path.exists(path := get_key_path()):
         os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
         with (
             NamedTemporaryFile("w", dir=os.path.dirname(path)) as file,

@@ -23,8 +23,8 @@ from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.calls import context
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
-from runtime.control.machine import Call, Message, Reply
 from runtime.control.shard_leases.state_machine import ShardLeases
+from runtime.control.state_machine import CallId, Message, Reply
 from runtime.coordinator import access
 from runtime.errors import Closed, ConfigError, MisuseError, PeerLostError, RuntimeFault
 from runtime.transport.address import Address
@@ -37,13 +37,13 @@ _GATHER_S = 600.0
 _LEAVE_S = 1.0
 
 
-class Link:
+class ControlLink:
     """`rank` of `world`: who this process is there."""
 
     knows_rank = True
 
     def __init__(self) -> None:
-        self.rank, self.world = config.own_rank(), config.own_world_size()
+        self.rank, self.world_size = config.own_rank(), config.own_world_size()
 
     def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
         """Cancelling the future withdraws the question."""
@@ -62,43 +62,49 @@ class Link:
         finally:
             future.cancel()
 
-    def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
+    def list_members(
+        self, worker: int | str, epoch: str, by_hand: bool
+    ) -> tuple[list[str], list[str]]:
         """The ids of the ranks that share a dataset with `worker`, and of those absent in `epoch`. `by_hand`: `add_worker`
         has named some."""
-        if by_hand and self.world == 1:
+        if by_hand and self.world_size == 1:
             return [], []
-        return [f"worker-{rank}" for rank in range(self.world)], []
+        return [f"worker-{rank}" for rank in range(self.world_size)], []
 
 
-class OwnLink(Link):
+class InProcessLink(ControlLink):
     def __init__(self) -> None:
         super().__init__()
         self._ledger, self._lock = ShardLeases(), threading.Lock()
 
     def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
-        if machine != "shard_leases" or (self.world > 1 and message["op"] == "lease"):
+        if machine != "shard_leases" or (self.world_size > 1 and message["op"] == "lease"):
             raise MisuseError(
                 "several ranks share leases only in a job or at a coordinator: call runtime.init() first"
             )
         with self._lock:
-            answer, future = self._ledger.handle(message, Call("own.0", 0), 0.0)[0], Future[Any]()
+            answer, future = self._ledger.handle(message, CallId("own.0", 0), 0.0)[0], Future[Any]()
         if not isinstance(answer, Reply):
             raise MisuseError(f"another thread is still registering {message['dataset']!r}")
         future.set_result(answer.value)
         return future
 
 
-class JobLink(Link):
+class JobLink(ControlLink):
     def __init__(self) -> None:
         spec = context.identity()
         self._role, self._drives = spec.info.role, spec.info.role not in spec.job.roles
-        self.rank, self.world = (0, 1) if self._drives else (spec.info.rank, spec.info.world_size)
+        self.rank, self.world_size = (
+            (0, 1) if self._drives else (spec.info.rank, spec.info.world_size)
+        )
 
     def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
         node = context.current()
         return futures.submit(node.control.ask(machine, message, timeout), node.loop)
 
-    def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
+    def list_members(
+        self, worker: int | str, epoch: str, by_hand: bool
+    ) -> tuple[list[str], list[str]]:
         roles, role = context.current().directory.roles(), str(worker).rpartition("-")[0]
         if role not in roles and not self._drives:
             role = self._role
@@ -109,13 +115,13 @@ class JobLink(Link):
         return [info.name for info in roles[role]], []
 
 
-class CoordinatorLink(Link):
+class CoordinatorLink(ControlLink):
     """Connects at the first question, beats on a thread of its own, and leaves when it is closed or collected."""
 
     def __init__(self, url: str) -> None:
         super().__init__()
-        self.at, self._pid, self._lock = access.host_and_port(url), os.getpid(), threading.Lock()
-        self.knows_rank = self.world > 1 or "RANK" in os.environ
+        self.at, self._pid, self._lock = access.parse_url(url), os.getpid(), threading.Lock()
+        self.knows_rank = self.world_size > 1 or "RANK" in os.environ
         self.progress: dict[str, Any] = {}
         """Goes with each heartbeat."""
         self._connection: _Connection | None = None
@@ -137,7 +143,9 @@ class CoordinatorLink(Link):
             _registered.discard(self)
             connection.close()
 
-    def members(self, worker: int | str, epoch: str, by_hand: bool) -> tuple[list[str], list[str]]:
+    def list_members(
+        self, worker: int | str, epoch: str, by_hand: bool
+    ) -> tuple[list[str], list[str]]:
         if not by_hand or self.ask("workers", {"op": "list"}):
             self.ask("workers", {"op": "gathered"}, _GATHER_S)
         ids, absent = self.ask("workers", {"op": "members", "epoch": epoch})
@@ -214,19 +222,21 @@ class _Connection:
                 there = context.PeerAddress(
                     access.PEER, str(Address("tcp", ip, self._at[1], key.public))
                 )
-                client = ControlClient(self._endpoint, there, me=None, patience=self._patience)
+                client = ControlClient(
+                    self._endpoint, there, me=None, unreachable_timeout=self._patience
+                )
                 await self._greet(client)
                 return client
         raise self._lost(
             f"{self._lacking or 'no answer'}. Does `peer-runtime coordinator` of version {VERSION} "
-            f"run there, and is {access.key_file()} a copy of its key?"
+            f"run there, and is {access.get_key_path()} a copy of its key?"
         )
 
     async def _wait_for_address_and_key(self) -> tuple[str, Security]:
         """Wait until both are there, and say at once what is lacking."""
         while True:
             try:
-                ip = await asyncio.to_thread(access.resolved, self._at[0])
+                ip = await asyncio.to_thread(access.resolve_host, self._at[0])
                 key = await asyncio.to_thread(access.read_key)
             except OSError as error:
                 lacking = f"{error.filename or self._at[0]}: {error.strerror}"
@@ -256,17 +266,17 @@ class _Connection:
 _shared = weakref.WeakValueDictionary[tuple[int, tuple[str, int]], CoordinatorLink]()
 _registered = set[CoordinatorLink]()
 """They beat on, even if the program drops its orchestrator."""
-_own = cache(OwnLink)
+_own = cache(InProcessLink)
 
 
-def link_to(url: str | None) -> Link:
+def get_link(url: str | None) -> ControlLink:
     """None: to `COORDINATOR_URL`, else to the job, else to a ledger of this process."""
     if url := url or os.environ.get("COORDINATOR_URL"):
-        return _shared.setdefault((os.getpid(), access.host_and_port(url)), CoordinatorLink(url))
+        return _shared.setdefault((os.getpid(), access.parse_url(url)), CoordinatorLink(url))
     return JobLink() if context.identity() else _own()
 
 
-def share(link: CoordinatorLink) -> None:
+def share_link(link: CoordinatorLink) -> None:
     """From now on this process reads datasets there as the worker that has registered by this link."""
     _shared[os.getpid(), link.at] = link
     _registered.add(link)

@@ -13,8 +13,8 @@ from runtime.base.checks import as_json, whole
 from runtime.base.version import VERSION
 from runtime.calls import context
 from runtime.checkpoint.latest import RecoveryInfo, notice, recovery_info
-from runtime.control.machine import Message
-from runtime.coordinator.links import CoordinatorLink, JobLink, share
+from runtime.control.state_machine import Message
+from runtime.coordinator.links import CoordinatorLink, JobLink, share_link
 from runtime.errors import MisuseError
 from runtime.worker.identity import current_worker
 
@@ -42,7 +42,7 @@ class TrainingOrchestrator:
         told = self._link.knows_rank
         self.rank = (self._link.rank if told else None) if rank is None else whole("rank", rank, 0)
         self.world_size = (
-            (self._link.world if told else None)
+            (self._link.world_size if told else None)
             if world_size is None
             else whole("world_size", world_size, 1)
         )
@@ -67,11 +67,11 @@ class TrainingOrchestrator:
             who = {"worker_id": self.worker_id, "rank": self.rank, "world": self.world_size}
             # The coordinator may be a new one.
             await self._ask("workers", {"op": "hello", "version": VERSION})
-            link.rank, link.world = await self._ask(
+            link.rank, link.world_size = await self._ask(
                 "workers", {"op": "register", **who, "about": about}
             )
-            share(link)
-        self.rank, self.world_size, self._registered = link.rank, link.world, True
+            share_link(link)
+        self.rank, self.world_size, self._registered = link.rank, link.world_size, True
         return self.worker_id
 
     async def wait_barrier(self, barrier_id: str, timeout: float | None = None) -> None:

@@ -12,13 +12,13 @@ from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, read_config
 from runtime.control.barrier import Barrier
 from runtime.control.commits.state_machine import Commits
-from runtime.control.machine import Machine, Message
 from runtime.control.master import Master
-from runtime.control.plane import Plane
+from runtime.control.plane import ControlPlane
 from runtime.control.service import ControlService
 from runtime.control.shard_leases.state_machine import ShardLeases
+from runtime.control.state_machine import Machine, Message
 from runtime.coordinator import access
-from runtime.coordinator.workers import Workers
+from runtime.coordinator.workers import WorkerRegistry
 from runtime.errors import ConfigError
 from runtime.transport.address import Address, parse
 from runtime.transport.settings import SocketSettings
@@ -56,18 +56,20 @@ class CoordinatorService(Service):
             await asyncio.to_thread(self._aside.cancel)
 
     async def _serve(self, listening: Future[None]) -> None:
-        (host, port), settings = access.host_and_port(self.address), self._settings
+        (host, port), settings = access.parse_url(self.address), self._settings
         try:
-            ip, key = await asyncio.to_thread(lambda: (access.resolved(host), access.make_key()))
+            ip, key = await asyncio.to_thread(
+                lambda: (access.resolve_host(host), access.read_or_create_key())
+            )
         except OSError as error:
             raise ConfigError(f"{error.filename or host}: {error.strerror}") from None
         machines: dict[str, Machine] = {
-            "workers": Workers(),
+            "workers": WorkerRegistry(),
             "barrier": Barrier(),
             "shard_leases": ShardLeases(),
             "commits": Commits(),
         }
-        master = Master(Plane(machines), settings.heartbeat_timeout_ms / 1000)
+        master = Master(ControlPlane(machines), settings.heartbeat_timeout_ms / 1000)
         endpoint = Endpoint(
             ZmqTransport(access.PEER, str(Address("tcp", ip, port)), SocketSettings(security=key))
         )

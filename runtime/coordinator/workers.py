@@ -9,14 +9,23 @@ from collections.abc import Callable
 from typing import Any
 
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
-from runtime.control.machine import Call, Changed, Effect, Emit, Later, Message, Reply, Waitless
 from runtime.control.messages import asked, operation, text, whole
+from runtime.control.state_machine import (
+    CallId,
+    Changed,
+    Effect,
+    Emit,
+    Later,
+    Message,
+    Reply,
+    Waitless,
+)
 from runtime.errors import ConfigError, MisuseError, listed
 
 _LARGEST_WORLD = 65_536
 
 
-class Workers(Waitless):
+class WorkerRegistry(Waitless):
     """A rank is a dict of `state`, `worker_id`, `peer` and what it has said of itself.
 
     It is "expected" until it first registers, then "running", then "gone". When one worker comes back, the others that are gone
@@ -30,7 +39,7 @@ class Workers(Waitless):
         """By dataset and epoch, the ranks that were gone when the first worker asked for its shards."""
         self._out: list[Effect] = []
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call = asked(message, call)
         operations: dict[str, Callable[[], Any]] = {
             "hello": lambda: self._greet(message, call.client),
@@ -43,7 +52,7 @@ class Workers(Waitless):
         answer = operation("workers", operations, message)()
         return [answer if isinstance(answer, Later) else Reply(call, answer), *self._effects()]
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         for rank, one in enumerate(self._ranks):
             if one.get("peer") == peer:
                 self._set(rank, one | {"state": "gone", "cause": f"{one['worker_id']}: {cause}"})

@@ -13,7 +13,7 @@ from typing import Any
 from runtime import config
 from runtime.base.checks import whole
 from runtime.calls import context
-from runtime.coordinator.links import Link, OwnLink, link_to
+from runtime.coordinator.links import ControlLink, InProcessLink, get_link
 from runtime.datasets.cursors import Group, Ordered
 from runtime.datasets.ring import stable_hash
 from runtime.errors import MisuseError
@@ -24,10 +24,10 @@ _MOST_COMPARED = 100
 """Each comparison is remembered, and a program may make a new loader in every step."""
 
 
-def find_group(link: Link, options: Mapping[str, Any]) -> Group:
+def find_group(link: ControlLink, options: Mapping[str, Any]) -> Group:
     """Return the group that the options `rank` and `world_size` name, or else all ranks."""
     rank = whole("rank", options.get("rank", link.rank), 0)
-    world = whole("world_size", options.get("world_size", link.world), 1)
+    world = whole("world_size", options.get("world_size", link.world_size), 1)
     if not (link.knows_rank or "world_size" in options):
         raise MisuseError(
             "this process has no rank yet: await register_worker() first, "
@@ -46,7 +46,7 @@ def find_torch_group() -> Group | None:
     distributed = _get_distributed()
     if distributed is None or distributed.get_world_size() == 1:
         return None
-    if "RANK" in os.environ or not isinstance(link_to(None), OwnLink):
+    if "RANK" in os.environ or not isinstance(get_link(None), InProcessLink):
         return None
     return Group(distributed.get_rank(), distributed.get_world_size())
 
@@ -99,10 +99,10 @@ def check_agreement(cursor: Ordered, number: int) -> None:
 def _differs(key: str, value: Any, rank: int) -> bool:
     """Publish a value, and tell whether another rank has published another one under this key."""
     digest = str(stable_hash(json.dumps(value, sort_keys=True)))
-    link = link_to(None)
+    link = get_link(None)
     node = context.installed()
     would_block = node is not None and node.loop is asyncio._get_running_loop()
-    if not isinstance(link, OwnLink) and not would_block:
+    if not isinstance(link, InProcessLink) and not would_block:
         return _differs_at_master(link, key, digest, rank)
 
     distributed = _get_distributed()
@@ -113,7 +113,7 @@ def _differs(key: str, value: Any, rank: int) -> bool:
     return first.decode() != digest
 
 
-def _differs_at_master(link: Link, key: str, digest: str, rank: int) -> bool:
+def _differs_at_master(link: ControlLink, key: str, digest: str, rank: int) -> bool:
     """Claim a name as `register` does, since the ledger refuses ranks whose claims differ."""
     claim = {"dataset": f"{key} of {config.own_role()}", "facts": digest}
     try:

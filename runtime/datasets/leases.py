@@ -27,7 +27,7 @@ class Dynamic(Cursor):
         super().__init__(source, epoch)
         self.dataset = dataset
         self.rank = dataset.link.rank
-        self._alone = alone or dataset.link.world == 1
+        self._alone = alone or dataset.link.world_size == 1
         self.generation: int | None = None
         """The ledger's generation at the last lease."""
         self.leases: dict[Task, dict[str, int]] = {}

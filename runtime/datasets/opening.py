@@ -8,7 +8,7 @@ from typing import Any
 
 from runtime import config
 from runtime.base.checks import whole
-from runtime.coordinator.links import link_to
+from runtime.coordinator.links import get_link
 from runtime.datasets.cursors import Cursor, Ordered
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.groups import find_group
@@ -80,7 +80,7 @@ def make_cursor(
     epoch = whole("epoch", epoch, 0)
 
     if mode == "ordered":
-        link = files.link if files else link_to(None)
+        link = files.link if files else get_link(None)
         return Ordered(source, epoch, find_group(link, options), bool(options.get("drop_last")))
     if files is None:
         raise MisuseError(

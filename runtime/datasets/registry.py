@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from runtime import config
 from runtime.base.checks import as_json, whole
-from runtime.coordinator.links import JobLink, Link, link_to
+from runtime.coordinator.links import ControlLink, JobLink, get_link
 from runtime.datasets import storage
 from runtime.datasets.cache.parts import read_ends
 from runtime.datasets.finding import Found, find_files
@@ -65,7 +65,7 @@ class Registered:
     """One version of a dataset, at one control plane."""
 
     name: str
-    link: Link
+    link: ControlLink
     version: int
     epoch: int
     index: Index
@@ -92,7 +92,7 @@ class DatasetRegistry:
 
     def __init__(self, coordinator_url: str | None = None) -> None:
         self._url = coordinator_url
-        self._link = link_to(coordinator_url)
+        self._link = get_link(coordinator_url)
         self._indexes: dict[str, tuple[str, Index]] = {}
 
     def register(
@@ -252,8 +252,8 @@ class DatasetRegistry:
         """Return what tells ranks that disagree from ranks that go on to a new version."""
         before, changes = _said.get(name, (facts, 0))
         _said[name] = facts, changes + (before != facts)
-        link = link_to(self._url)
-        if link.world == 1:
+        link = get_link(self._url)
+        if link.world_size == 1:
             return {}
         return {"rank": link.rank, "round": f"{config.own_role()} {_said[name][1]}"}
 
@@ -268,12 +268,12 @@ class DatasetRegistry:
 
     def _members(self, worker: int | str, epoch: str) -> Changes:
         changes = [(name, weight) for name, weight in self._ask("changes")]
-        ranks, absent = self._link.members(worker, epoch, bool(changes))
+        ranks, absent = self._link.list_members(worker, epoch, bool(changes))
         return (*((name, 1) for name in ranks), *changes, *((name, 0) for name in absent))
 
     def _ask(self, op: str, **values: Any) -> Any:
         # Meanwhile this process may have joined a job, or registered as a worker.
-        self._link = link_to(self._url)
+        self._link = get_link(self._url)
         return self._link.ask("shard_leases", {"op": op, **values})
 
 

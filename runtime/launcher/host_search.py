@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from runtime.control.failures import HOST_LOST
-from runtime.control.leading import VOTERS
+from runtime.control.leader import VOTER_COUNT
 from runtime.errors import ConfigError, RuntimeFault, listed
 from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import derive_remote_shell
@@ -199,7 +199,7 @@ class _Search:
     def _give_up(self) -> _Found:
         """Sum up a search that has found nothing. Raises `RuntimeFault` if it could hardly look."""
         hosts = self._job.hosts
-        if len(hosts) < VOTERS and 0 in self._answering and 0 not in self._wiped:
+        if len(hosts) < VOTER_COUNT and 0 in self._answering and 0 not in self._wiped:
             return _Found(hosts[0])  # its own record says that it has been the only master
 
         silent = self._without_lost(sorted(self._errors))

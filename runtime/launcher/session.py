@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from runtime.base import aio
 from runtime.control.failures import HOST_LOST, USAGE
-from runtime.control.leading import VOTERS
+from runtime.control.leader import VOTER_COUNT
 from runtime.errors import ConfigError, WireError
 from runtime.job import actor_name
 from runtime.launcher.link import AgentLink
@@ -322,7 +322,7 @@ class LaunchSession(aio.Service):
     def _list_heirs(self) -> list[str]:
         """Return the hosts that have joined and may carry the job on, now that ours are gone."""
         needs_this_machine = any(host.link.local for host in self._hosts)
-        if self._end is not None or needs_this_machine or len(self.job.hosts) < VOTERS:
+        if self._end is not None or needs_this_machine or len(self.job.hosts) < VOTER_COUNT:
             return []
         return [host.name for host in self.job.hosts if host.joined and not host.lost]
 

@@ -40,7 +40,7 @@ Lookup = Callable[[], Awaitable[PeerAddress]]
 """Finds the owner's process; waits until there is one."""
 
 
-class Request:
+class PendingRequest:
     """One question to the owner; `future` gives the plain data and the items of its answer. `timeout`: seconds that finding the
     owner and its answer may take."""
 
@@ -50,7 +50,11 @@ class Request:
     )  # fmt: skip
 
     def __init__(
-        self, client: Client, arguments: list[Any], items: Sequence[Encoded], timeout: float | None
+        self,
+        client: QueueClient,
+        arguments: list[Any],
+        items: Sequence[Encoded],
+        timeout: float | None,
     ) -> None:
         self.client, self.arguments, self.items = client, arguments, items
         self.timeout, self.deadline = timeout, 0.0
@@ -71,7 +75,7 @@ class Request:
             self.client.failed(self, call, error)
 
 
-class Client:
+class QueueClient:
     """One process's way to the queue `name`, which is served as `method`. `ask` and `start` are for any thread, the rest for the loop."""
 
     def __init__(self, endpoint: Endpoint, name: str, method: str, lookup: Lookup) -> None:
@@ -82,18 +86,18 @@ class Client:
         self._lost = ""
         """The owner before."""
         self._finding: asyncio.Task[None] | None = None
-        self._waiting: dict[Request, None] = {}
+        self._waiting: dict[PendingRequest, None] = {}
         """For an owner."""
 
     def ask(
         self, arguments: list[Any], items: Sequence[Encoded] = (), timeout: float | None = None
-    ) -> Request:
+    ) -> PendingRequest:
         """Begin a request."""
-        request = Request(self, arguments, items, timeout)
+        request = PendingRequest(self, arguments, items, timeout)
         self.start(request)
         return request
 
-    def start(self, request: Request) -> None:
+    def start(self, request: PendingRequest) -> None:
         """Begin a request that the caller holds already, and so can cancel whatever happens."""
         self.endpoint.mailbox.run(self._begin, request)
 
@@ -106,7 +110,7 @@ class Client:
 
     # -- asking -------------------------------------------------------------------------------
 
-    def _begin(self, request: Request) -> None:
+    def _begin(self, request: PendingRequest) -> None:
         now = self._loop.time()
         if request.timeout is not None and not request.deadline:
             request.deadline = now + request.timeout
@@ -121,13 +125,13 @@ class Client:
             left = request.deadline - now if request.timeout else FIND_S
             self._loop.call_later(max(0.0, left), self._late, request)
 
-    def _late(self, request: Request) -> None:
+    def _late(self, request: PendingRequest) -> None:
         if self._waiting.pop(request, self) is None:
             waited = request.timeout or FIND_S
             text = f"nothing within {waited:g} s: {self.why(request.arguments[0])}"
             request.future.settle(error=Timeout(text, waited))
 
-    def _send(self, request: Request) -> None:
+    def _send(self, request: PendingRequest) -> None:
         operation, *rest = request.arguments
         if operation in ("put", "get"):
             left = request.deadline - self._loop.time() if request.timeout else request.timeout
@@ -181,7 +185,7 @@ class Client:
 
     # -- answers ------------------------------------------------------------------------------
 
-    def answered(self, request: Request, call: Outgoing, value: Encoded) -> None:
+    def answered(self, request: PendingRequest, call: Outgoing, value: Encoded) -> None:
         """The owner has answered."""
         request.call, request.id, request.items = None, call.id, ()
         answer = codec.split_payloads(value)
@@ -194,17 +198,19 @@ class Client:
             then = partial(self._settle, request, answer)
             self.tell(call.route.address, "took", call.id, then=then)
 
-    def _settle_when_sent(self, link: Link, request: Request, answer: Any, again_s: float) -> None:
+    def _settle_when_sent(
+        self, link: Link, request: PendingRequest, answer: Any, again_s: float
+    ) -> None:
         if link.count_queued_bytes():
             self._loop.call_later(again_s, self._settle_when_sent, link, request, answer, _FLUSH_S)
         else:
             self._settle(request, answer)
 
-    def _settle(self, request: Request, answer: Any) -> None:
+    def _settle(self, request: PendingRequest, answer: Any) -> None:
         if not request.future.settle(answer):
             self.unused(request, answer)
 
-    def unused(self, request: Request, answer: tuple[Any, list[Encoded]]) -> None:
+    def unused(self, request: PendingRequest, answer: tuple[Any, list[Encoded]]) -> None:
         """Nobody has got what a get was answered with."""
         head, items = answer
         if request.arguments[0] == "get" and items and self._owner is not None:
@@ -213,7 +219,7 @@ class Client:
             else:
                 self.tell(self._owner, "unused", head[0], items=items)
 
-    def withdraw(self, request: Request | None) -> None:
+    def withdraw(self, request: PendingRequest | None) -> None:
         """The caller gave up."""
         if request is None:
             return
@@ -225,7 +231,7 @@ class Client:
                 # It may have been answered meanwhile.
                 self.tell(call.route.address, "back", call.id)
 
-    def failed(self, request: Request, call: Outgoing, error: Exception) -> None:
+    def failed(self, request: PendingRequest, call: Outgoing, error: Exception) -> None:
         """The owner has refused, or is lost."""
         operation, owner = request.arguments[0], call.route.address
         if not isinstance(error, PeerLostError) or request.future.done():

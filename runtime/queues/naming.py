@@ -9,7 +9,7 @@ from typing import Any
 from runtime.calls.context import Context
 from runtime.calls.directory import PeerAddress
 from runtime.errors import Closed, MisuseError
-from runtime.queues.owner import Served
+from runtime.queues.owner import QueueServer
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class QueueName:
             endpoint.retract(self._method)  # so that this one may be when that is dead
             raise
 
-    async def hand_over(self, served: Served) -> None:
+    async def hand_over(self, served: QueueServer) -> None:
         """The program that owns it has returned: nobody may put any more, and what is there is still given to consumers. Who
         asks later hears of the end."""
         owner = served.owner

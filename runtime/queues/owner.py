@@ -22,7 +22,7 @@ from runtime.wire.frames import LIMITS
 _RATE_S = 10.0
 
 
-class Entry:
+class ItemGroup:
     """One item, or a group, which leaves as a whole. `number`: the place of its first item among all of the queue."""
 
     __slots__ = ("items", "number", "size", "version")
@@ -37,7 +37,7 @@ class _Put:
 
     __slots__ = ("done", "entries", "taken")
 
-    def __init__(self, entries: Iterable[Entry]) -> None:
+    def __init__(self, entries: Iterable[ItemGroup]) -> None:
         self.entries, self.taken = deque(entries), 0
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -50,7 +50,7 @@ class _Get:
     ) -> None:
         self.call, self.most, self.least, self.min_version = call, most, least, min_version
         self.lease = lease
-        self.done: asyncio.Future[list[Entry]] = asyncio.get_running_loop().create_future()
+        self.done: asyncio.Future[list[ItemGroup]] = asyncio.get_running_loop().create_future()
 
 
 class _Held:
@@ -58,11 +58,11 @@ class _Held:
 
     __slots__ = ("entries", "leased", "timer")
 
-    def __init__(self, entries: list[Entry], leased: dict[int, Entry] | None) -> None:
+    def __init__(self, entries: list[ItemGroup], leased: dict[int, ItemGroup] | None) -> None:
         self.entries, self.leased = entries, leased
         self.timer: asyncio.TimerHandle | None = None
 
-    def rest(self) -> list[Entry]:
+    def rest(self) -> list[ItemGroup]:
         """What comes back if nobody has it."""
         return self.entries if self.leased is None else list(self.leased.values())
 
@@ -94,7 +94,7 @@ class QueueOwner:
         self, name: str, size: int, max_bytes: int | None = None, lease_s: float | None = None
     ) -> None:
         self._name, self._size, self._max_bytes, self._lease_s = name, size, max_bytes, lease_s
-        self._entries: deque[Entry] = deque()
+        self._entries: deque[ItemGroup] = deque()
         self._depth = self._bytes = 0
         self._puts: dict[_Put, None] = {}
         self._gets: dict[_Get, None] = {}
@@ -120,7 +120,7 @@ class QueueOwner:
         if self.closed:
             raise Closed(f"queue {self._name!r} is closed")
         groups = [items] if whole else [[item] for item in items]
-        put = _Put(Entry(0, group, version) for group in groups)
+        put = _Put(ItemGroup(0, group, version) for group in groups)
         self._check(put, whole)
         self._put_rate.note(self._in)
         self._puts[put] = None
@@ -193,11 +193,11 @@ class QueueOwner:
         runs = [[entry.number, len(entry.items), entry.version] for entry in entries]
         return [runs, None], [item for entry in entries for item in entry.items]
 
-    def _hold(self, key: tuple[str, int], entries: list[Entry], lease: bool) -> None:
+    def _hold(self, key: tuple[str, int], entries: list[ItemGroup], lease: bool) -> None:
         leased = None
         if lease:
             singles = (
-                Entry(entry.number + place, [item], entry.version)
+                ItemGroup(entry.number + place, [item], entry.version)
                 for entry in entries
                 for place, item in enumerate(entry.items)
             )
@@ -229,7 +229,7 @@ class QueueOwner:
         """A consumer that had them could not use them."""
         at, entries = 0, []
         for number, count, version in runs:
-            entries.append(Entry(number, items[at : at + count], version))
+            entries.append(ItemGroup(number, items[at : at + count], version))
             at += count
         self._return(entries)
 
@@ -328,7 +328,7 @@ class QueueOwner:
                 put.done.set_result(None)
         return self._in > before
 
-    def _has_room(self, entry: Entry) -> bool:
+    def _has_room(self, entry: ItemGroup) -> bool:
         if self._depth + len(entry.items) > self._size:
             return False
         return self._max_bytes is None or self._bytes + entry.size <= self._max_bytes
@@ -348,7 +348,7 @@ class QueueOwner:
                 served = True
         return served
 
-    def _take(self, most: int, least: int) -> list[Entry]:
+    def _take(self, most: int, least: int) -> list[ItemGroup]:
         """Up to `most` items, as far as one answer takes them. A group that does not fit any more is left, unless fewer than
         `least` are taken by then: rather too many than a part of it."""
         taken, got, buffers = [], 0, 0
@@ -374,12 +374,12 @@ class QueueOwner:
                 self._add(entry)
         self._dropped += before - self._depth
 
-    def _add(self, entry: Entry) -> None:
+    def _add(self, entry: ItemGroup) -> None:
         self._entries.append(entry)
         self._depth += len(entry.items)
         self._bytes += entry.size
 
-    def _return(self, entries: list[Entry]) -> None:
+    def _return(self, entries: list[ItemGroup]) -> None:
         """These are given again, before all that was not yet."""
         for entry in entries:
             self._add(entry)
@@ -398,7 +398,7 @@ def _size(item: Encoded) -> int:
     return len(item.body) + sum(map(len, item.buffers))
 
 
-class Served:
+class QueueServer:
     """Serves an owner as the RPC `method` of `endpoint`: what is asked is [operation, *arguments], and items."""
 
     def __init__(self, endpoint: Endpoint, method: str, owner: QueueOwner) -> None:

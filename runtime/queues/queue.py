@@ -18,9 +18,9 @@ from runtime.calls.future import Future
 from runtime.calls.method import RESERVED
 from runtime.calls.pending import is_on_loop
 from runtime.errors import Closed, Empty, Full, MisuseError, RuntimeFault, Timeout, WireError
-from runtime.queues.client import Client, Request
+from runtime.queues.client import PendingRequest, QueueClient
 from runtime.queues.naming import QueueName
-from runtime.queues.owner import QueueOwner, Served
+from runtime.queues.owner import QueueOwner, QueueServer
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
@@ -129,11 +129,11 @@ class DataQueue(Generic[T]):
         self._refused: RuntimeFault | None = None
         endpoint, method = self._context.endpoint, f"{RESERVED}queue:{name}"
         self._place = QueueName(self._context, name, method)
-        self._client = Client(endpoint, name, method, self._place.find)
+        self._client = QueueClient(endpoint, name, method, self._place.find)
         if is_master:
             owner = QueueOwner(name, size, max_bytes, lease_s)
             try:
-                served = Served(endpoint, method, owner)
+                served = QueueServer(endpoint, method, owner)
             except MisuseError:
                 raise MisuseError(f"queue {name!r} is owned by this process already") from None
             self._register()
@@ -264,7 +264,7 @@ class DataQueue(Generic[T]):
         min_size: int,
         lease: bool,
         min_version: int | None,
-    ) -> Request:
+    ) -> PendingRequest:
         """Return the request of a get. It is still to be started."""
         batch_size, min_size = whole("batch_size", batch_size, 1), whole("min_size", min_size, 1)
         timeout = seconds("timeout", timeout)
@@ -275,9 +275,9 @@ class DataQueue(Generic[T]):
         arguments = ["get", min_size, batch_size, min_version, lease]
         if self._refused is not None:
             raise self._refused
-        return Request(self._client, arguments, (), timeout)
+        return PendingRequest(self._client, arguments, (), timeout)
 
-    def _got(self, request: Request) -> list[Any]:
+    def _got(self, request: PendingRequest) -> list[Any]:
         """Start a get and return its items. If a signal interrupts that, they go back."""
         try:
             self._client.start(request)
@@ -290,7 +290,7 @@ class DataQueue(Generic[T]):
         finally:
             del request  # as above
 
-    def _given(self, request: Request, answer: tuple[Any, list[Encoded]]) -> list[Any]:
+    def _given(self, request: PendingRequest, answer: tuple[Any, list[Encoded]]) -> list[Any]:
         """The items of an answer. One that cannot be read here costs no other."""
         (_, why), encoded = answer
         if why is not None:
@@ -373,7 +373,7 @@ class DataQueue(Generic[T]):
 
     def _ask(
         self, arguments: list[Any], items: Sequence[Encoded] = (), timeout: float | None = None
-    ) -> Request:
+    ) -> PendingRequest:
         if self._refused is not None:
             raise self._refused
         return self._client.ask(arguments, items, timeout)
@@ -392,7 +392,7 @@ class DataQueue(Generic[T]):
         finally:
             del future  # as above
 
-    def _give_back(self, request: Request) -> None:
+    def _give_back(self, request: PendingRequest) -> None:
         """Nobody will have what a get was answered with, if it was."""
         future = request.future
         if future.done() and not future.cancelled() and future.exception() is None:

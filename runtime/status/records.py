@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from runtime.base.version import VERSION, describe_mismatch
-from runtime.control.leading import VOTERS
+from runtime.control.leader import VOTER_COUNT
 from runtime.status.report import Outcome
 
 
@@ -58,7 +58,7 @@ class JobRecord(NamedTuple):
     @property
     def can_move(self) -> bool:
         """Whether its master may be on another host than the first."""
-        return self.is_open or len(self.hosts) >= VOTERS
+        return self.is_open or len(self.hosts) >= VOTER_COUNT
 
     def describe_mismatch(self, host: str) -> str:
         """Return why this package cannot talk to the job's agent on `host`; "" if it can."""

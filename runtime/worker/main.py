@@ -331,7 +331,11 @@ class _Run:
             self._stages.go_on()
             self._call_if_there(instance, "setup")
             self._stages.go_on()
-            if serves and not endpoint.exported() and not peer.run(peer.node.control.owned_names()):
+            if (
+                serves
+                and not endpoint.exported()
+                and not peer.run(peer.node.control.list_owned_names())
+            ):
                 raise MisuseError(
                     f"entry {self._spec.entry.target!r} has neither run() nor an @rpc method, and owns no "
                     "queue: nothing to do"

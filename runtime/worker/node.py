@@ -82,7 +82,7 @@ class Node(Service):
             me=me,
             version=identity.version,
             actors=identity.actors,
-            patience=patience_s,
+            unreachable_timeout=patience_s,
         )
         self._home = identity.home
         self.endpoint.directory = self.control
@@ -170,7 +170,7 @@ class Node(Service):
         self.spawn(self._see_through(over), "see through")
 
     async def _see_through(self, over: Callable[[], object]) -> None:
-        returned, handed_over = self.control.all_returned(), self._hand_over()
+        returned, handed_over = self.control.wait_until_all_returned(), self._hand_over()
         try:
             async with (
                 background(returned, "others") as others,
@@ -204,7 +204,7 @@ class Node(Service):
         self.serve(self.endpoint.wait(), "endpoint")
         await self.control.start()
         if self._home is not None:
-            self.control.serve(self.control.follow(PeerAddress(*self._home[:2])), "master")
+            self.control.serve(self.control.follow_master(PeerAddress(*self._home[:2])), "master")
         self.serve(self.control.wait(), "control client")
         loop = asyncio.get_running_loop()
         self._context = context.Context(loop, self.endpoint, self.control, self.control)

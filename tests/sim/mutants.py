@@ -11,12 +11,12 @@ from typing import Any
 
 from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
-from runtime.control.kv import Kv
+from runtime.control.kv import KvStore
 from runtime.control.master import Master
 from runtime.control.membership import admission, bad_hosts, placement, restart, stop_order
 from runtime.control.membership.state import JobState
 from runtime.control.membership.state_machine import Membership
-from runtime.control.plane import Plane
+from runtime.control.plane import ControlPlane
 
 
 def mutated(function: Any, old: str, new: str) -> Any:
@@ -28,19 +28,19 @@ def mutated(function: Any, old: str, new: str) -> Any:
 
 
 MUTANTS = {
-    "barrier counts who withdrew": (Barrier.cancelled, "self._withdraw(call)", "pass"),
-    "barrier counts the dead": (Barrier.lost, "self._withdraw(call)", "pass"),
+    "barrier counts who withdrew": (Barrier.cancel, "self._withdraw(call)", "pass"),
+    "barrier counts the dead": (Barrier.handle_loss, "self._withdraw(call)", "pass"),
     "barrier lets go too early": (Barrier._maybe_complete, "key[0])):", "key[0])) - 1:"),
     "barrier waits for who is gone": (Barrier._member, "not new.gone", "True"),
     "barrier waits for who is removed": (Barrier._remove, "list(self._arrived)", "()"),
     "barrier loses waits in a dump": (Barrier.load, 'state["arrived"]', "()"),
-    "kv ignores conditions": (Kv._check, "expected != found", "False"),
-    "kv uses a version twice": (Kv._put, "+= 1", "= 1"),
-    "kv tells nobody of an expiry": (Kv.tick, "_changed(key)", "[]"),
-    "directory keeps names of the dead": (NameDirectory.lost, "item.owner != peer", "True"),
+    "kv ignores conditions": (KvStore._check, "expected != found", "False"),
+    "kv uses a version twice": (KvStore._put, "+= 1", "= 1"),
+    "kv tells nobody of an expiry": (KvStore.tick, "_changed(key)", "[]"),
+    "directory keeps names of the dead": (NameDirectory.handle_loss, "item.owner != peer", "True"),
     "directory gives a name away": (NameDirectory._register, "taken is not None", "False"),
-    "plane forgets answers": (Plane._keep, "client.answers[call.id] = answer", "pass"),
-    "plane tells no machine of the dead": (Plane._hand_on, '== "lost"', "is None"),
+    "plane forgets answers": (ControlPlane._keep, "client.answers[call.id] = answer", "pass"),
+    "plane tells no machine of the dead": (ControlPlane._hand_on, '== "lost"', "is None"),
     "master gives no host up": (Master._after, '== "agent"', "is None"),
     "master ignores heartbeats": (Master._own, "self._seen.pop(client, None) is not None", "False"),
     "master wakes one question only": (Master._after, "(topic, ()))", "(topic, ()))[:1]"),

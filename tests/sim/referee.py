@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from runtime.control.machine import Call, Effect, Fail, Machine, Message, Reply
+from runtime.control.state_machine import CallId, Effect, Fail, Machine, Message, Reply
 from runtime.errors import BarrierBroken, RuntimeFault, VersionConflict
 
 HEARTBEAT_TIMEOUT = 3.0
@@ -33,7 +33,7 @@ class Watched:
         self.name, self.machine, self._referee = name, machine, referee
         self.questions = getattr(machine, "questions", ())
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         if message["op"] in self.questions:
             (answer,) = self.machine.handle(message, call, now)
             self._referee.questioned(self.name, message, answer, now)
@@ -52,28 +52,28 @@ class Watched:
 
     def tick(self, now: float) -> list[Effect]:
         effects = self.machine.tick(now)
-        due = self.machine.deadline()
+        due = self.machine.get_deadline()
         demand(due is None or due > now, self.name, "is due", due, "after its tick at", now)
         self._referee.ticked(self.name, effects, now)
         return effects
 
-    def deadline(self) -> float | None:
-        return self.machine.deadline()
+    def get_deadline(self) -> float | None:
+        return self.machine.get_deadline()
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         self._referee.waiting.pop(call, None)
-        effects = self.machine.cancelled(call, now)
+        effects = self.machine.cancel(call, now)
         self._referee.ticked(self.name, effects, now)
         return effects
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
-        self._referee.lost(self.name, peer)
-        effects = self.machine.lost(peer, cause, now)
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
+        self._referee.handle_loss(self.name, peer)
+        effects = self.machine.handle_loss(peer, cause, now)
         self._referee.ticked(self.name, effects, now)
         return effects
 
-    def why(self, call: Call) -> str | None:
-        return self.machine.why(call)
+    def explain_wait(self, call: CallId) -> str | None:
+        return self.machine.explain_wait(call)
 
     def dump(self) -> dict[str, Any]:
         return self.machine.dump()
@@ -98,8 +98,8 @@ class Referee:
     def __init__(self, doubtful: Callable[[], bool]) -> None:
         self.doubtful = doubtful
         """Whether to look closer this time (some checks are dear)."""
-        self.executed: set[Call] = set()
-        self.waiting: dict[Call, tuple[str, Message]] = {}
+        self.executed: set[CallId] = set()
+        self.waiting: dict[CallId, tuple[str, Message]] = {}
         self.gone: set[str] = set()
         self.actors: dict[str, Actor] = {}
         self.keys: dict[str, tuple[Any, int, float | None]] = {}
@@ -112,7 +112,7 @@ class Referee:
 
     # -- what goes in -------------------------------------------------------------------------
 
-    def before(self, machine: str, message: Message, call: Call | None) -> None:
+    def before(self, machine: str, message: Message, call: CallId | None) -> None:
         if call is None:
             return
         demand(call not in self.executed, call, "is run a second time:", message)
@@ -121,7 +121,7 @@ class Referee:
         self.waiting[call] = (machine, message)
 
     def refused(
-        self, machine: str, message: Message, call: Call | None, error: RuntimeFault, now: float
+        self, machine: str, message: Message, call: CallId | None, error: RuntimeFault, now: float
     ) -> None:
         if call is not None:
             self.waiting.pop(call)
@@ -131,7 +131,7 @@ class Referee:
             demand(message["if_version"] != found, "kv refused a true condition", message, found)
 
     def handled(
-        self, machine: str, message: Message, call: Call | None, effects: list[Effect], now: float
+        self, machine: str, message: Message, call: CallId | None, effects: list[Effect], now: float
     ) -> None:
         check = getattr(self, f"_{machine}", None)
         if check is not None:
@@ -143,7 +143,7 @@ class Referee:
     def ticked(self, machine: str, effects: list[Effect], now: float) -> None:
         self._effects(machine, effects, now)
 
-    def lost(self, machine: str, peer: str) -> None:
+    def handle_loss(self, machine: str, peer: str) -> None:
         self.waiting = {call: asked for call, asked in self.waiting.items() if call.client != peer}
         self.gone.add(peer)
         self.names = {name: item for name, item in self.names.items() if item[0] != peer}
@@ -151,7 +151,7 @@ class Referee:
     # -- what comes out -----------------------------------------------------------------------
 
     def _effects(self, machine: str, effects: list[Effect], now: float) -> None:
-        released: list[tuple[Call, Message]] = []
+        released: list[tuple[CallId, Message]] = []
         for effect in effects:
             if not isinstance(effect, Reply | Fail):
                 continue
@@ -197,7 +197,7 @@ class Referee:
                 effect,
             )
 
-    def _barrier(self, message: Message, call: Call | None, now: float) -> None:
+    def _barrier(self, message: Message, call: CallId | None, now: float) -> None:
         if message["op"] == "member":
             live = message["state"] in ("starting", "running")
             self.actors[message["name"]] = Actor(
@@ -208,18 +208,20 @@ class Referee:
 
     # -- barrier ------------------------------------------------------------------------------
 
-    def _arrivals(self) -> list[tuple[Call, Message]]:
+    def _arrivals(self) -> list[tuple[CallId, Message]]:
         return [
             (call, message) for call, (name, message) in self.waiting.items() if name == "barrier"
         ]
 
-    def _actor_of(self, call: Call) -> str:
+    def _actor_of(self, call: CallId) -> str:
         return call.client.rpartition(".")[0]
 
     def _scope(self, role: str) -> list[str]:
         return [name for name, actor in self.actors.items() if role in ("*", actor.role)]
 
-    def _barrier_released(self, key: tuple[str, str], released: list[tuple[Call, Message]]) -> None:
+    def _barrier_released(
+        self, key: tuple[str, str], released: list[tuple[CallId, Message]]
+    ) -> None:
         self.releases += 1
         there = set()
         for call, _ in released:
@@ -248,7 +250,7 @@ class Referee:
         value, version, expires = self.keys.get(key, (None, 0, None))
         return (None, 0) if expires is not None and expires <= now else (value, version)
 
-    def _kv(self, message: Message, call: Call | None, now: float) -> None:
+    def _kv(self, message: Message, call: CallId | None, now: float) -> None:
         key = message["key"]
         wanted = message.get("if_version")
         if wanted is not None:
@@ -281,7 +283,7 @@ class Referee:
 
     # -- directory ----------------------------------------------------------------------------
 
-    def _directory(self, message: Message, call: Call | None, now: float) -> None:
+    def _directory(self, message: Message, call: CallId | None, now: float) -> None:
         if message["op"] == "register":
             assert call is not None
             owner = self.names.get(message["name"], (call.client,))[0]
@@ -295,7 +297,7 @@ class Referee:
             demand(found == self.names.get(message["name"]), message, "gave", found)
 
 
-def _barrier_key(referee: Referee, call: Call, message: Message) -> tuple[str, str]:
+def _barrier_key(referee: Referee, call: CallId, message: Message) -> tuple[str, str]:
     name = call.client.rpartition(".")[0]
     demand(name in referee.actors, call, "of a removed actor is at a barrier")
     own = referee.actors[name].role

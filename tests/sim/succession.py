@@ -7,10 +7,10 @@ The network is perfect here; `tests/unit/control/test_replica.py` has its faults
 import random
 from collections import Counter, defaultdict, deque
 
-from runtime.control.machine import Call, Emit, Fail, Reply, Send
 from runtime.control.master import Master
-from runtime.control.plane import Plane, standard_machines
+from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.replica import Replica
+from runtime.control.state_machine import CallId, Emit, Fail, Reply, Send
 from runtime.errors import RuntimeFault
 from runtime.status.records import JobHost
 from tests.unit.control.rig import KILLED, role
@@ -26,7 +26,7 @@ def get_node(agent):
 
 
 def _make_master():
-    return Master(Plane(standard_machines("driver")), 1e5)
+    return Master(ControlPlane(build_state_machines("driver")), 1e5)
 
 
 def _make_comparable(effects):
@@ -116,15 +116,15 @@ class ReplicatedJob:
         agent = self._random.choice([agent for agent in self._replicas if agent != self._master.me])
         self.seen["a voter departs"] += agent in self._master.voters
         del self._replicas[agent]
-        self._tell_both("lost", agent, "it has left")
+        self._tell_both("handle_loss", agent, "it has left")
         self._wait(1.0)
 
     def _move_master(self):
         old = self._replicas.pop(self._master.me)
         self._wait(_ELECTION_S + 1)
-        (self._master,) = (replica for replica in self._replicas.values() if replica.leading)
+        (self._master,) = (replica for replica in self._replicas.values() if replica.leader)
         self._ask(self._master.me, "membership", "moved")
-        self._tell_both("lost", old.me, "no power")
+        self._tell_both("handle_loss", old.me, "no power")
         self._wait(1.0)
         for voter in self._master.voters:
             assert self._replicas[voter].master.plane.dump() == self._twin.plane.dump()
@@ -152,7 +152,7 @@ class ReplicatedJob:
         for _ in range(int(seconds * 4)):
             self._now += 0.25
             for replica in self._replicas.values():
-                due = replica.deadline()
+                due = replica.get_deadline()
                 if due is not None and due <= self._now:
                     self._deliver(replica.me, replica.tick(self._now))
 
@@ -167,7 +167,7 @@ class ReplicatedJob:
     def _ask(self, client, machine, op, **fields):
         """Return the answer. It is None for an error, and for a question that would have to wait."""
         self._calls += 1
-        call = Call(client, self._calls)
+        call = CallId(client, self._calls)
         command = {"op": "ask", "machine": machine, "message": {"op": op, **fields}, "open": []}
         for effect in self._tell_both("handle", command, call):
             if isinstance(effect, Reply) and effect.call == call:
@@ -176,7 +176,7 @@ class ReplicatedJob:
             if isinstance(effect, Fail) and effect.call == call:
                 assert isinstance(effect.error, RuntimeFault), effect
                 return None
-        self._tell_both("cancelled", call)
+        self._tell_both("cancel", call)
         return None
 
     # -- what the job's processes do; each is a generator that asks once at each step -----------

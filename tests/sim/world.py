@@ -1,7 +1,7 @@
 """Time and a network around one real control plane: one seed decides everything that happens.
 
 The network delays, reorders, doubles and loses messages, also those of processes that are dead by now. Clients number,
-repeat and acknowledge their commands as `control.asking` does. At random moments the master is replaced by one that
+repeat and acknowledge their commands as `control.requester` does. At random moments the master is replaced by one that
 knows only the plane's dump; and in some worlds a twin, which is never written down, must do the same at every entry.
 """
 
@@ -14,10 +14,10 @@ from typing import Any
 
 import msgpack
 
-from runtime.control.machine import Call, Effect, Fail, Later, Message, Reply
 from runtime.control.master import Master
-from runtime.control.messages import error_state
-from runtime.control.plane import Entry, Plane, standard_machines
+from runtime.control.messages import encode_error
+from runtime.control.plane import ControlPlane, LogEntry, build_state_machines
+from runtime.control.state_machine import CallId, Effect, Fail, Later, Message, Reply
 from runtime.errors import RuntimeFault
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Referee, Watched, demand
 
@@ -36,7 +36,7 @@ class World:
         self._sequence = 0
         self.referee = Referee(lambda: (self.entries + seed) % 256 == 0)
         self.master = self._master()
-        self._twin = Plane(standard_machines("driver")) if seed % 4 == 0 else None
+        self._twin = ControlPlane(build_state_machines("driver")) if seed % 4 == 0 else None
         self.clients: dict[str, Client] = {}
         self.cuts: dict[str, float] = {}
         """By process: until when nothing goes from it to the plane or back."""
@@ -45,8 +45,8 @@ class World:
         self.check: Callable[[], None] = lambda: None
 
     def _master(self) -> Master:
-        plane = Plane(
-            {n: Watched(n, m, self.referee) for n, m in standard_machines("driver").items()}
+        plane = ControlPlane(
+            {n: Watched(n, m, self.referee) for n, m in build_state_machines("driver").items()}
         )
         plane.apply = self._apply
         return Master(plane, HEARTBEAT_TIMEOUT)
@@ -74,12 +74,12 @@ class World:
 
     # -- the plane ----------------------------------------------------------------------------
 
-    def _apply(self, entry: Entry) -> list[Effect]:
+    def _apply(self, entry: LogEntry) -> list[Effect]:
         self.entries += 1
         if entry.cause == "host unreachable":
             silent = self.now - self.beats.get(entry.peer, 0.0)
             demand(silent > HEARTBEAT_TIMEOUT - 1e-6, entry.peer, "was given up after", silent, "s")
-        effects = Plane.apply(self.master.plane, entry)
+        effects = ControlPlane.apply(self.master.plane, entry)
         if self._twin is not None:
             demand(_plain(effects) == _plain(self._twin.apply(entry)), entry, "twins differ")
         self.referee.at_rest(self.now)
@@ -104,9 +104,9 @@ class World:
                     effect.call.client,
                     self._answer,
                     effect.call,
-                    ["error", error_state(effect.error)],
+                    ["error", encode_error(effect.error)],
                 )
-        due = self.master.deadline()
+        due = self.master.get_deadline()
         if due is not None and (self._tick_at is None or due < self._tick_at):
             self._tick_at = due
             self.later(max(0.0, due - self.now) + 1e-9, self._tick, due)
@@ -116,10 +116,10 @@ class World:
             self._tick_at = None
             self._deliver(self.master.tick(self.now))
 
-    def _answer(self, call: Call, answer: list[Any]) -> None:
+    def _answer(self, call: CallId, answer: list[Any]) -> None:
         self.clients[call.client].answered(call.id, answer)
 
-    def _check_wait(self, call: Call) -> None:
+    def _check_wait(self, call: CallId) -> None:
         """A question that comes again while it waits has no answer yet: else a change was not told."""
         if question := self.master._waiting.get(call.client, {}).get(call.id):
             machine = self.master.plane.machines[question.command["machine"]]
@@ -131,14 +131,14 @@ class World:
 
     # -- the network --------------------------------------------------------------------------
 
-    def send(self, message: Message, call: Call) -> None:
+    def send(self, message: Message, call: CallId) -> None:
         """A client's command on its way to the plane."""
         self._travel(call.client, self._arrived, message, call)
 
-    def cancel(self, call: Call) -> None:
-        self._travel(call.client, lambda: self._deliver(self.master.cancelled(call, self.now)))
+    def cancel(self, call: CallId) -> None:
+        self._travel(call.client, lambda: self._deliver(self.master.cancel(call, self.now)))
 
-    def _arrived(self, message: Message, call: Call) -> None:
+    def _arrived(self, message: Message, call: CallId) -> None:
         if message.get("machine") == "master":
             self.beats[call.client] = self.now
         self._check_wait(call)
@@ -162,7 +162,7 @@ class World:
     def check_empty(self) -> None:
         """When all processes are gone, nothing is kept for them."""
         for peer in self.clients:
-            self.master.lost(peer, "the end", self.now)
+            self.master.handle_loss(peer, "the end", self.now)
         plane = self.master.plane
         left = plane._clients, self.master._waiting, self.master._by_topic, self.roster.requests
         left += (
@@ -173,7 +173,7 @@ class World:
 
 
 class Client:
-    """Numbers, repeats, withdraws and acknowledges commands, as `control.asking` does."""
+    """Numbers, repeats, withdraws and acknowledges commands, as `control.requester` does."""
 
     def __init__(self, world: World, peer: str) -> None:
         self.world, self.peer, self.alive = world, peer, True
@@ -192,14 +192,14 @@ class Client:
     def give_up(self, number: int) -> None:
         """The caller was cancelled."""
         if self.alive and self.open.pop(number, None) is not None:
-            self.world.cancel(Call(self.peer, number))
+            self.world.cancel(CallId(self.peer, number))
 
     def answered(self, number: int, answer: list[Any]) -> None:
         if not self.alive:
             return
         first = self.first.setdefault(number, answer)
         fenced = self.peer in self.world.referee.gone
-        entered = Call(self.peer, number) in self.world.referee.executed  # else it is a question
+        entered = CallId(self.peer, number) in self.world.referee.executed  # else it is a question
         demand(
             fenced or not entered or first == answer,
             self.peer,
@@ -222,7 +222,7 @@ class Client:
         if not self.alive or number not in self.open:
             return
         still_open = [other for other in self.open if other < number]
-        self.world.send({**command, "open": still_open}, Call(self.peer, number))
+        self.world.send({**command, "open": still_open}, CallId(self.peer, number))
         # Once more, if no answer comes.
         self.world.later(again, self._send, number, command, min(2 * again, 2.0))
 
@@ -246,6 +246,6 @@ class Client:
 def _plain(effects: Sequence[Effect]) -> list[Any]:
     """Effects such that two errors that say the same are equal."""
     return [
-        (effect.call, error_state(effect.error)) if isinstance(effect, Fail) else effect
+        (effect.call, encode_error(effect.error)) if isinstance(effect, Fail) else effect
         for effect in effects
     ]

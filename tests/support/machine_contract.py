@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
-from runtime.control.machine import Call, Effect, Fail, Machine, Message, Reply
-from runtime.control.messages import error_state
+from runtime.control.messages import encode_error
+from runtime.control.state_machine import CallId, Effect, Fail, Machine, Message, Reply
 from runtime.errors import MisuseError, RuntimeFault
 
 
@@ -25,12 +25,12 @@ class Step(NamedTuple):
 
     now: float
     message: Message
-    call: Call | None
+    call: CallId | None
 
 
 def ask(now: float, client: str, number: int, op: str, **fields: Any) -> Step:
     """A question."""
-    return Step(now, {"op": op, **fields}, Call(client, number))
+    return Step(now, {"op": op, **fields}, CallId(client, number))
 
 
 def tell(now: float, op: str, **fields: Any) -> Step:
@@ -40,7 +40,7 @@ def tell(now: float, op: str, **fields: Any) -> Step:
 
 def plain(effects: Sequence[Effect]) -> list[Any]:
     """Effects such that two that say the same are equal, errors included."""
-    return [("fail", e.call, error_state(e.error)) if isinstance(e, Fail) else e for e in effects]
+    return [("fail", e.call, encode_error(e.error)) if isinstance(e, Fail) else e for e in effects]
 
 
 class MachineContract:
@@ -62,7 +62,7 @@ class MachineContract:
         """Tick when something is due, then hand over; as the driver does."""
         effects: list[Effect] = []
         for now, message, call in steps:
-            due = machine.deadline()
+            due = machine.get_deadline()
             if due is not None and due <= now:
                 effects += machine.tick(now)
             try:
@@ -79,7 +79,7 @@ class MachineContract:
             effects = self.play(machine, steps[:done])
             yield machine, effects, steps[done:], steps[done - 1].now if done else 0.0
 
-    def waiting(self, effects: Sequence[Effect], steps: Sequence[Step]) -> list[Call]:
+    def waiting(self, effects: Sequence[Effect], steps: Sequence[Step]) -> list[CallId]:
         """Calls that were made and not answered."""
         answered = {e.call for e in effects if isinstance(e, Reply | Fail)}
         questions = getattr(self.make(), "questions", ())
@@ -99,7 +99,7 @@ class MachineContract:
         for machine, _, _, now in self.points():
             before = machine.dump()
             with pytest.raises(MisuseError, match="no operation 'no such thing'"):
-                machine.handle({"op": "no such thing"}, Call("c", 1), now)
+                machine.handle({"op": "no such thing"}, CallId("c", 1), now)
             assert machine.dump() == before
 
     def test_a_message_without_its_fields_is_refused_or_fine_but_never_half_done(self) -> None:
@@ -118,7 +118,7 @@ class MachineContract:
             twin = self.make()
             twin.load(state)
             assert msgpack.packb(twin.dump()) == msgpack.packb(machine.dump())
-            assert twin.deadline() == machine.deadline()
+            assert twin.get_deadline() == machine.get_deadline()
             assert plain(self.play(twin, rest)) == plain(self.play(machine, rest))
             late = now + 1e6
             assert plain(twin.tick(late)) == plain(machine.tick(late))
@@ -130,26 +130,26 @@ class MachineContract:
             waiting = self.waiting(effects, done)
             for step in done:
                 if step.call is not None:
-                    assert bool(machine.why(step.call)) == (step.call in waiting), step
-        assert self.make().why(Call("nobody", 0)) is None
+                    assert bool(machine.explain_wait(step.call)) == (step.call in waiting), step
+        assert self.make().explain_wait(CallId("nobody", 0)) is None
 
     def test_a_tick_does_all_that_is_due(self) -> None:
         for machine, _, _, now in self.points():
             for _ in range(100):
-                due = machine.deadline()
+                due = machine.get_deadline()
                 if due is None:
                     break
                 now = max(now, due)
                 machine.tick(now)
-                after = machine.deadline()
+                after = machine.get_deadline()
                 assert after is None or after > now
 
     def test_who_gave_up_is_never_answered(self) -> None:
         steps = self.script()
         for machine, effects, rest, now in self.points():
             for call in self.waiting(effects, steps[: len(steps) - len(rest)]):
-                after = machine.cancelled(call, now)
-                assert machine.why(call) is None
+                after = machine.cancel(call, now)
+                assert machine.explain_wait(call) is None
                 after += self.play(machine, rest) + machine.tick(now + 1e6)
                 assert call not in {e.call for e in after if isinstance(e, Reply | Fail)}
                 break
@@ -159,15 +159,15 @@ class MachineContract:
         for machine, effects, rest, now in self.points():
             waiting = self.waiting(effects, steps[: len(steps) - len(rest)])
             for peer in sorted({call.client for call in waiting}):
-                after = machine.lost(peer, "SIGKILL", now)
+                after = machine.handle_loss(peer, "SIGKILL", now)
                 gone = [call for call in waiting if call.client == peer]
-                assert [machine.why(call) for call in gone] == [None] * len(gone)
+                assert [machine.explain_wait(call) for call in gone] == [None] * len(gone)
                 after += machine.tick(now + 1e6)
                 assert not {e.call for e in after if isinstance(e, Reply | Fail)} & {*gone}
 
     def test_unknown_calls_and_peers_are_ignored(self) -> None:
         for machine, _, _, now in self.points():
             before = machine.dump()
-            assert machine.cancelled(Call("nobody", 99), now) == []
-            assert machine.lost("nobody", "SIGKILL", now) == []
+            assert machine.cancel(CallId("nobody", 99), now) == []
+            assert machine.handle_loss("nobody", "SIGKILL", now) == []
             assert machine.dump() == before

@@ -172,7 +172,7 @@ _TESTED_WITH_ANOTHER = {
     "runtime/check/records.py": "check/test_judging.py",
     "runtime/check/judging_hosts.py": "check/test_judging.py",
     "runtime/check/judging_jobs.py": "check/test_judging.py",
-    "runtime/control/machine.py": "control/test_runner.py",
+    "runtime/control/state_machine.py": "control/test_runner.py",
     "runtime/launcher/flags.py": "launcher/test_options.py",
     "runtime/plan/placement.py": "plan/test_plan.py",
     "runtime/launcher/prepare.py": "plan/test_plan.py",

@@ -18,8 +18,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from runtime.control.machine import Call, Changed, Effect, Emit, Later, Message, Reply
 from runtime.control.messages import asked, mapping, operation, text, whole
+from runtime.control.state_machine import CallId, Changed, Effect, Emit, Later, Message, Reply
 from runtime.errors import listed
 
 BEGIN_TIMEOUT_S = 300.0
@@ -87,7 +87,7 @@ class Commits:
         self._latest: dict[str, Any] | None = None
         self._out: list[Effect] = []
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         if message.get("op") == "member":
             self._member(message)
             return self._effects()
@@ -117,10 +117,10 @@ class Commits:
                 )
         return self._effects()
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         return min((s.until for s in self._open.values() if len(s.agents) < s.world), default=None)
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         role, _, number = peer.rpartition(".")[0].rpartition("-")
         rank = int(number) if number.isdecimal() and not role.startswith("@") else None
         if rank is not None:
@@ -134,10 +134,10 @@ class Commits:
                 self._end(token, f"the host of rank {ranks[0]} is lost: {cause}")
         return self._effects()
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         return []
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         return None
 
     def dump(self) -> dict[str, Any]:

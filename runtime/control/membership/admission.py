@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import count
 
 from runtime.control.failures import HOST_LOST, USAGE
-from runtime.control.machine import Call, Emit, Fail, Message, Reply
 from runtime.control.membership import placement, reservations, restart
 from runtime.control.membership.state import JobNode, JobState, Role, WaitingRequest
+from runtime.control.state_machine import CallId, Emit, Fail, Message, Reply
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, RuntimeFault
 
 AGENT_TIMEOUT_S = 60.0
@@ -82,7 +82,7 @@ def grow(job: JobState) -> None:
             restart.renew(job, role, "a host has joined")
 
 
-def add_roles(job: JobState, message: Message, call: Call) -> None:
+def add_roles(job: JobState, message: Message, call: CallId) -> None:
     """Start the roles of `message` and answer, or keep the request if it is to wait. Raises what refuses it."""
     roles = [Role(**shape, added=job.additions + 1) for shape in message["roles"]]
     if job.settings.embedded:

@@ -8,10 +8,10 @@ from itertools import takewhile
 from typing import Any
 
 from runtime.control.failures import find_root_cause, sort_causes_first
-from runtime.control.machine import Later, Message
 from runtime.control.membership import last_saves
 from runtime.control.membership.state import Actor, JobState
 from runtime.control.messages import text, whole
+from runtime.control.state_machine import Later, Message
 from runtime.errors import MisuseError, PeerLostError, listed
 
 _PUBLIC = (

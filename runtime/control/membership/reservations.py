@@ -20,7 +20,6 @@ from collections import Counter
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, ClassVar, Self
 
-from runtime.control.machine import Call, Fail, Message, Reply
 from runtime.control.membership import placement
 from runtime.control.membership.state import (
     JobState,
@@ -29,6 +28,7 @@ from runtime.control.membership.state import (
     TiedBundles,
     WaitingRequest,
 )
+from runtime.control.state_machine import CallId, Fail, Message, Reply
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, listed
 from runtime.plan.devices import take_devices
 
@@ -106,7 +106,7 @@ class Release(_Entry):
     op: ClassVar[str] = "release"
 
 
-def reserve(job: JobState, message: Message, call: Call) -> None:
+def reserve(job: JobState, message: Message, call: CallId) -> None:
     """Make a reservation and answer, or keep the request if it is to wait. Raises what refuses it."""
     wish = Reserve.from_message(message)
     if not 0 < wish.gpus_per_bundle <= 1:

@@ -18,9 +18,9 @@ from copy import deepcopy
 from dataclasses import asdict, replace
 
 from runtime.control.failures import HOST_LOST, Death, find_first_failure, sort_causes_first
-from runtime.control.machine import Changed, Emit, Message
 from runtime.control.membership import bad_hosts, last_saves, placement, stop_order
 from runtime.control.membership.state import Actor, JobState, Role
+from runtime.control.state_machine import Changed, Emit, Message
 from runtime.errors import listed
 from runtime.job import WITNESS
 

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from runtime.control.failures import Death
-from runtime.control.machine import Call, Changed, Effect, Emit
+from runtime.control.state_machine import CallId, Changed, Effect, Emit
 from runtime.job import Kind, actor_name
 
 _KEPT = 8192
@@ -229,7 +229,7 @@ class LastSave:
 class WaitingRequest(NamedTuple):
     """An addition of roles, or a reservation, that waits for room."""
 
-    call: Call
+    call: CallId
     message: dict[str, Any]
     why: str
 
@@ -287,7 +287,7 @@ class JobState:
         }
         nodes = [JobNode(**node) for node in state["nodes"]]
         failures = [Death(**failure) for failure in state["failures"]]
-        requests = [WaitingRequest(Call(*call), *rest) for call, *rest in state["requests"]]
+        requests = [WaitingRequest(CallId(*call), *rest) for call, *rest in state["requests"]]
         parts = {"settings": JobSettings(**state["settings"]), "nodes": nodes, "failures": failures}
         parts["reservations"] = {
             key: Reservation.from_state(one) for key, one in state["reservations"].items()

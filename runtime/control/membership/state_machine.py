@@ -11,10 +11,10 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from runtime.control.failures import TIMED_OUT
-from runtime.control.machine import Call, Effect, Emit, Later, Message, Reply
 from runtime.control.membership import admission, last_saves, queries, reservations, restart
 from runtime.control.membership.state import Actor, JobNode, JobSettings, JobState, Role
 from runtime.control.messages import asked, flag, mapping, operation, text, whole
+from runtime.control.state_machine import CallId, Effect, Emit, Later, Message, Reply
 from runtime.errors import MisuseError, listed, nearest
 from runtime.job import actor_name
 
@@ -32,13 +32,13 @@ class Membership:
             self._add, self._remove, self._restart, self._hold, self._stop, self._kill,
             self._reserve, self._assign, self._vacate, self._release,
         )  # fmt: skip
-        self._entries: dict[str, Callable[[Message, Call], Any]] = {
+        self._entries: dict[str, Callable[[Message, CallId], Any]] = {
             entry.__name__[1:]: entry for entry in entries
         }
 
     # -- the machine --------------------------------------------------------------------------
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         self._job.now = now
         if call is None and message.get("kind") == "save":
             self._note_save(message)
@@ -70,18 +70,18 @@ class Membership:
                 )
         return self._advance()
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         job = self._job
         due = [job.deadline, *(role.deadline for role in job.roles.values())]
         if job.draining is not None:
             due.append(job.draining.deadline)
         return min((at for at in due if at is not None), default=None)
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         self._job.requests = [r for r in self._job.requests if r.call != call]
         return []
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         job = self._job
         job.now = now
         if peer in job.ended or (node := job.node_of(peer)) is None:
@@ -89,7 +89,7 @@ class Membership:
         restart.lose(job, node, cause)
         return self._advance()
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         return next((r.why for r in self._job.requests if r.call == call), None)
 
     def dump(self) -> dict[str, Any]:
@@ -106,7 +106,7 @@ class Membership:
         admission.retry_requests(job)
         return job.effects()
 
-    def _may_decide(self, message: Message, call: Call) -> bool:
+    def _may_decide(self, message: Message, call: CallId) -> bool:
         """False for the entries that each of many ranks makes, but for the last: looking at the whole job after each
         would take quadratic time."""
         op, job = message["op"], self._job
@@ -135,7 +135,7 @@ class Membership:
 
     # -- entries of agents --------------------------------------------------------------------
 
-    def _begin(self, message: Message, call: Call) -> None:
+    def _begin(self, message: Message, call: CallId) -> None:
         """{settings, nodes, roles, held}, and the fields of `agent` for the first node. An embedded job has node and
         attempt of each role's ranks in `placed`."""
         job, settings = self._job, JobSettings(**mapping(message, "settings"))
@@ -157,7 +157,7 @@ class Membership:
                 for actor, (_, attempt) in zip(job.roles[name].actors, ranks, strict=True):
                     job.run(actor, attempt)
 
-    def _agent(self, message: Message, call: Call) -> int:
+    def _agent(self, message: Message, call: CallId) -> int:
         """{address, ip}, and the number of an expected `node` or the fields of one that `joins`. Gives the number."""
         job, address, ip = self._job, text(message, "address"), text(message, "ip", "")
         if joins := message.get("joins"):
@@ -182,7 +182,7 @@ class Membership:
             admission.grow(job)
         return number
 
-    def _moved(self, message: Message, call: Call) -> None:
+    def _moved(self, message: Message, call: CallId) -> None:
         """The caller is the master now. What the last one may not have told its launcher any more is told again."""
         job = self._job
         job.say(f"the master is on {job.nodes[job.node_of(call.client) or 0].name} now")
@@ -190,7 +190,7 @@ class Membership:
         if job.stage == "running":
             job.out.append(Emit({"kind": "begun"}))
 
-    def _leaving(self, message: Message, call: Call) -> None:
+    def _leaving(self, message: Message, call: CallId) -> None:
         """{node}: it stops its workers, and is `gone` then. Their gangs stop with them, so that all can save."""
         job, node = self._job, whole(message, "node")
         for role in job.roles.values() if job.stage == "running" else ():
@@ -201,7 +201,7 @@ class Membership:
                     job, role, f"host {job.nodes[node].name} leaves", message.get("grace_s")
                 )
 
-    def _gone(self, message: Message, call: Call) -> None:
+    def _gone(self, message: Message, call: CallId) -> None:
         """{node, cause}: it is lost. After the job's end: {node, failures}, with their last lines and logs."""
         job = self._job
         restart.lose(job, whole(message, "node"), text(message, "cause", ""))
@@ -212,7 +212,7 @@ class Membership:
                     failure, last_lines=more["last_lines"], log_dir=more["log_dir"]
                 )
 
-    def _port(self, message: Message, call: Call) -> None:
+    def _port(self, message: Message, call: CallId) -> None:
         """{peer, port}: where rank 0 of an elastic role will listen. That is all of its rendezvous."""
         if (actor := self._job.find_by_peer(text(message, "peer"))) and actor.desired == "run":
             role = self._job.roles[actor.role]
@@ -220,14 +220,14 @@ class Membership:
             for node in dict.fromkeys(other.node for other in role.actors):
                 self._job.wake(node)
 
-    def _exited(self, message: Message, call: Call) -> None:
+    def _exited(self, message: Message, call: CallId) -> None:
         """{peer}, and the report of `restart.ended`."""
         if (actor := self._job.find_by_peer(text(message, "peer"))) and (
             actor.desired or actor.live
         ):
             restart.ended(self._job, actor, message)
 
-    def _attach(self, message: Message, call: Call) -> dict[str, Any]:
+    def _attach(self, message: Message, call: CallId) -> dict[str, Any]:
         """{host, owner}: a program becomes an actor. The one that drives the job has rank 0."""
         job, host, owner = self._job, text(message, "host"), flag(message, "owner")
         role = job.roles[self._visitors]
@@ -243,23 +243,23 @@ class Membership:
 
     # -- entries of workers -------------------------------------------------------------------
 
-    def _join(self, message: Message, call: Call) -> None:
+    def _join(self, message: Message, call: CallId) -> None:
         """{address, metadata}: the caller can be called."""
         actor = self._caller(call)
         actor.address, actor.metadata = text(message, "address"), mapping(message, "metadata", {})
         self._job.touch(actor)
 
-    def _leave(self, message: Message, call: Call) -> None:
+    def _leave(self, message: Message, call: CallId) -> None:
         """{final}: the caller is about to end or, if `final`, goes on without the job."""
         actor = self._caller(call)
         if flag(message, "final", False) or not actor.desired:
             restart.ended(self._job, actor, {"cause": "left"})
         self._job.fence(actor, "left")
 
-    def _returned(self, message: Message, call: Call) -> None:
+    def _returned(self, message: Message, call: CallId) -> None:
         self._caller(call).returned = True
 
-    def _serves(self, message: Message, call: Call) -> None:
+    def _serves(self, message: Message, call: CallId) -> None:
         """The caller's role never returns. The job does not wait for such a role if it was added."""
         role = self._job.roles[self._caller(call).role]
         if not role.serves:
@@ -268,7 +268,7 @@ class Membership:
         role.serves = True
         role.driver = role.driver and not role.added
 
-    def _caller(self, call: Call) -> Actor:
+    def _caller(self, call: CallId) -> Actor:
         actor = self._job.find_by_peer(call.client)
         if actor is None or not actor.live:
             raise MisuseError(f"{call.client} is no running process of the job")
@@ -276,30 +276,30 @@ class Membership:
 
     # -- entries of users ---------------------------------------------------------------------
 
-    def _add(self, message: Message, call: Call) -> None:
+    def _add(self, message: Message, call: CallId) -> None:
         """{roles, program, node_num, wait, exist_ok}."""
         admission.add_roles(self._job, message, call)
 
-    def _remove(self, message: Message, call: Call) -> bool:
+    def _remove(self, message: Message, call: CallId) -> bool:
         """{role}: stop its workers, then forget it. Gives whether the caller is one of them."""
         (role,) = self._roles(text(message, "role"))
         if self._job.stage == "running" or self._job.draining is not None:
             restart.remove(self._job, role, "its role is removed", message.get("grace_s"))
         return any(actor.peer == call.client for actor in role.actors)
 
-    def _reserve(self, message: Message, call: Call) -> None:
+    def _reserve(self, message: Message, call: CallId) -> None:
         reservations.reserve(self._job, message, call)
 
-    def _assign(self, message: Message, call: Call) -> list[list[Any]]:
+    def _assign(self, message: Message, call: CallId) -> list[list[Any]]:
         return reservations.assign(self._job, reservations.Assign.from_message(message))
 
-    def _vacate(self, message: Message, call: Call) -> None:
+    def _vacate(self, message: Message, call: CallId) -> None:
         reservations.vacate(self._job, reservations.Vacate.from_message(message))
 
-    def _release(self, message: Message, call: Call) -> None:
+    def _release(self, message: Message, call: CallId) -> None:
         reservations.release(self._job, reservations.Release.from_message(message))
 
-    def _restart(self, message: Message, call: Call) -> None:
+    def _restart(self, message: Message, call: CallId) -> None:
         """{role}, None for all; with `only_gone`, its actors that have ended."""
         if self._job.stage != "running":
             raise MisuseError(f"the job is {self._job.stage}: nothing is restarted")
@@ -309,10 +309,10 @@ class Membership:
             else:
                 restart.renew(self._job, role, "to be restarted", message.get("grace_s"))
 
-    def _hold(self, message: Message, call: Call) -> None:
+    def _hold(self, message: Message, call: CallId) -> None:
         self._job.held = flag(message, "held")
 
-    def _stop(self, message: Message, call: Call) -> None:
+    def _stop(self, message: Message, call: CallId) -> None:
         """{reason, code, grace_s}. `by_scheduler`: every process may have got the same signal."""
         job = self._job
         is_first = job.stage == "running"
@@ -325,7 +325,7 @@ class Membership:
         elif is_first:
             job.draining.awaits_program = True
 
-    def _kill(self, message: Message, call: Call) -> None:
+    def _kill(self, message: Message, call: CallId) -> None:
         self._stop(message, call)
         for actor in self._job.actors():
             if actor.desired:

@@ -6,8 +6,8 @@ They are asked when all drivers have returned or ended, or when the time is up.
 
 from __future__ import annotations
 
-from runtime.control.machine import Changed
 from runtime.control.membership.state import Draining, JobState
+from runtime.control.state_machine import Changed
 
 _LEAST_GRACE_S = 2.0
 """Roles that serve have this long to end, even if the drivers have used up all the time."""

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from runtime.control.machine import Call, Changed, Effect, Later, Message, Reply, Waitless
 from runtime.control.messages import asked, operation, text, whole
+from runtime.control.state_machine import CallId, Changed, Effect, Later, Message, Reply, Waitless
 from runtime.errors import LeaseLost, MisuseError, listed, nearest
 
 
@@ -55,7 +55,7 @@ class ShardLeases(Waitless):
             m.__name__[1:]: m for m in methods
         }
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         call = asked(message, call)
         answer = operation("shard_leases", self._operations, message)(message, call.client)
         if message["op"] in self.questions:
@@ -65,7 +65,7 @@ class ShardLeases(Waitless):
         )
         return [Reply(call, answer), Changed("shard_leases")] if wakes else [Reply(call, answer)]
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         scans = [name for name, scanner in self._scanning.items() if scanner == peer]
         leases = [
             one

@@ -12,8 +12,8 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.group import RoleGroup
 from runtime.calls.outgoing import CallOptions
 from runtime.errors import MisuseError, PeerLostError, Timeout
-from runtime.queues.client import Client
-from runtime.queues.owner import QueueOwner, Served
+from runtime.queues.client import QueueClient
+from runtime.queues.owner import QueueOwner, QueueServer
 from runtime.wire import codec
 from tests.unit.calls.support import VERDICT_S, Handlers, World, echo, settle, world
 
@@ -134,12 +134,12 @@ async def test_a_lost_process_cannot_change_a_queue(job: World) -> None:
     lost = await job.start("a-0")
     server = await job.start("b-0")
     owner = QueueOwner("q", size=1)
-    Served(server, "q", owner)
+    QueueServer(server, "q", owner)
 
     async def lookup() -> PeerAddress:
         return server.address
 
-    client = Client(lost, "q", "q", lookup)
+    client = QueueClient(lost, "q", "q", lookup)
     put = ["put", None, False]
     await client.ask(put, [codec.encode("in time")]).future
     waits_for_room = client.ask(put, [codec.encode("late")])
@@ -181,11 +181,11 @@ async def test_a_put_waits_for_the_verdict_and_goes_to_the_next_owner(job: World
     async def start_owner() -> tuple[Endpoint, QueueOwner]:
         server = await job.start("b-0")
         owner = QueueOwner("q", size=1)
-        Served(server, "q", owner)
+        QueueServer(server, "q", owner)
         return server, owner
 
     server, _ = await start_owner()
-    client = Client(producer, "q", "q", lambda: job.directory.resolve("b-0"))
+    client = QueueClient(producer, "q", "q", lambda: job.directory.resolve("b-0"))
     await client.ask(["put", None, False], [codec.encode(1)]).future
     waits_for_room = client.ask(["put", None, False], [codec.encode(2)])
     await settle()

@@ -25,7 +25,7 @@ from runtime.checkpoint.tensors import Shard
 from runtime.checkpoint.writer import Writing
 from runtime.cli import main
 from runtime.control.commits import state_machine
-from runtime.control.machine import Call, Later
+from runtime.control.state_machine import CallId, Later
 from runtime.storage import locks
 from runtime.storage.store import Folder
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
@@ -48,7 +48,8 @@ def save(path, *states, step=1, files=None, keep=None):
         def ask(op, **values):
             with changed:
                 while isinstance(
-                    answer := machine.handle(begin | values | {"op": op}, Call("", 0), 0)[0], Later
+                    answer := machine.handle(begin | values | {"op": op}, CallId("", 0), 0)[0],
+                    Later,
                 ):
                     assert changed.wait(30)
                 changed.notify_all()

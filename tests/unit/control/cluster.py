@@ -12,7 +12,7 @@ from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.master import Master
-from runtime.control.plane import Plane, standard_machines
+from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.service import ControlService
 from runtime.job import ActorInfo
 from tests.sim.network import MemoryNetwork, NetworkSettings
@@ -107,7 +107,9 @@ async def job(
     network = MemoryNetwork(seed=1, settings=settings)
     events: list[Any] = []
     endpoint = Endpoint(network.transport(AGENT), role="agent", rank=0)
-    service = ControlService(endpoint, Master(Plane(standard_machines())), on_emit=events.append)
+    service = ControlService(
+        endpoint, Master(ControlPlane(build_state_machines())), on_emit=events.append
+    )
     async with endpoint, service:
         await ask_own(endpoint, "membership", begin(plan))
         yield Job(network, service, endpoint, plan, events)

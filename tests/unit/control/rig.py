@@ -6,8 +6,8 @@ from typing import Any
 
 import msgpack
 
-from runtime.control.machine import Call, Emit, Fail, Reply
 from runtime.control.membership.state_machine import Membership
+from runtime.control.state_machine import CallId, Emit, Fail, Reply
 
 KILLED = {"code": 0, "signal": 9, "cause": "SIGKILL"}
 STOPPED = {"signal": 15, "cause": "SIGTERM", "stopped": True}
@@ -42,10 +42,10 @@ class Rig:
 
     def tell(self, client="agent-0", **message) -> list[dict[str, Any]]:
         self.calls += 1
-        return self.sent(self.machine.handle(message, Call(client, self.calls), self.now))
+        return self.sent(self.machine.handle(message, CallId(client, self.calls), self.now))
 
     def ask(self, op, **fields) -> Any:
-        return self.machine.handle({"op": op, **fields}, Call("c", 0), self.now)[0][-1]
+        return self.machine.handle({"op": op, **fields}, CallId("c", 0), self.now)[0][-1]
 
     def sent(self, effects) -> list[dict[str, Any]]:
         self.answers = [e for e in effects if isinstance(e, Reply | Fail)]
@@ -87,7 +87,7 @@ class Rig:
         )
 
     def loses(self, node) -> list[dict[str, Any]]:
-        return self.sent(self.machine.lost(f"agent-{node}", "host unreachable", self.now))
+        return self.sent(self.machine.handle_loss(f"agent-{node}", "host unreachable", self.now))
 
     def joins(self, name, **node) -> list[dict[str, Any]]:
         agent = f"agent-{len(self.machine._job.nodes)}"
@@ -100,7 +100,7 @@ class Rig:
 
     def waits(self) -> list[dict[str, Any]]:
         """Until the next deadline."""
-        self.now = self.machine.deadline()
+        self.now = self.machine.get_deadline()
         return self.sent(self.machine.tick(self.now))
 
     def exits(self, name, at=None, **how) -> list[dict[str, Any]]:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from runtime.control.barrier import Barrier
-from runtime.control.machine import Call, Effect, Fail, Machine, Reply
+from runtime.control.state_machine import CallId, Effect, Fail, Machine, Reply
 from runtime.errors import BarrierBroken
 from tests.support.machine_contract import MachineContract, Step, ask, tell
 
@@ -47,7 +47,7 @@ def _barrier(count: int = 3) -> Barrier:
 
 
 def _arrive(machine: Barrier, peer: str, number: int, name: str = "x") -> list[Effect]:
-    return machine.handle({"op": "arrive", "name": name}, Call(peer, number), 0)
+    return machine.handle({"op": "arrive", "name": name}, CallId(peer, number), 0)
 
 
 def _tell(machine: Barrier, name: str, incarnation: int, **more: Any) -> list[Effect]:
@@ -66,10 +66,10 @@ def test_a_visitor_that_leaves_does_not_break_a_barrier_of_the_whole_job() -> No
     machine, arrive = Barrier(visitors="driver"), {"op": "arrive", "name": "x", "role": "*"}
     _tell(machine, "t-0", 0)
     _tell(machine, "t-1", 0)
-    machine.handle(arrive, Call("t-0.0", 1), 0)
+    machine.handle(arrive, CallId("t-0.0", 1), 0)
     assert _tell(machine, "driver-0", 0, role="driver", state="exited", gone=True) == []
-    assert machine.handle(arrive, Call("t-1.0", 1), 0) == [
-        Reply(Call(peer, 1), {"generation": 1}) for peer in ("t-0.0", "t-1.0")
+    assert machine.handle(arrive, CallId("t-1.0", 1), 0) == [
+        Reply(CallId(peer, 1), {"generation": 1}) for peer in ("t-0.0", "t-1.0")
     ]
 
 
@@ -77,10 +77,10 @@ def test_an_arrival_stands_until_its_last_call_is_given_up() -> None:
     machine = _barrier(2)
     _arrive(machine, "t-0.0", 1)
     _arrive(machine, "t-0.0", 2)
-    machine.cancelled(Call("t-0.0", 1), 0)
+    machine.cancel(CallId("t-0.0", 1), 0)
     assert _arrive(machine, "t-1.0", 1) == [
-        Reply(Call("t-0.0", 2), {"generation": 1}),
-        Reply(Call("t-1.0", 1), {"generation": 1}),
+        Reply(CallId("t-0.0", 2), {"generation": 1}),
+        Reply(CallId("t-1.0", 1), {"generation": 1}),
     ]
 
 
@@ -104,16 +104,16 @@ def test_a_member_that_is_planned_later_is_waited_for() -> None:
     _arrive(machine, "t-0.0", 1)
     _tell(machine, "t-2", 0, state="expected", peer="")
     assert _arrive(machine, "t-1.0", 1) == []
-    assert "t-2 (expected)" in str(machine.why(Call("t-1.0", 1)))
+    assert "t-2 (expected)" in str(machine.explain_wait(CallId("t-1.0", 1)))
 
 
 def test_breaking_tells_every_barrier_of_the_role_and_of_the_job() -> None:
     machine = _barrier(3)
     _arrive(machine, "t-0.0", 1, "x")
-    machine.handle({"op": "arrive", "name": "y", "role": "*"}, Call("t-1.0", 1), 0)
+    machine.handle({"op": "arrive", "name": "y", "role": "*"}, CallId("t-1.0", 1), 0)
     effects = _tell(machine, "t-2", 0, state="failed", gone=True, cause="SIGKILL")
     failed = [effect for effect in effects if isinstance(effect, Fail)]
-    assert [effect.call for effect in failed] == [Call("t-0.0", 1), Call("t-1.0", 1)]
+    assert [effect.call for effect in failed] == [CallId("t-0.0", 1), CallId("t-1.0", 1)]
     for effect in failed:
         assert isinstance(effect.error, BarrierBroken)
         assert effect.error.missing == ["t-2"]

@@ -14,15 +14,15 @@ import pytest
 
 from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
-from runtime.control.kv import Kv
-from runtime.control.machine import Call, Changed, Effect, Emit, Fail, Later, Machine, Reply
+from runtime.control.kv import KvStore
+from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Later, Machine, Reply
 from runtime.errors import RuntimeFault
 
 _CASES = Path(__file__).parent / "cases"
 _MACHINES: dict[str, Callable[[], Machine]] = {
     "barrier": Barrier,
     "directory": NameDirectory,
-    "kv": Kv,
+    "kv": KvStore,
 }
 
 
@@ -43,12 +43,12 @@ class _Stage:
         return []
 
     def _ask(self, client: str, number: str, op: str, *fields: str) -> list[str]:
-        return self._handle(op, fields, Call(client, int(number)))
+        return self._handle(op, fields, CallId(client, int(number)))
 
     def _tell(self, op: str, *fields: str) -> list[str]:
         return self._handle(op, fields, None)
 
-    def _handle(self, op: str, fields: tuple[str, ...], call: Call | None) -> list[str]:
+    def _handle(self, op: str, fields: tuple[str, ...], call: CallId | None) -> list[str]:
         message = {"op": op} | dict(_field(field) for field in fields)
         try:
             return _written(self._machine.handle(message, call, self._now))
@@ -59,16 +59,16 @@ class _Stage:
         return _written(self._machine.tick(self._now))
 
     def _cancel(self, client: str, number: str) -> list[str]:
-        return _written(self._machine.cancelled(Call(client, int(number)), self._now))
+        return _written(self._machine.cancel(CallId(client, int(number)), self._now))
 
     def _lost(self, peer: str, cause: str) -> list[str]:
-        return _written(self._machine.lost(peer, cause, self._now))
+        return _written(self._machine.handle_loss(peer, cause, self._now))
 
     def _why(self, client: str, number: str) -> list[str]:
-        return [self._machine.why(Call(client, int(number))) or "it does not wait"]
+        return [self._machine.explain_wait(CallId(client, int(number))) or "it does not wait"]
 
     def _deadline(self) -> list[str]:
-        due = self._machine.deadline()
+        due = self._machine.get_deadline()
         return ["never" if due is None else f"{due:g}"]
 
     def _reload(self) -> list[str]:

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from runtime.control.machine import Call, Fail, Reply
 from runtime.control.master import Master
-from runtime.control.plane import Plane, standard_machines
+from runtime.control.plane import ControlPlane, build_state_machines
+from runtime.control.state_machine import CallId, Fail, Reply
 
 
 class Start:
@@ -24,7 +24,7 @@ class Start:
         self.questions = self.answers = 0
         self.heard: Counter[str] = Counter()
         """How often a watcher was told of each actor."""
-        self._plane = Master(Plane(standard_machines("guest")))
+        self._plane = Master(ControlPlane(build_state_machines("guest")))
         self._plane.plane.journal = []
         self._open: dict[str, dict[int, str]] = {}
         roles = [{"name": "t", "total": size, "policy": "one", "max": 1}]
@@ -46,13 +46,13 @@ class Start:
         unanswered, message = self._open.setdefault(client, {}), {"op": op, **fields}
         command = {"op": "ask", "machine": machine, "message": message, "open": list(unanswered)}
         unanswered[self.questions] = op
-        self._plane.deadline()  # as the driver does before each entry
-        for effect in self._plane.handle(command, Call(client, self.questions), 0.0):
+        self._plane.get_deadline()  # as the driver does before each entry
+        for effect in self._plane.handle(command, CallId(client, self.questions), 0.0):
             assert not isinstance(effect, Fail), effect
             if isinstance(effect, Reply):
                 self._answered(effect.call, effect.value)
 
-    def _answered(self, call: Call, value: Any) -> None:
+    def _answered(self, call: CallId, value: Any) -> None:
         self.answers += 1
         if self._open[call.client].pop(call.id) == "news":
             self.heard.update(

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from runtime.control.machine import Call, Changed, Effect, Emit, Fail, Machine, Reply
-from runtime.control.messages import error_from, error_state
-from runtime.control.plane import Entry, Plane, standard_machines
+from runtime.control.messages import decode_error, encode_error
+from runtime.control.plane import ControlPlane, LogEntry, build_state_machines
+from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Machine, Reply
 from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict
 from tests.support.machine_contract import MachineContract, Step, ask
 from tests.unit.control.cluster import actors, begin
@@ -21,7 +21,7 @@ _KILLED = {"op": "exited", "peer": _A, "cause": "SIGKILL", "signal": 9, "error":
 
 class TestPlane(MachineContract):
     def make(self) -> Machine:
-        return Plane(standard_machines())
+        return ControlPlane(build_state_machines())
 
     def script(self) -> list[Step]:
         def plane(
@@ -41,7 +41,7 @@ class TestPlane(MachineContract):
 
     def test_unknown_calls_and_peers_are_ignored(self) -> None:
         for machine, _, _, now in self.points():
-            assert machine.lost("nobody", "SIGKILL", now) == []
+            assert machine.handle_loss("nobody", "SIGKILL", now) == []
 
     def test_an_unknown_operation_is_refused_and_changes_nothing(self) -> None:
         for machine, _, _, now in self.points():
@@ -49,15 +49,15 @@ class TestPlane(MachineContract):
                 machine.handle({"op": "no such thing"}, None, now)
 
 
-def _plane() -> Plane:
+def _plane() -> ControlPlane:
     """Two running trainers."""
-    plane = Plane(standard_machines())
+    plane = ControlPlane(build_state_machines())
     _ask(plane, "agent", 1, "membership", _BEGIN)
     return plane
 
 
 def _ask(
-    plane: Plane,
+    plane: ControlPlane,
     client: str,
     number: int,
     machine: str,
@@ -67,20 +67,20 @@ def _ask(
 ) -> list[Effect]:
     command = {"op": "ask", "machine": machine, "message": message, "open": list(open)}
     return [
-        e for e in plane.handle(command, Call(client, number), now) if not isinstance(e, Changed)
+        e for e in plane.handle(command, CallId(client, number), now) if not isinstance(e, Changed)
     ]
 
 
-def _put(plane: Plane, number: int, open: Any = ()) -> list[Effect]:
+def _put(plane: ControlPlane, number: int, open: Any = ()) -> list[Effect]:
     return _ask(plane, _A, number, "kv", {"op": "put", "key": "k", "value": number}, open)
 
 
 def test_a_command_sent_again_gets_the_first_answer() -> None:
     plane = _plane()
     first = _put(plane, 1)
-    assert first == [Reply(Call(_A, 1), {"version": 1})]
+    assert first == [Reply(CallId(_A, 1), {"version": 1})]
     assert _put(plane, 1) == first
-    assert _put(plane, 2) == [Reply(Call(_A, 2), {"version": 2})]
+    assert _put(plane, 2) == [Reply(CallId(_A, 2), {"version": 2})]
 
 
 def test_a_refusal_is_kept_like_any_answer() -> None:
@@ -101,7 +101,7 @@ def test_a_command_sent_again_while_it_waits_waits_once() -> None:
     assert _ask(plane, _A, 1, "barrier", arrive) == []
     assert _ask(plane, _A, 1, "barrier", arrive) == []
     released = _ask(plane, _B, 1, "barrier", arrive)
-    assert [effect.call for effect in released] == [Call(_A, 1), Call(_B, 1)]  # type: ignore[union-attr]
+    assert [effect.call for effect in released] == [CallId(_A, 1), CallId(_B, 1)]  # type: ignore[union-attr]
 
 
 def test_what_the_client_is_through_with_is_forgotten_and_never_run_again() -> None:
@@ -112,7 +112,7 @@ def test_what_the_client_is_through_with_is_forgotten_and_never_run_again() -> N
     _put(plane, 3, open=[1])
     assert plane.dump()["clients"][_A][3].keys() == {1, 3}
     assert _put(plane, 2) == []
-    assert _put(plane, 1) == [Reply(Call(_A, 1), {"version": 1})]
+    assert _put(plane, 1) == [Reply(CallId(_A, 1), {"version": 1})]
 
 
 def test_a_command_under_way_cannot_open_a_number_again() -> None:
@@ -129,30 +129,30 @@ def test_a_wait_that_the_client_no_longer_wants_is_withdrawn() -> None:
     _ask(plane, _A, 1, "barrier", {"op": "arrive", "name": "x"})
     _put(plane, 2, open=[])
     assert _ask(plane, _B, 1, "barrier", {"op": "arrive", "name": "x"}) == []
-    assert plane.why(Call(_A, 1)) is None
+    assert plane.explain_wait(CallId(_A, 1)) is None
 
 
 def test_a_withdrawal_brings_the_reason_or_the_answer_that_was_in_time() -> None:
     plane = _plane()
     arrive = {"op": "arrive", "name": "x"}
     _ask(plane, _A, 1, "barrier", arrive)
-    (reply,) = plane.handle({"op": "withdraw", "id": 1, "open": [1]}, Call(_A, 2), 0)
+    (reply,) = plane.handle({"op": "withdraw", "id": 1, "open": [1]}, CallId(_A, 2), 0)
     assert isinstance(reply, Reply)
     assert reply.value["answer"] is None
     assert "waiting for t-1" in reply.value["why"]
     _ask(plane, _A, 3, "barrier", arrive)
     _ask(plane, _B, 1, "barrier", arrive)
-    (reply,) = plane.handle({"op": "withdraw", "id": 3, "open": [3]}, Call(_A, 4), 0)
+    (reply,) = plane.handle({"op": "withdraw", "id": 3, "open": [3]}, CallId(_A, 4), 0)
     assert isinstance(reply, Reply)
     assert reply.value["answer"] == ["value", {"generation": 1}]
 
 
 def test_a_cancellation_that_overtakes_its_command_still_counts() -> None:
     plane = _plane()
-    assert plane.cancelled(Call(_A, 5), 0) == []
+    assert plane.cancel(CallId(_A, 5), 0) == []
     assert _put(plane, 5) == []
     assert _ask(plane, _A, 6, "kv", {"op": "get", "key": "k"}) == [
-        Reply(Call(_A, 6), {"value": None, "version": 0, "lease": None})
+        Reply(CallId(_A, 6), {"value": None, "version": 0, "lease": None})
     ]
 
 
@@ -167,7 +167,7 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
     (refused,) = _put(plane, 3)
     assert isinstance(refused, Fail)
     assert "declared lost (SIGKILL)" in str(refused.error)
-    assert plane.lost(_A, "SIGKILL", 1) == []
+    assert plane.handle_loss(_A, "SIGKILL", 1) == []
 
 
 def test_a_death_reaches_the_barrier_in_the_same_entry() -> None:
@@ -175,7 +175,7 @@ def test_a_death_reaches_the_barrier_in_the_same_entry() -> None:
     _ask(plane, _B, 1, "barrier", {"op": "arrive", "name": "x"})
     effects = _ask(plane, "agent", 2, "membership", _KILLED)
     broken = [e for e in effects if isinstance(e, Fail)]
-    assert [e.call for e in broken] == [Call(_B, 1)]
+    assert [e.call for e in broken] == [CallId(_B, 1)]
     assert isinstance(broken[0].error, BarrierBroken)
 
 
@@ -183,7 +183,7 @@ def test_unknown_machines_and_operations_are_named() -> None:
     plane = _plane()
     (failed,) = _ask(plane, _A, 1, "queue", {"op": "x"})
     assert "no machine 'queue'; there are barrier, commits" in str(failed)
-    (failed,) = plane.handle({"op": "dance", "id": 1}, Call(_A, 2), 0)
+    (failed,) = plane.handle({"op": "dance", "id": 1}, CallId(_A, 2), 0)
     assert "the plane has no operation 'dance'; it has ask, withdraw" in str(failed)
 
 
@@ -191,27 +191,27 @@ def test_log_time_never_goes_back() -> None:
     plane = _plane()
     _ask(plane, _A, 1, "kv", {"op": "put", "key": "k", "value": 1, "ttl_s": 5}, now=100)
     _ask(plane, _A, 2, "kv", {"op": "put", "key": "l", "value": 1, "ttl_s": 5}, now=50)
-    assert plane.deadline() == 105
-    plane.apply(Entry("tick", 104))
+    assert plane.get_deadline() == 105
+    plane.apply(LogEntry("tick", 104))
     assert plane.machines["kv"].dump()["entries"].keys() == {"k", "l"}
-    plane.apply(Entry("tick", 105))
+    plane.apply(LogEntry("tick", 105))
     assert plane.machines["kv"].dump()["entries"].keys() == set()
 
 
 def test_memory_of_the_lost_is_bounded() -> None:
     plane = _plane()
     for number in range(5000):
-        plane.lost(f"x.{number}", "exit 0", 0)
+        plane.handle_loss(f"x.{number}", "exit 0", 0)
     assert len(plane.dump()["fenced"]) == 4096
 
 
 def test_the_processes_of_a_lost_host_are_news_and_are_never_forgotten() -> None:
     plane = _plane()
-    plane.lost("agent", "host unreachable", 0)
+    plane.handle_loss("agent", "host unreachable", 0)
     for number in range(5000):
-        plane.lost(f"x.{number}", "exit 0", 0)
-    assert plane.refusal(Call("agent", 2))
-    assert plane.refusal(Call(_A, 1))
+        plane.handle_loss(f"x.{number}", "exit 0", 0)
+    assert plane.refusal(CallId("agent", 2))
+    assert plane.refusal(CallId(_A, 1))
     (news,) = _ask(plane, "other", 1, "membership", {"op": "news", "since": 0})
     assert isinstance(news, Reply)
     assert _A in news.value["lost"]
@@ -222,12 +222,12 @@ def test_the_processes_of_a_lost_host_are_news_and_are_never_forgotten() -> None
     [MisuseError("no"), VersionConflict("no", "k", 1, 2), BarrierBroken("no", "x", ["t-1"])],
 )
 def test_an_error_of_ours_survives_being_written_down(error: RuntimeFault) -> None:
-    again = error_from(error_state(error))
+    again = decode_error(encode_error(error))
     assert (type(again), str(again), vars(again)) == (type(error), str(error), vars(error))
 
 
 def test_an_error_of_an_unknown_class_is_still_one_of_ours() -> None:
-    again = error_from({"type": "os.system", "args": ["hm"], "state": {}})
+    again = decode_error({"type": "os.system", "args": ["hm"], "state": {}})
     assert type(again) is RuntimeFault
     assert "os.system: hm" in str(again)
 
@@ -237,6 +237,6 @@ def test_an_error_that_no_machine_has_thought_of_ends_its_request_only() -> None
     odd = {"op": "put", "key": "k", "value": 1, "ttl_s": 10**400}
     (failed,) = _ask(plane, _A, 1, "kv", odd)
     assert isinstance(failed, Fail)
-    assert (failed.call, type(failed.error)) == (Call(_A, 1), OverflowError)
-    assert str(error_from(error_state(failed.error))).startswith("OverflowError: ")
-    assert _put(plane, 2) == [Reply(Call(_A, 2), {"version": 1})]
+    assert (failed.call, type(failed.error)) == (CallId(_A, 1), OverflowError)
+    assert str(decode_error(encode_error(failed.error))).startswith("OverflowError: ")
+    assert _put(plane, 2) == [Reply(CallId(_A, 2), {"version": 1})]

@@ -13,14 +13,14 @@ import pytest
 
 from runtime.base.version import VERSION
 from runtime.control.barrier import Barrier
-from runtime.control.kv import Kv
-from runtime.control.leading import Leading
+from runtime.control.kv import KvStore
+from runtime.control.leader import Leader
 from runtime.control.locks import Locks
-from runtime.control.machine import Call, Emit, Fail, Reply, Send
 from runtime.control.master import Master
-from runtime.control.plane import Plane
+from runtime.control.plane import ControlPlane
 from runtime.control.replica import Replica
-from runtime.coordinator.workers import Workers
+from runtime.control.state_machine import CallId, Emit, Fail, Reply, Send
+from runtime.coordinator.workers import WorkerRegistry
 from runtime.errors import VersionConflict
 from tests.sim.mutants import mutated
 
@@ -37,7 +37,9 @@ class Agent:
             None,
         )
         self.offset, self.pace = world.dice.uniform(0, 1e6), world.dice.uniform(0.8, 1.25)
-        plane = Plane({"workers": Workers(), "barrier": Barrier(), "kv": Kv(), "locks": Locks()})
+        plane = ControlPlane(
+            {"workers": WorkerRegistry(), "barrier": Barrier(), "kv": KvStore(), "locks": Locks()}
+        )
         self.replica = Replica(name, Master(plane, 1e5), 3.0, first=name == "a")
 
     def do(self, method, *args):
@@ -50,11 +52,13 @@ class Agent:
         if method != "tick":
             effects = getattr(self.replica, method)(*args, now)
         elif args[0] == self.due:
-            self.due, due = None, self.replica.deadline()
+            self.due, due = None, self.replica.get_deadline()
             effects = self.replica.tick(now) if due is not None and due <= now else []
         for effect in effects:
             world.perform(self, effect)
-        if (due := self.replica.deadline()) is not None and (self.due is None or due < self.due):
+        if (due := self.replica.get_deadline()) is not None and (
+            self.due is None or due < self.due
+        ):
             self.due = due
             world.at((due - self.offset) / self.pace + 1e-4, self.do, "tick", due)
 
@@ -97,7 +101,9 @@ class Client:
                     assert world.puts.setdefault(put["version"], put) is put, "two puts have won"
             for name in sorted(set(world.masters.values())):
                 read = {"op": "ask", "machine": "kv", "message": {"op": "get", "key": "n"}}
-                world.at(0, world.agents[name].do, "handle", read, Call("reader", len(world.puts)))
+                world.at(
+                    0, world.agents[name].do, "handle", read, CallId("reader", len(world.puts))
+                )
             fence = yield "locks", {"op": "acquire", "name": "l", "claim": "c"}
             assert (world.holder, fence) == (None, world.fence + 1), "two hold the lock"
             world.holder, world.fence = self, fence
@@ -122,7 +128,7 @@ class Client:
             self.world.agents[self.master[1]].do,
             "handle",
             self.command,
-            Call(self.name, self.number),
+            CallId(self.name, self.number),
         )
 
     def moved(self, master):
@@ -191,7 +197,7 @@ class World:
         match dice.choice(["crash", "pause", "cut", "cut", "split", "one way"]):
             case "crash":
                 victim.alive = False
-                self.at(until, lambda: self.master.do("lost", victim.name, "no power"))
+                self.at(until, lambda: self.master.do("handle_loss", victim.name, "no power"))
             case "pause":
                 victim.paused_until = until
             case kind:
@@ -216,7 +222,7 @@ class World:
             self.agents["a"].do(
                 "handle",
                 {"op": "ask", "machine": "workers", "message": {"op": "hello", "version": VERSION}},
-                Call(name, 1),
+                CallId(name, 1),
             )
         for client in self.clients:
             client.answered(0, None)
@@ -263,20 +269,20 @@ RARE = {
 }
 """Where the search begins for mutants that few schedules find."""
 MUTANTS = {
-    "the quorum of a round is off by one": (Leading._advance, "(len(rounds) - 1) // 2", "-1"),
+    "the quorum of a round is off by one": (Leader._advance, "(len(rounds) - 1) // 2", "-1"),
     "the quorum of a vote is off by one": (Replica._count, "<= len(self._voters)", "< len(self._voters) - 1"),
     "a vote is given twice": (Replica._elect, "self._voted >= view", "False"),
     "an older copy is elected": (Replica._elect, "< self._copy", "is None"),
-    "effects do not wait": (Leading._advance, "or self._is_over", "or True"),
-    "questions do not wait": (Leading.hold, "self._round += 1", "self._round += bool(self._log)"),
+    "effects do not wait": (Leader._advance, "or self._is_over", "or True"),
+    "questions do not wait": (Leader.hold, "self._round += 1", "self._round += bool(self._log)"),
     "a beat confirms entries": (Replica._append, "if has_it", "if True"),
     "a gap is passed over": (Replica._append, "count - len(entries))", "0)"),
     "a voter goes on in the old view": (Replica._enter, "= view,", "= self.view,"),
-    "the state lacks waiters": (Plane.load, "dict(waiting)", "{}"),
-    "the state lacks answers": (Plane.load, ", kept)", ", {})"),
+    "the state lacks waiters": (ControlPlane.load, "dict(waiting)", "{}"),
+    "the state lacks answers": (ControlPlane.load, ", kept)", ", {})"),
     "a lock's waiters are lost": (Locks.load, "in queue]", "in queue[:1]]"),
     "a lock is given to all": (Locks.handle, "== 1", ">= 1"),
-    "voters are not replaced": (Leading._next_voters, "if voter not in bad", "if voter"),
+    "voters are not replaced": (Leader._next_voters, "if voter not in bad", "if voter"),
 }  # fmt: skip
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from runtime.control.machine import Call, Effect, Emit, Fail, Message, Reply
-from runtime.control.runner import Driver
+from runtime.control.runner import StateMachineRunner
+from runtime.control.state_machine import CallId, Effect, Emit, Fail, Message, Reply
 from runtime.errors import MisuseError
 
 pytestmark = pytest.mark.looptime
@@ -21,7 +21,7 @@ class _Alarm:
         self.ring_at = list(ring_at or [])
         self.heard: list[Any] = []
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         if message["op"] == "refuse":
             raise MisuseError("no")
         if message["op"] == "break":
@@ -36,14 +36,14 @@ class _Alarm:
         self.ring_at = [at for at in self.ring_at if at > now]
         return [Emit({"kind": "ring", "due": at, "at": now}) for at in due]
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         return min(self.ring_at, default=None)
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         self.heard.append(("cancelled", call))
         return []
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         return None
 
     def dump(self) -> dict[str, Any]:
@@ -54,21 +54,21 @@ class _Alarm:
 
 async def test_answers_and_refusals_reach_the_callback_in_order() -> None:
     effects: list[Effect] = []
-    async with Driver(_Alarm(), effects.append) as driver:
-        driver.handle({"op": "a"}, Call("c", 1))
-        driver.handle({"op": "refuse"}, Call("c", 2))
-        driver.handle({"op": "b"}, Call("c", 3))
+    async with StateMachineRunner(_Alarm(), effects.append) as driver:
+        driver.handle({"op": "a"}, CallId("c", 1))
+        driver.handle({"op": "refuse"}, CallId("c", 2))
+        driver.handle({"op": "b"}, CallId("c", 3))
         await asyncio.sleep(1)
-    assert effects[0] == Reply(Call("c", 1), "a")
+    assert effects[0] == Reply(CallId("c", 1), "a")
     assert isinstance(effects[1], Fail)
     assert str(effects[1].error) == "no"
-    assert effects[2] == Reply(Call("c", 3), "b")
+    assert effects[2] == Reply(CallId("c", 3), "b")
 
 
 async def test_a_refused_message_without_a_caller_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with Driver(_Alarm(), lambda _: None) as driver:
+    async with StateMachineRunner(_Alarm(), lambda _: None) as driver:
         driver.handle({"op": "refuse"})
         await asyncio.sleep(1)
     assert "refused refuse: no" in caplog.text
@@ -76,16 +76,16 @@ async def test_a_refused_message_without_a_caller_is_logged(
 
 async def test_a_cancellation_stands_in_line_with_messages() -> None:
     machine = _Alarm()
-    async with Driver(machine, lambda _: None) as driver:
+    async with StateMachineRunner(machine, lambda _: None) as driver:
         driver.handle({"op": "a"})
-        driver.cancelled(Call("c", 1))
+        driver.cancel(CallId("c", 1))
         await asyncio.sleep(1)
-    assert machine.heard == [("a", 0), ("cancelled", Call("c", 1))]
+    assert machine.heard == [("a", 0), ("cancelled", CallId("c", 1))]
 
 
 async def test_it_sleeps_until_the_deadline_and_then_ticks() -> None:
     effects: list[Any] = []
-    async with Driver(_Alarm([3600.0]), effects.append):
+    async with StateMachineRunner(_Alarm([3600.0]), effects.append):
         await asyncio.sleep(3599)
         assert effects == []
         await asyncio.sleep(2)
@@ -94,7 +94,7 @@ async def test_it_sleeps_until_the_deadline_and_then_ticks() -> None:
 
 async def test_a_message_can_move_the_deadline_forward() -> None:
     effects: list[Any] = []
-    async with Driver(_Alarm([3600.0]), effects.append) as driver:
+    async with StateMachineRunner(_Alarm([3600.0]), effects.append) as driver:
         await asyncio.sleep(1)
         driver.handle({"op": "ring in", "seconds": 5})
         await asyncio.sleep(6)
@@ -116,10 +116,10 @@ async def test_a_busy_inbox_does_not_starve_the_tick() -> None:
     def perform(effect: Effect) -> None:
         effects.append(effect)
         if isinstance(effect, Reply) and effect.call.id < 2000:
-            driver.handle({"op": "busy"}, Call("c", effect.call.id + 1))
+            driver.handle({"op": "busy"}, CallId("c", effect.call.id + 1))
 
-    async with Driver(machine, perform, clock=clock) as driver:
-        driver.handle({"op": "busy"}, Call("c", 0))
+    async with StateMachineRunner(machine, perform, clock=clock) as driver:
+        driver.handle({"op": "busy"}, CallId("c", 0))
         while len(machine.heard) <= 2000:  # noqa: ASYNC110 - passes of the loop are counted
             await asyncio.sleep(0)
     rings = [effect.event for effect in effects if isinstance(effect, Emit)]
@@ -129,21 +129,21 @@ async def test_a_busy_inbox_does_not_starve_the_tick() -> None:
 
 async def test_a_busy_inbox_leaves_room_for_other_tasks() -> None:
     def perform(effect: Effect) -> None:
-        driver.handle({"op": "again"}, Call("c", 0))
+        driver.handle({"op": "again"}, CallId("c", 0))
 
-    async with Driver(_Alarm(), perform) as driver:
-        driver.handle({"op": "again"}, Call("c", 0))
+    async with StateMachineRunner(_Alarm(), perform) as driver:
+        driver.handle({"op": "again"}, CallId("c", 0))
         for _ in range(100):
             await asyncio.sleep(0)  # Would not come back if the driver never yielded.
 
 
 async def test_a_machine_that_is_always_due_still_gets_its_messages() -> None:
     class Restless(_Alarm):
-        def deadline(self) -> float | None:
+        def get_deadline(self) -> float | None:
             return 0.0
 
     machine = Restless()
-    async with Driver(machine, lambda _: None) as driver:
+    async with StateMachineRunner(machine, lambda _: None) as driver:
         driver.handle({"op": "a"})
         for _ in range(10):
             await asyncio.sleep(0)
@@ -152,12 +152,12 @@ async def test_a_machine_that_is_always_due_still_gets_its_messages() -> None:
 
 async def test_a_wrong_machine_fails_the_driver_instead_of_limping_on() -> None:
     with pytest.raises(ZeroDivisionError):  # noqa: PT012 - the block is what is tested
-        async with Driver(_Alarm(), lambda _: None) as driver:
+        async with StateMachineRunner(_Alarm(), lambda _: None) as driver:
             driver.handle({"op": "break"})
             await asyncio.sleep(100)
 
 
 async def test_the_machine_can_be_looked_at() -> None:
     machine = _Alarm()
-    async with Driver(machine, lambda _: None) as driver:
+    async with StateMachineRunner(machine, lambda _: None) as driver:
         assert driver.machine is machine

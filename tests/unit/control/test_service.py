@@ -209,17 +209,17 @@ async def test_a_process_that_was_given_up_is_not_heard_any_more() -> None:
         await asyncio.sleep(0.1)
         with pytest.raises(MisuseError, match="declared lost"):
             await two.client.ask("kv", {"op": "get", "key": "k"}, timeout=5)
-        states = {member.id: member.state for member in await one.client.members()}
+        states = {member.id: member.state for member in await one.client.list_members()}
         assert states == {"a-0": "running", "a-1": "failed"}
 
 
 async def test_leaving_is_told_and_the_verdict_stays_the_agents() -> None:
     async with running(actors(("a", 2))) as (made, (one, two)):
         await two.client.leave()
-        states = {member.id: member.state for member in await one.client.members()}
+        states = {member.id: member.state for member in await one.client.list_members()}
         assert states["a-1"] == "restarting"
         await made.exited(two, "exit 0", 0, final=True)
-        states = {member.id: member.state for member in await one.client.members()}
+        states = {member.id: member.state for member in await one.client.list_members()}
         assert states["a-1"] == "exited"
 
 
@@ -285,7 +285,7 @@ async def test_only_actors_can_join_or_leave() -> None:
         async with endpoint, client:
             with pytest.raises(MisuseError, match=r"cli.0 is no running process of the job"):
                 await client.join("mem://cli")
-            assert [member.state for member in await client.members()] == ["starting"]
+            assert [member.state for member in await client.list_members()] == ["starting"]
 
 
 async def test_a_resolve_that_is_given_up_leaves_the_others_waiting() -> None:

@@ -21,7 +21,7 @@ from runtime.errors import ConfigError
     ],
 )
 def test_a_url_is_read_as_host_and_port(url, expected):
-    assert access.host_and_port(url) == expected
+    assert access.parse_url(url) == expected
 
 
 @pytest.mark.parametrize(
@@ -29,37 +29,37 @@ def test_a_url_is_read_as_host_and_port(url, expected):
 )
 def test_a_wrong_url_is_refused_with_the_form_to_write(url):
     with pytest.raises(ConfigError, match="write tcp://HOST:PORT"):
-        access.host_and_port(url)
+        access.parse_url(url)
 
 
 def test_the_key_is_in_the_home_folder_unless_a_variable_names_a_file(
     key_file, tmp_path, monkeypatch
 ):
-    assert access.key_file() == str(key_file)
+    assert access.get_key_path() == str(key_file)
     monkeypatch.delenv("COORDINATOR_KEY_FILE")
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert access.key_file() == str(tmp_path / ".runtime" / "coordinator.key")
+    assert access.get_key_path() == str(tmp_path / ".runtime" / "coordinator.key")
 
 
 def test_a_new_key_can_be_read_only_by_its_owner(key_file):
-    access.make_key()
+    access.read_or_create_key()
     assert stat.S_IMODE(key_file.stat().st_mode) == 0o600
     assert stat.S_IMODE(key_file.parent.stat().st_mode) == 0o700
 
 
 def test_a_coordinator_keeps_its_key_across_starts():
-    assert access.make_key() == access.make_key() == access.read_key()
+    assert access.read_or_create_key() == access.read_or_create_key() == access.read_key()
 
 
 def test_coordinators_that_start_together_agree_on_one_key(key_file):
     with ThreadPoolExecutor(8) as pool:
-        starts = [pool.submit(access.make_key) for _ in range(8)]
+        starts = [pool.submit(access.read_or_create_key) for _ in range(8)]
     assert [start.result() for start in starts] == [access.read_key()] * 8
     assert list(key_file.parent.iterdir()) == [key_file]
 
 
 def test_a_key_that_was_copied_with_an_editor_is_the_same_key(key_file):
-    key = access.make_key()
+    key = access.read_or_create_key()
     key_file.write_bytes(b"\xef\xbb\xbf" + key_file.read_bytes().strip() + b"\r\n")
     assert access.read_key() == key
 
@@ -69,7 +69,7 @@ def test_a_file_that_is_no_key_is_refused_and_left_as_it_is(key_file, content):
     key_file.parent.mkdir()
     key_file.write_bytes(content)
     with pytest.raises(ConfigError, match="is not the key of a coordinator"):
-        access.make_key()
+        access.read_or_create_key()
     assert key_file.read_bytes() == content
 
 
@@ -80,7 +80,7 @@ def test_a_worker_makes_no_key(key_file):
 
 
 def test_a_key_that_others_can_read_is_used_with_a_warning(key_file, caplog):
-    key = access.make_key()
+    key = access.read_or_create_key()
     assert caplog.messages == []
     key_file.chmod(0o644)
     assert access.read_key() == key

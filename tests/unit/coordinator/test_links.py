@@ -6,28 +6,28 @@ from logging.handlers import QueueHandler
 import pytest
 
 from runtime.coordinator import links
-from runtime.coordinator.links import CoordinatorLink, OwnLink, link_to
+from runtime.coordinator.links import CoordinatorLink, InProcessLink, get_link
 from runtime.errors import MisuseError, PeerLostError
 from tests.unit.coordinator.support import coordinator
 
 
 def test_without_a_url_or_a_job_a_process_has_one_ledger_of_its_own():
-    assert isinstance(link_to(None), OwnLink)
-    assert link_to(None) is link_to("")
+    assert isinstance(get_link(None), InProcessLink)
+    assert get_link(None) is get_link("")
 
 
 def test_all_ways_to_name_a_coordinator_share_one_link(monkeypatch):
-    link = link_to("tcp://node1:7000")
+    link = get_link("tcp://node1:7000")
     monkeypatch.setenv("COORDINATOR_URL", "http://node1:7000")
-    assert link_to(None) is link
-    assert link_to("node1:7001") is not link
+    assert get_link(None) is link
+    assert get_link("node1:7001") is not link
 
 
 def test_ranks_without_a_control_plane_know_each_other_but_share_no_leases(monkeypatch):
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    link = OwnLink()
-    assert link.members(1, "epoch 0", by_hand=False) == (["worker-0", "worker-1"], [])
+    link = InProcessLink()
+    assert link.list_members(1, "epoch 0", by_hand=False) == (["worker-0", "worker-1"], [])
     with pytest.raises(MisuseError, match="only in a job or at a coordinator"):
         link.ask("shard_leases", {"op": "lease"})
 
@@ -59,9 +59,9 @@ def test_a_worker_says_at_once_that_it_waits_for_the_key(key_file, monkeypatch):
 async def test_datasets_are_read_as_the_worker_that_has_registered():
     async with coordinator() as run:
         _, leaving, _ = await run.register_all(3)
-        link = link_to(run.url)
-        assert (link.rank, link.world) == (2, 3)
+        link = get_link(run.url)
+        assert (link.rank, link.world_size) == (2, 3)
         await leaving.deregister()
-        ids, absent = link.members(2, "epoch 0", by_hand=False)
+        ids, absent = link.list_members(2, "epoch 0", by_hand=False)
     assert ids == ["worker-0", "worker-1", "worker-2"]
     assert absent == ["worker-1"]

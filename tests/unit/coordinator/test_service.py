@@ -34,7 +34,7 @@ async def test_a_key_file_that_cannot_be_made_is_named(key_file):
 async def test_a_worker_with_another_key_is_not_let_in(key_file, monkeypatch):
     async with coordinator() as run:
         key_file.unlink()
-        access.make_key()
+        access.read_or_create_key()
         monkeypatch.setenv("RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS", "100")
         monkeypatch.setenv("RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS", "200")
         with pytest.raises(PeerLostError, match="a copy of its key"):

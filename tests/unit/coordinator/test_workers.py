@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from runtime.base.version import VERSION
 from runtime.control.barrier import Barrier
-from runtime.control.machine import Call, Fail, Reply
 from runtime.control.master import Master
-from runtime.control.plane import Plane
-from runtime.coordinator.workers import Workers
+from runtime.control.plane import ControlPlane
+from runtime.control.state_machine import CallId, Fail, Reply
+from runtime.coordinator.workers import WorkerRegistry
 from runtime.errors import BarrierBroken, ConfigError, MisuseError
 
 HEARTBEAT_TIMEOUT_S = 30
@@ -25,8 +25,8 @@ class Coordinator:
     """A *process* is the name of a peer. Its worker id is what stands before the dot."""
 
     def __init__(self):
-        self._workers = Workers()
-        plane = Plane({"workers": self._workers, "barrier": Barrier()})
+        self._workers = WorkerRegistry()
+        plane = ControlPlane({"workers": self._workers, "barrier": Barrier()})
         self._master = Master(plane, HEARTBEAT_TIMEOUT_S)
         self._now = 0.0
         self._numbers = itertools.count()
@@ -34,7 +34,7 @@ class Coordinator:
 
     def send(self, process, machine, **message):
         """Send a message, and return the call by which to look up its answer."""
-        call = Call(process, next(self._numbers))
+        call = CallId(process, next(self._numbers))
         command = {"op": "ask", "machine": machine, "message": message, "open": range(call.id)}
         self._take(self._master.handle(command, call, self._now))
         return call
@@ -42,8 +42,8 @@ class Coordinator:
     def waits(self, call):
         return call not in self._answers
 
-    def why(self, call):
-        return self._master.why(call)
+    def explain_wait(self, call):
+        return self._master.explain_wait(call)
 
     def result(self, call):
         answer = self._answers[call]
@@ -86,7 +86,7 @@ class Coordinator:
                 self._answers[effect.call] = effect
         # All that the machine knows must be in its dump, as plain data.
         state = msgpack.unpackb(msgpack.packb(self._workers.dump()))
-        self._workers.load(Workers().dump())
+        self._workers.load(WorkerRegistry().dump())
         self._workers.load(state)
 
 
@@ -143,9 +143,9 @@ def test_shards_wait_until_all_ranks_have_registered():
     coordinator = Coordinator()
     gathered = coordinator.send("reader", "workers", op="gathered")
     coordinator.register("a", world=3, rank=1)
-    assert coordinator.why(gathered) == "waiting for register_worker() of rank 0, 2"
+    assert coordinator.explain_wait(gathered) == "waiting for register_worker() of rank 0, 2"
     coordinator.register("b")
-    assert coordinator.why(gathered) == "waiting for register_worker() of rank 2"
+    assert coordinator.explain_wait(gathered) == "waiting for register_worker() of rank 2"
     coordinator.register("c")
     assert coordinator.result(gathered) is None
 

@@ -29,7 +29,7 @@ def test_a_seed_without_shuffle_warns_also_if_the_dataset_is_known(rows, caplog)
 def test_of_ranks_that_share_no_ledger_only_the_first_reports(rows, capsys, caplog, monkeypatch):
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    link = links.OwnLink()
+    link = links.InProcessLink()
     monkeypatch.setattr(links, "_own", lambda: link)
     DatasetRegistry().register("told", rows, "jsonl", seed=3)
     assert not capsys.readouterr().err + caplog.text

@@ -14,7 +14,7 @@ from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.master import Master
-from runtime.control.plane import Plane, standard_machines
+from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.service import ControlService
 from runtime.errors import Closed, MisuseError, PeerLostError, Timeout
 from runtime.job import ActorInfo
@@ -42,7 +42,7 @@ class Host:
     async def running(self) -> AsyncIterator[Host]:
         endpoint = Endpoint(self.network.transport(AGENT), role="agent", rank=0)
         async with endpoint:
-            plane = Plane(standard_machines())
+            plane = ControlPlane(build_state_machines())
             async with ControlService(endpoint, Master(plane)):
                 self.agent = endpoint
 

@@ -17,7 +17,7 @@ from runtime.calls import context
 from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.master import Master
-from runtime.control.plane import Plane, standard_machines
+from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.service import ControlService
 from runtime.errors import Closed, ConfigError, MisuseError, Timeout
 from runtime.job import ActorInfo
@@ -41,7 +41,7 @@ class _WholeJob(Node):
             network.transport("trainer-0.00000000"), NodeIdentity(ME, 0, control, [ME])
         )
         self._agent = Endpoint(network.transport(AGENT), role="agent", rank=0)
-        self._service = ControlService(self._agent, Master(Plane(standard_machines())))
+        self._service = ControlService(self._agent, Master(ControlPlane(build_state_machines())))
 
     async def _on_start(self) -> None:
         await self._agent.start()

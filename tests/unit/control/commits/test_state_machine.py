@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.control.commits.state_machine import BEGIN_TIMEOUT_S, Commits, divide_writes
-from runtime.control.machine import Call, Later
+from runtime.control.state_machine import CallId, Later
 
 
 class Rig:
@@ -22,7 +22,7 @@ class Rig:
         state, self.machine = msgpack.packb(self.machine.dump()), Commits()
         self.machine.load(msgpack.unpackb(state, strict_map_key=False))
         answer = self.machine.handle(
-            {"op": op, "rank": rank, "token": token, **values}, Call(f"@agent-{rank}.a", 0), 0.0
+            {"op": op, "rank": rank, "token": token, **values}, CallId(f"@agent-{rank}.a", 0), 0.0
         )[0]
         return answer if isinstance(answer, Later) else answer.value
 
@@ -94,9 +94,9 @@ def test_whoever_dies_whenever_all_hear_one_outcome_and_no_manifest_lacks_a_part
                 break
             rank, fault = dice.choice(list(writers)), dice.randrange(40)
             if fault < 2:
-                rig.machine.lost(f"t-{rank}.0", "SIGKILL", 0)
+                rig.machine.handle_loss(f"t-{rank}.0", "SIGKILL", 0)
             if fault == 0:
-                rig.machine.lost(f"@agent-{rank}.a", "no power", 0)
+                rig.machine.handle_loss(f"@agent-{rank}.a", "no power", 0)
             if died := fault == 2 and rank in tokens:
                 rig.ask("failed", rank, tokens[rank], error="its writer has died")
             died |= fault == 0 or (fault == 1 and rank not in tokens)
@@ -104,7 +104,7 @@ def test_whoever_dies_whenever_all_hear_one_outcome_and_no_manifest_lacks_a_part
             if died or next(writers[rank], True):
                 del writers[rank]
         assert not writers
-        assert rig.ask("settled") is rig.machine.deadline() is None
+        assert rig.ask("settled") is rig.machine.get_deadline() is None
         assert not (seen["failed"] and (seen["counts"] or not harmed))
         assert not (seen["manifests"] and seen["discards"])
         assert bool(seen["counts"]) <= bool(rig.ask("latest")) <= seen["manifests"] <= 1
@@ -132,6 +132,6 @@ def test_a_rank_that_does_not_come_is_named():
 def test_a_restarted_gang_does_not_meet_the_failure_of_the_one_before():
     rig = Rig()
     old = rig.begin(0, 1)
-    rig.machine.lost("t-1.0", "SIGKILL", 0)
+    rig.machine.handle_loss("t-1.0", "SIGKILL", 0)
     rig.machine.handle({"op": "member", "role": "t", "name": "t-1", "state": "starting"}, None, 0)
     assert rig.begin(1, 1) == rig.begin(0, 1) != old

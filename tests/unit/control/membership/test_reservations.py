@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from runtime.control.machine import Call, Fail
 from runtime.control.membership.reservations import Assign, Release, Reserve, Vacate
+from runtime.control.state_machine import CallId, Fail
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError
 from tests.unit.control.rig import KILLED, STOPPED, Rig, role, spread
 
@@ -26,7 +26,7 @@ def let_hosts_join(rig):
 def send(rig, entry, by="main-0"):
     """Send an entry as a worker does, and return its answer, or None if it waits."""
     rig.tell(rig.peers[by], **entry.to_message())
-    own = [answer for answer in rig.answers if answer.call == Call(rig.peers[by], rig.calls)]
+    own = [answer for answer in rig.answers if answer.call == CallId(rig.peers[by], rig.calls)]
     return own[0][-1] if own else None
 
 
@@ -113,11 +113,11 @@ def test_a_request_waits_for_room_and_holds_nobody_up():
     rig = job_on(TWO)
     reserve(rig, "a", [1])
     assert reserve(rig, "b", [2], wait=True) is None
-    waiting = Call(rig.peers["main-0"], rig.calls)
-    assert "a holds 1" in rig.machine.why(waiting)
+    waiting = CallId(rig.peers["main-0"], rig.calls)
+    assert "a holds 1" in rig.machine.explain_wait(waiting)
     assert reserve(rig, "c", [1]) == [(0, "1")]
     send(rig, Release("a"))
-    assert rig.machine.why(waiting)
+    assert rig.machine.explain_wait(waiting)
     send(rig, Release("c"))
     assert rig.answers[-1] == (waiting, [{"node": 0, "bundle_count": 2, "devices": ["0", "1"]}])
 
@@ -176,7 +176,7 @@ def test_a_worker_of_a_group_does_not_wait_for_a_host_to_join():
     states = {member["name"]: member["state"] for member in members}
     assert states["group-1"] == "failed"
     assert rig.machine._job.find("group-0").desired == "run"
-    assert rig.machine.deadline() is None
+    assert rig.machine.get_deadline() is None
 
 
 def test_workers_of_a_lost_host_are_not_moved_onto_reserved_gpus():

@@ -27,7 +27,7 @@ def test_the_job_ends_with_0_when_all_have_returned() -> None:
     assert rig.exits("trainer-0", **WELL) == []
     end = end_of(rig.exits("trainer-1", **WELL))
     assert (end["code"], end["first"], end["others"]) == (0, None, [])
-    assert rig.machine.deadline() is None
+    assert rig.machine.get_deadline() is None
 
 
 def test_roles_that_are_no_drivers_are_stopped_at_the_end() -> None:
@@ -216,14 +216,14 @@ def test_kill_goes_to_all_that_live_also_while_stopping() -> None:
 
 def test_the_time_limit_stops_the_job_with_124() -> None:
     rig = Rig(role("w", 1), timeout_s=5.0)
-    assert rig.machine.deadline() == 105.0
+    assert rig.machine.get_deadline() == 105.0
     assert rig.machine.tick(104.0) == []
     (stop,) = rig.sent(rig.machine.tick(105.0))
     assert stop["op"] == "stop"
-    assert rig.machine.deadline() == 115.0, "only the time to stop is left"
+    assert rig.machine.get_deadline() == 115.0, "only the time to stop is left"
     end = end_of(rig.exits("w-0", code=0, signal=15, cause="SIGTERM"))
     assert end["code"] == 124
-    assert rig.machine.deadline() is None
+    assert rig.machine.get_deadline() is None
 
 
 def test_a_report_on_an_older_incarnation_changes_nothing() -> None:
@@ -254,7 +254,7 @@ def test_status_says_how_the_job_stands_and_since_when() -> None:
 
 def test_a_lost_agent_takes_its_workers_with_it() -> None:
     rig = Rig(role("w", 1, policy="never", most=0))
-    end = end_of(rig.sent(rig.machine.lost("agent-0", "host unreachable", 101.0)))
+    end = end_of(rig.sent(rig.machine.handle_loss("agent-0", "host unreachable", 101.0)))
     assert (end["code"], end["first"]["cause"]) == (69, "host unreachable")
 
 
@@ -283,7 +283,7 @@ def test_after_a_restart_it_counts_again_what_fails_before_the_next_stop(policy:
 def test_a_host_that_is_lost_during_a_gang_restart_ends_the_job() -> None:
     rig = Rig(spread("w", "gang"))
     rig.exits("w-1", **KILLED)
-    assert rig.sent(rig.machine.lost("agent-1", "host unreachable", 101.0)) == []
+    assert rig.sent(rig.machine.handle_loss("agent-1", "host unreachable", 101.0)) == []
     end = rig.exits("w-0", code=0, signal=15, cause="SIGTERM")[0]
     assert (end["op"], end["code"], end["first"]["name"]) == ("end", 137, "w-1")
     assert end["reason"].startswith("no other host has room for w-1; see --spares")
@@ -324,7 +324,7 @@ def test_one_that_was_told_to_be_killed_is_not_the_first_failure() -> None:
 def test_a_host_that_is_lost_after_others_failed_is_what_they_failed_of() -> None:
     rig = Rig(spread("w", "never"))
     rig.exits("w-0", code=1, signal=0, cause="exit 1")  # a connection was reset, it says
-    end = rig.sent(rig.machine.lost("agent-1", "host unreachable", 105.0))[0]
+    end = rig.sent(rig.machine.handle_loss("agent-1", "host unreachable", 105.0))[0]
     assert (end["first"]["name"], end["code"]) == ("w-1", 69)
     assert [failure["name"] for failure in end["others"]] == ["w-0"]
 
@@ -334,7 +334,7 @@ def test_a_host_that_is_lost_while_the_job_is_stopped_from_outside_is_no_failure
     rig = Rig(spread("w", "never"))
     rig.tell(op=op, reason="Ctrl-C", code=130)
     rig.exits("w-0", code=0, signal=15, cause="SIGTERM")
-    end = rig.sent(rig.machine.lost("agent-1", "host unreachable", 105.0))[0]
+    end = rig.sent(rig.machine.handle_loss("agent-1", "host unreachable", 105.0))[0]
     assert (end["first"], end["others"], end["code"]) == (None, [], 130)
 
 

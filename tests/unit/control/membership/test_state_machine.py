@@ -2,8 +2,8 @@
 
 import pytest
 
-from runtime.control.machine import Call
 from runtime.control.membership import placement
+from runtime.control.state_machine import CallId
 from runtime.errors import Closed, PeerLostError, ResourceInsufficientError
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread
 
@@ -46,7 +46,7 @@ def test_without_room_a_role_waits_for_a_host_to_join(comes):
     rig.loses(1)
     assert rig.exits("t-0", **STOPPED) == []
     if comes:
-        assert (ops(rig.joins("h1")), rig.machine.deadline()) == (["start"], None)
+        assert (ops(rig.joins("h1")), rig.machine.get_deadline()) == (["start"], None)
     else:
         assert (end_of(rig.waits())["code"], rig.now) == (69, 160)
 
@@ -91,7 +91,7 @@ def test_a_request_is_refused_or_waits_as_it_says():
         rig.adds(role("small", 1), role("b", 1, accelerator=0.5))
     for name in ("gives_up", "b"):
         assert rig.adds(role(name, 1, accelerator=1), wait=True) == rig.answers == []
-    rig.machine.cancelled(Call("agent-0", rig.calls - 1), rig.now)
+    rig.machine.cancel(CallId("agent-0", rig.calls - 1), rig.now)
     rig.tell(op="remove", role="a")
     assert [ops(rig.exits(f"a-{n}", **KILLED)) for n in range(3)] == [[], [], ["start"]]
     assert rig.where() == "t-0@h0:0 b-0@h0:1"
@@ -137,7 +137,7 @@ def test_nodes_that_come_back_in_another_order_get_their_own_ranks():
     rig.loses(1), rig.exits("t-0", **STOPPED)
     rig.now += 500
     rig.loses(2)
-    assert rig.machine.deadline() == rig.now + 600
+    assert rig.machine.get_deadline() == rig.now + 600
     rig.joins("c", order=2), rig.joins("b", order=1)
     assert rig.where() == "t-0@h0 t-1@b t-2@c"
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from runtime.control.machine import Call, Later
-from runtime.control.plane import Plane, standard_machines
+from runtime.control.plane import ControlPlane, build_state_machines
+from runtime.control.state_machine import CallId, Later
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
 
 SIGTERM = {"op": "stop", "reason": "stopped by SIGTERM", "code": 143, "grace_s": 60.0}
@@ -24,7 +24,7 @@ def test_roles_that_serve_are_asked_when_the_drivers_have_ended_and_get_the_time
     (stop,) = rig.exits("trainer-1", **STOPPED)
     assert (stop["names"], stop["grace_s"], stop["limit_s"]) == (["rollout-0"], 58.0, 60.0)
     assert end_of(rig.exits("rollout-0", **WELL))["code"] == 143
-    assert rig.machine.deadline() is None
+    assert rig.machine.get_deadline() is None
 
 
 def test_when_the_time_is_up_they_get_a_moment_of_their_own():
@@ -46,7 +46,7 @@ def test_a_driver_that_returns_during_the_stop_waits_for_the_other_drivers():
     rig = make_rig()
     rig.tell(**SIGTERM)
     rig.tell(rig.peers["trainer-0"], op="returned")
-    (answer,) = rig.machine.handle({"op": "finished"}, Call("c", 0), rig.now)
+    (answer,) = rig.machine.handle({"op": "finished"}, CallId("c", 0), rig.now)
     assert isinstance(answer, Later)
     assert asked(rig.exits("trainer-1", **STOPPED)) == ["rollout-0"]
     assert rig.ask("finished") is None
@@ -119,7 +119,7 @@ def test_the_end_says_whether_a_checkpoint_was_committed(before, during, lines):
 
 
 def test_the_plane_tells_the_actors_of_a_save_that_fails():
-    plane = Plane(standard_machines("driver"))
+    plane = ControlPlane(build_state_machines("driver"))
     begin = {"op": "begin", "token": "t", "path": "/ckpt", "role": "w", "step": 6, "world": 1}
     messages = [
         ("membership", SIGTERM),
@@ -129,5 +129,5 @@ def test_the_plane_tells_the_actors_of_a_save_that_fails():
     ]
     for number, (machine, message) in enumerate(messages):
         command = {"op": "ask", "machine": machine, "message": message}
-        effects = plane.handle(command, Call("agent", number), 0.0)
+        effects = plane.handle(command, CallId("agent", number), 0.0)
     assert effects[0][-1]["checkpoints"] == ["w could not save during the stop: step 6: disk full"]

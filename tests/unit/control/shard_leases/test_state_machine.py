@@ -8,9 +8,9 @@ from itertools import count, islice
 import msgpack
 import pytest
 
-from runtime.control.machine import Call, Later
 from runtime.control.shard_leases.state_machine import ShardLeases
-from runtime.coordinator.links import Link
+from runtime.control.state_machine import CallId, Later
+from runtime.coordinator.links import ControlLink
 from runtime.datasets import registry
 from runtime.datasets.cursors import Group, Ordered
 from runtime.datasets.file_source import FileSource
@@ -37,7 +37,7 @@ class Rank:
         self.tasks, self.ahead = None, deque()
 
     def ask(self, machine, message):
-        answer = self.run.ledger.handle(message, Call(self.peer, 0), 0)[0]
+        answer = self.run.ledger.handle(message, CallId(self.peer, 0), 0)[0]
         return isinstance(answer, Later) or answer.value  # it comes back instead of waiting
 
     def step(self):
@@ -92,7 +92,7 @@ class Run:
             rank.tasks, rank.ahead = None, deque()
         self.step()
         for rank in (rank for rank in old if rank not in self.ranks):
-            rank.cursor.release() if dice.random() < 0.5 else self.ledger.lost(
+            rank.cursor.release() if dice.random() < 0.5 else self.ledger.handle_loss(
                 rank.peer, "SIGKILL", 0
             )
 
@@ -109,7 +109,7 @@ class Run:
         dump, self.ledger = msgpack.packb(self.ledger.dump()), ShardLeases()
         self.ledger.load(msgpack.unpackb(dump, strict_map_key=False))
         if self.dynamic and self.dice.random() < 0.3:  # one dies, and nobody rolls back
-            self.ledger.lost(self.ranks[0].peer, "SIGKILL", 0)
+            self.ledger.handle_loss(self.ranks[0].peer, "SIGKILL", 0)
             self.ranks[0] = Rank(self, 0, len(self.ranks))
 
     def play(self):
@@ -147,10 +147,10 @@ def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path
     ledger, memories = ShardLeases(), defaultdict(dict)
 
     def register(peer, seed):
-        link = Link()
-        link.rank, link.world = int(peer[2]), 2
-        link.ask = lambda _, message: ledger.handle(message, Call(peer, 0), 0)[0].value
-        monkeypatch.setattr(registry, "link_to", lambda _: link)
+        link = ControlLink()
+        link.rank, link.world_size = int(peer[2]), 2
+        link.ask = lambda _, message: ledger.handle(message, CallId(peer, 0), 0)[0].value
+        monkeypatch.setattr(registry, "get_link", lambda _: link)
         monkeypatch.setattr(registry, "_said", memories[peer], raising=False)
         registry.DatasetRegistry().register("d", tmp_path, "text", shuffle=True, seed=seed)
         return registry.DatasetRegistry().statistics("d").version
@@ -161,5 +161,5 @@ def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path
         register("t-1.a", 4)
 
     register("t-0.b", 5)
-    ledger.lost("t-0.b", "SIGKILL", 0)
+    ledger.handle_loss("t-0.b", "SIGKILL", 0)
     assert register("t-1.c", 6) == register("t-0.c", 6) == 5

@@ -4,7 +4,7 @@ A machine knows no I/O, no clock and no randomness. `now` is an argument, ids an
 by whoever sends the message. It answers with effects, a small closed set, and somebody else
 (`control/runner.py`, or the control plane's service) performs them.
 
-A wait is a reply not yet sent: a machine keeps the `Call` and answers it later. So it must also be
+A wait is a reply not yet sent: a machine keeps the `CallId` and answers it later. So it must also be
 told when a caller gave up (`cancelled`) or is gone (`lost`), and forget that caller's waits.
 `handle` is all or nothing: it raises before it changes anything, or it does not raise.
 
@@ -21,7 +21,7 @@ Message = Mapping[str, Any]
 """What is asked of a machine: plain data (msgpack types only) with the verb under ``"op"``."""
 
 
-class Call(NamedTuple):
+class CallId(NamedTuple):
     """One question of one client. Not a connection: it stays the same when the question is repeated."""
 
     client: str
@@ -44,14 +44,14 @@ class Changed(NamedTuple):
 class Reply(NamedTuple):
     """Answer a call."""
 
-    call: Call
+    call: CallId
     value: Any
 
 
 class Fail(NamedTuple):
     """Answer a call with an error (one of `runtime.errors`)."""
 
-    call: Call
+    call: CallId
     error: Exception
 
 
@@ -71,10 +71,10 @@ class Send(NamedTuple):
 Effect = Reply | Fail | Emit | Later | Changed | Send
 
 
-class Driven(Protocol):
+class Runnable(Protocol):
     """A service as a plain object. Times are seconds of one clock that only moves forward."""
 
-    def handle(self, message: Message, call: Call | None, now: float) -> list[Effect]:
+    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
         """Take one message. `call` is None for a message that nobody awaits an answer to."""
         ...
 
@@ -82,23 +82,23 @@ class Driven(Protocol):
         """Do what is due at `now`."""
         ...
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         """The next moment at which `tick` has something to do; None for never."""
         ...
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         """The caller gave up on `call`: forget it. Unknown calls are ignored."""
         ...
 
-    def lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """The process `peer` is gone for good: forget its waits and what it held."""
         ...
 
 
-class Machine(Driven, Protocol):
+class Machine(Runnable, Protocol):
     """One that is a part of the control plane."""
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         """In words, what an unanswered `call` waits for; None when it waits for nothing here."""
         ...
 
@@ -117,11 +117,11 @@ class Waitless:
     def tick(self, now: float) -> list[Effect]:
         return []
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         return None
 
-    def cancelled(self, call: Call, now: float) -> list[Effect]:
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
         return []
 
-    def why(self, call: Call) -> str | None:
+    def explain_wait(self, call: CallId) -> str | None:
         return None

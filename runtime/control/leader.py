@@ -11,10 +11,10 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
-from runtime.control.machine import Effect, Emit, Message, Send
 from runtime.control.master import Master
+from runtime.control.state_machine import Effect, Emit, Message, Send
 
-VOTERS = 3
+VOTER_COUNT = 3
 BEATS = 12
 """So often in the election time, each voter hears from the master."""
 _LONGEST_LOG = 20_000
@@ -33,7 +33,7 @@ class _Backup:
     """The number of the message that it must answer before it gets more; 0 for none."""
 
 
-class Leading:
+class Leader:
     """`copy`: this view, and the number of entries so far. `silent`: the last master, and since when. Times are log time."""
 
     def __init__(
@@ -91,7 +91,7 @@ class Leading:
             backup.awaited = 0
         return self._advance(now)
 
-    def deadline(self) -> float | None:
+    def get_deadline(self) -> float | None:
         return self._beat_at if self._backups or self._untold else None
 
     def beat(self, now: float) -> list[Effect]:
@@ -179,9 +179,9 @@ class Leading:
             if peer not in agents or self._is_silent(backup, now)
         ]
         good = [voter for voter in others if voter not in bad]
-        lack = max(0, VOTERS - 1 - len(good)) if len(agents) >= VOTERS else 0
+        lack = max(0, VOTER_COUNT - 1 - len(good)) if len(agents) >= VOTER_COUNT else 0
         learners = self._learners(lack, bad, now)
-        if len(self.voters) > (VOTERS if len(agents) >= VOTERS else 1):
+        if len(self.voters) > (VOTER_COUNT if len(agents) >= VOTER_COUNT else 1):
             leaving = next((voter for voter in others if voter in bad), others[-1])
             return [voter for voter in self.voters if voter != leaving]
         if len(learners) < lack or any(self._backups[peer].count < 0 for peer in learners):

@@ -15,8 +15,8 @@ from random import Random
 from typing import Any
 
 from runtime.base.aio import Backoff
-from runtime.control.machine import Message
-from runtime.control.messages import error_from
+from runtime.control.messages import decode_error
+from runtime.control.state_machine import Message
 from runtime.errors import MisuseError, PeerLostError, Timeout
 
 logger = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ _SAY_AFTER_S = 10.0
 _WITHDRAW_S = 2.0
 
 
-class Asker:
+class Requester:
     """Numbers the questions of one client. To be used on one event loop.
 
     `give_up` is called with the number of a question whose caller was cancelled; it must not wait.
@@ -182,5 +182,5 @@ def _unreachable(future: asyncio.Future[Any]) -> bool:
 def _unpack(answer: Any) -> Any:
     kind, content = answer
     if kind == "error":
-        raise error_from(content)
+        raise decode_error(content)
     return content

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from runtime.check import workers
-from runtime.check.records import JobRecord, Result, Step
+from runtime.check.records import CheckStep, JobRecord, StepResult
 from runtime.config import GROUP_LIMIT_VARIABLE
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
@@ -30,22 +30,22 @@ _GROUP_STEP_TIMEOUTS = 3
 
 
 @dataclass(frozen=True)
-class Task:
+class CheckTask:
     """Names the function of `workers` that a job runs, and the steps that it reports."""
 
     function: str
-    steps: tuple[Step, ...]
+    steps: tuple[CheckStep, ...]
     needs_torch: bool = True
     needs_group: bool = False
 
 
-INSPECT = Task(workers.inspect_host.__name__, workers.INSPECTION_STEPS)
-CALL = Task(workers.call_next_host.__name__, workers.CALL_STEPS, needs_torch=False)
-ALL_REDUCE = Task(workers.all_reduce.__name__, workers.ALL_REDUCE_STEPS, needs_group=True)
+INSPECT = CheckTask(workers.inspect_host.__name__, workers.INSPECTION_STEPS)
+CALL = CheckTask(workers.call_next_host.__name__, workers.CALL_STEPS, needs_torch=False)
+ALL_REDUCE = CheckTask(workers.all_reduce.__name__, workers.ALL_REDUCE_STEPS, needs_group=True)
 
 
 def options_for(
-    options: LaunchOptions, task: Task, step_timeout_s: float, ranks: int = 1, hosts: int = 1
+    options: LaunchOptions, task: CheckTask, step_timeout_s: float, ranks: int = 1, hosts: int = 1
 ) -> LaunchOptions:
     """Add a job of one elastic role to the user's options."""
     role = RoleSpec(
@@ -90,12 +90,12 @@ def _describe_failure(outcome: report.Outcome) -> str:
     return outcome.reason
 
 
-class Job:
+class CheckJob:
     """One job, with a worker for each slot of `hosts`. `record` fills while it runs."""
 
     def __init__(
         self,
-        task: Task,
+        task: CheckTask,
         hosts: Sequence[Host],
         options: LaunchOptions,
         facts: Facts,
@@ -140,7 +140,7 @@ class Job:
         elif event.kind == "message":
             self._keep(event.text)
         for line in event.data.decode(errors="replace").splitlines():
-            result = Result.from_line(line)
+            result = StepResult.from_line(line)
             if result is None:
                 self._keep(line)
             else:

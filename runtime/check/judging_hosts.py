@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
-from runtime.check.records import Check, Finding, HostRecord, Limits, Software, Status
+from runtime.check.records import Check, Finding, HostLimits, HostRecord, Software, Status
 from runtime.plan.devices import parse_mask
 
 T = TypeVar("T")
@@ -162,7 +162,7 @@ def _most_common(values: Sequence[T]) -> T:
     return max(counts, key=lambda value: (counts[value], value))
 
 
-def _judge_shm(host: str, limits: Limits) -> Finding:
+def _judge_shm(host: str, limits: HostLimits) -> Finding:
     finding = partial(Finding, Check.SHM, host, value=limits.shm_free / _GIB, unit="GiB free")
     if limits.shm_free >= _ENOUGH_SHM:
         return finding(Status.OK, "")
@@ -173,7 +173,7 @@ def _judge_shm(host: str, limits: Limits) -> Finding:
     return finding(Status.WARNING, "", advice)
 
 
-def _judge_memory(host: str, limits: Limits, gpu_memory: int) -> Finding:
+def _judge_memory(host: str, limits: HostLimits, gpu_memory: int) -> Finding:
     if limits.cgroup_memory is None:
         size = limits.memory / _GIB
         return Finding(Check.MEMORY, host, Status.OK, "no cgroup limit", value=size, unit="GiB")
@@ -188,7 +188,7 @@ def _judge_memory(host: str, limits: Limits, gpu_memory: int) -> Finding:
     return finding(Status.WARNING, "limited by a cgroup to less than the GPUs hold", advice)
 
 
-def _judge_locked_memory(host: str, limits: Limits) -> Finding:
+def _judge_locked_memory(host: str, limits: HostLimits) -> Finding:
     if limits.locked_memory is None:
         return Finding(Check.LOCKED_MEMORY, host, Status.OK, "unlimited")
 
@@ -203,7 +203,7 @@ def _judge_locked_memory(host: str, limits: Limits) -> Finding:
     return finding(Status.WARNING, "limited, and the host has RDMA devices", advice)
 
 
-def _judge_descriptors(host: str, limits: Limits) -> Finding:
+def _judge_descriptors(host: str, limits: HostLimits) -> Finding:
     finding = partial(Finding, Check.DESCRIPTORS, host, value=limits.descriptors, unit="a process")
     if limits.descriptors >= _ENOUGH_DESCRIPTORS:
         return finding(Status.OK, "")

@@ -10,12 +10,12 @@ from functools import partial
 
 from runtime.check.records import (
     Check,
+    CheckStep,
     Finding,
     HostRecord,
     JobRecord,
-    Result,
     Status,
-    Step,
+    StepResult,
     Survey,
 )
 from runtime.config import GROUP_LIMIT_VARIABLE
@@ -24,12 +24,12 @@ _SLOW_SHARE = 0.5
 """A host whose all-reduce has less than this share of the median bandwidth is pointed out."""
 
 _INSPECTION_CHECKS = {
-    Step.LIMITS: Check.OTHERS,
-    Step.CALL: Check.CALL,
-    Step.SOFTWARE: Check.CUDA,
-    Step.DEVICE: Check.DEVICE,
-    Step.TENSOR_CALL: Check.TENSOR_CALL,
-    Step.CHECKPOINT: Check.CHECKPOINT,
+    CheckStep.LIMITS: Check.OTHERS,
+    CheckStep.CALL: Check.CALL,
+    CheckStep.SOFTWARE: Check.CUDA,
+    CheckStep.DEVICE: Check.DEVICE,
+    CheckStep.TENSOR_CALL: Check.TENSOR_CALL,
+    CheckStep.CHECKPOINT: Check.CHECKPOINT,
 }
 _REPORT_IT = "this is a bug of peer-runtime: report it with the output of --json."
 _ADVICE = {
@@ -124,7 +124,10 @@ def _judge_inspection(job: JobRecord, host: str) -> Iterator[Finding]:
                 yield _judge_unfinished(check, job, host)
             yield from _skip_after(step, job, host)
             return
-        if not errors and step not in (Step.LIMITS, Step.SOFTWARE):  # `judging_hosts` has those
+        if not errors and step not in (
+            CheckStep.LIMITS,
+            CheckStep.SOFTWARE,
+        ):  # `judging_hosts` has those
             yield _describe_passed(check, results)
     if job.failure:
         text = f"the job did not end in order: {job.failure}"
@@ -132,12 +135,12 @@ def _judge_inspection(job: JobRecord, host: str) -> Iterator[Finding]:
         yield Finding(Check.OTHERS, host, Status.FAILED, text, advice)
 
 
-def _skip_after(last: Step, job: JobRecord, host: str) -> Iterator[Finding]:
+def _skip_after(last: CheckStep, job: JobRecord, host: str) -> Iterator[Finding]:
     for step in job.steps[job.steps.index(last) + 1 :]:
         yield Finding(_INSPECTION_CHECKS[step], host, Status.SKIPPED, "the job ended before it")
 
 
-def _describe_passed(check: Check, results: Sequence[Result]) -> Finding:
+def _describe_passed(check: Check, results: Sequence[StepResult]) -> Finding:
     finding = partial(Finding, check, results[0].host, Status.OK)
     if check in (Check.CALL, Check.CALL_BETWEEN):
         slowest_s = max(result.values["round_trip_s"] for result in results)
@@ -164,7 +167,7 @@ def _judge_call_between(job: JobRecord | None, host: str) -> Finding:
     if job is None or job.refused.keys() & job.ranks.keys():
         return finding(Status.SKIPPED, "no other host to call")
 
-    results = job.results_of(Step.CALL, host)
+    results = job.results_of(CheckStep.CALL, host)
     if results and results[0].error:
         return finding(Status.FAILED, results[0].error, _ADVICE[Check.CALL_BETWEEN])
     # If only some hosts lack a result, the job's failure is theirs.
@@ -183,7 +186,7 @@ def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: b
     if host not in job.ranks:
         return finding(Status.SKIPPED, "left out after a failure, or for want of GPUs")
 
-    values = job.values_of(Step.ALL_REDUCE, host)
+    values = job.values_of(CheckStep.ALL_REDUCE, host)
     if values is None or job.failure:
         advice = _choose_all_reduce_advice(check, job, on_gpus)
         return _judge_unfinished(check, job, host, advice)
@@ -218,7 +221,7 @@ def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "")
     advice = advice or _ADVICE[check]
     if job.timed_out or GROUP_LIMIT_VARIABLE in job.failure:
         advice += _MAYBE_SLOW
-    if job.timed_out and Step.GROUP in job.steps:
+    if job.timed_out and CheckStep.GROUP in job.steps:
         text += f": {_where_it_hung(job)}"
     if job.nccl_warning:
         text += f" ({job.nccl_warning})"
@@ -227,9 +230,9 @@ def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "")
 
 def _where_it_hung(job: JobRecord) -> str:
     ranks = sum(job.ranks.values())
-    if sum(result.step == Step.GROUP for result in job.results) < ranks:
+    if sum(result.step == CheckStep.GROUP for result in job.results) < ranks:
         return "the process group did not form"
-    if sum(result.step == Step.ALL_REDUCE for result in job.results) < ranks:
+    if sum(result.step == CheckStep.ALL_REDUCE for result in job.results) < ranks:
         return "the process group formed, but the all-reduce hangs"
     return "the all-reduce passed, but the workers do not exit"
 
@@ -242,7 +245,7 @@ def _find_slow_hosts(hosts: Sequence[HostRecord]) -> set[str]:
         software = host.software
         if job is None or software is None or not software.gpus:
             continue
-        values = job.values_of(Step.ALL_REDUCE, host.name)
+        values = job.values_of(CheckStep.ALL_REDUCE, host.name)
         if values is not None:
             ranks = job.ranks[host.name]
             bandwidth = bus_bandwidth(values["bytes"], values["seconds"], ranks)

@@ -10,7 +10,7 @@ from typing import Any
 _RESULT_MARKER = "runtime-check-result "
 
 
-class Step(StrEnum):
+class CheckStep(StrEnum):
     """Something that every worker of a job does and reports."""
 
     LIMITS = "limits"
@@ -24,7 +24,7 @@ class Step(StrEnum):
 
 
 @dataclass(frozen=True)
-class Result:
+class StepResult:
     """Holds one worker's report of one step: values, or an error."""
 
     step: str
@@ -38,7 +38,7 @@ class Result:
         return _RESULT_MARKER + json.dumps(asdict(self)) + "\n"
 
     @classmethod
-    def from_line(cls, line: str) -> Result | None:
+    def from_line(cls, line: str) -> StepResult | None:
         """Decode a line of a worker's output. Return None if it holds no result."""
         # The launcher's prefix, or a line that a library left unfinished, stands before the marker.
         _, _, text = line.partition(_RESULT_MARKER)
@@ -49,8 +49,8 @@ class Result:
 
 
 @dataclass(frozen=True)
-class Limits:
-    """The values of `Step.LIMITS`. Sizes are bytes, and None is no limit."""
+class HostLimits:
+    """The values of `CheckStep.LIMITS`. Sizes are bytes, and None is no limit."""
 
     shm_free: int
     memory: int
@@ -64,7 +64,7 @@ class Limits:
 
 @dataclass(frozen=True)
 class Software:
-    """The values of `Step.SOFTWARE`. A version is "" where there is no such thing."""
+    """The values of `CheckStep.SOFTWARE`. A version is "" where there is no such thing."""
 
     python: str
     torch: str
@@ -90,10 +90,10 @@ class Software:
 class JobRecord:
     """One job of the check."""
 
-    steps: tuple[Step, ...]
+    steps: tuple[CheckStep, ...]
     ranks: dict[str, int]
     """How many workers each host has."""
-    results: list[Result] = field(default_factory=list)
+    results: list[StepResult] = field(default_factory=list)
     ended: bool = False
     failure: str = ""
     timed_out: bool = False
@@ -104,11 +104,11 @@ class JobRecord:
     output: list[str] = field(default_factory=list)
     """The last lines of the workers and the launcher, other than results."""
 
-    def results_of(self, step: Step, host: str) -> list[Result]:
+    def results_of(self, step: CheckStep, host: str) -> list[StepResult]:
         """Return what the workers of one host have reported of a step."""
         return [result for result in self.results if result.step == step and result.host == host]
 
-    def values_of(self, step: Step, host: str) -> dict[str, Any] | None:
+    def values_of(self, step: CheckStep, host: str) -> dict[str, Any] | None:
         """Return the values of the first worker of the host that has passed the step."""
         for result in self.results_of(step, host):
             if not result.error:
@@ -153,15 +153,15 @@ class HostRecord:
         return not self.refusal and self.versions is not None and bool(self.versions.torch)
 
     @property
-    def limits(self) -> Limits | None:
+    def limits(self) -> HostLimits | None:
         """Return the host's limits, if a worker has reported them."""
-        values = self.inspection and self.inspection.values_of(Step.LIMITS, self.name)
-        return Limits(**values) if values else None
+        values = self.inspection and self.inspection.values_of(CheckStep.LIMITS, self.name)
+        return HostLimits(**values) if values else None
 
     @property
     def software(self) -> Software | None:
         """Return what torch finds on the host, if a worker has reported that."""
-        values = self.inspection and self.inspection.values_of(Step.SOFTWARE, self.name)
+        values = self.inspection and self.inspection.values_of(CheckStep.SOFTWARE, self.name)
         return Software(**values) if values else None
 
 

@@ -131,9 +131,9 @@ class Surveyor:
         self.survey.all_reduce_between = job.record
         await job.run()
 
-    def _job(self, task: jobs.Task, ranks: dict[str, int]) -> jobs.Job:
+    def _job(self, task: jobs.CheckTask, ranks: dict[str, int]) -> jobs.CheckJob:
         hosts: list[Host] = [replace(self._hosts[name], slots=ranks[name]) for name in ranks]
-        return jobs.Job(task, hosts, self._options, self._facts, self._step_timeout_s)
+        return jobs.CheckJob(task, hosts, self._options, self._facts, self._step_timeout_s)
 
 
 def _gpu_ranks(host: HostRecord) -> int:

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from runtime.base import gpu
 from runtime.calls import context
-from runtime.check import machine
+from runtime.check import host_facts
 from runtime.check.records import Software
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import RuntimeFault
@@ -50,12 +50,12 @@ def read_software() -> Software:
         torch=str(torch.__version__),
         cuda=torch.version.cuda or "",
         nccl=nccl,
-        driver=machine.read_driver_version(),
+        driver=host_facts.read_driver_version(),
         gpus=[f"{one.name} ({one.total_memory / 2**30:.0f} GiB)" for one in properties],
         gpu_memory=sum(one.total_memory for one in properties),
         launcher_gpus=count_gpus(),
         installed_gpus=gpu.count_installed(),
-        pci_gpus=machine.count_pci_gpus(),
+        pci_gpus=host_facts.count_pci_gpus(),
         mask=os.environ.get(MASK_VARIABLE),
         cuda_error=cuda_error,
     )
@@ -124,7 +124,7 @@ def save_and_restore() -> dict[str, Any]:
     """Test checkpoints of this rank's device, and return the warnings that they cause."""
     device = _use_own_device()
     # A save whose memory cannot be pinned is right but slow, and only a warning tells.
-    warnings = _Warnings()
+    warnings = _WarningCollector()
     logging.getLogger("runtime.checkpoint").addHandler(warnings)
     _save_twice_and_compare(device)
     return {"device": str(device), "warnings": warnings.messages}
@@ -151,7 +151,7 @@ def _save_twice_and_compare(device: torch.device) -> None:
         _compare(holder.tensors, _draw_tensors(seed=step), device, f"after save {step}")
 
 
-class _Warnings(logging.Handler):
+class _WarningCollector(logging.Handler):
     """Collects the messages of warnings and errors."""
 
     def __init__(self) -> None:

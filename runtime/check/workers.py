@@ -17,8 +17,8 @@ from typing import Any
 
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
-from runtime.check import machine
-from runtime.check.records import Result, Step
+from runtime.check import host_facts
+from runtime.check.records import CheckStep, StepResult
 from runtime.control.public import barrier
 from runtime.errors import RuntimeFault
 from runtime.worker.identity import current_worker
@@ -27,36 +27,36 @@ _CALLS = 20
 _PAYLOAD_BYTES = 1 << 20
 
 INSPECTION_STEPS = (
-    Step.LIMITS,
-    Step.CALL,
-    Step.SOFTWARE,
-    Step.DEVICE,
-    Step.TENSOR_CALL,
-    Step.CHECKPOINT,
+    CheckStep.LIMITS,
+    CheckStep.CALL,
+    CheckStep.SOFTWARE,
+    CheckStep.DEVICE,
+    CheckStep.TENSOR_CALL,
+    CheckStep.CHECKPOINT,
 )
-CALL_STEPS = (Step.CALL,)
-ALL_REDUCE_STEPS = (Step.GROUP, Step.ALL_REDUCE)
+CALL_STEPS = (CheckStep.CALL,)
+ALL_REDUCE_STEPS = (CheckStep.GROUP, CheckStep.ALL_REDUCE)
 
 
 def inspect_host() -> None:
     """Test all that needs neither a process group nor another host."""
-    _attempt(Step.LIMITS, lambda: asdict(machine.read_limits()))
-    _attempt(Step.CALL, _time_calls)
+    _attempt(CheckStep.LIMITS, lambda: asdict(host_facts.read_limits()))
+    _attempt(CheckStep.CALL, _time_calls)
     # A broken torch ends the job, and calls that were still under way would get the blame.
     barrier("called")
 
     from runtime.check import tensors
 
-    _attempt(Step.SOFTWARE, lambda: asdict(tensors.read_software()))
-    _attempt(Step.DEVICE, tensors.multiply)
-    _attempt(Step.TENSOR_CALL, lambda: tensors.send_tensors(_call_echo))
-    _attempt(Step.CHECKPOINT, tensors.save_and_restore)
+    _attempt(CheckStep.SOFTWARE, lambda: asdict(tensors.read_software()))
+    _attempt(CheckStep.DEVICE, tensors.multiply)
+    _attempt(CheckStep.TENSOR_CALL, lambda: tensors.send_tensors(_call_echo))
+    _attempt(CheckStep.CHECKPOINT, tensors.save_and_restore)
     _wait_for_callers()
 
 
 def call_next_host() -> None:
     """Call the worker of the next host, so that the calls of all hosts form a ring."""
-    _attempt(Step.CALL, _time_calls)
+    _attempt(CheckStep.CALL, _time_calls)
     _wait_for_callers()
 
 
@@ -67,8 +67,8 @@ def all_reduce() -> None:
     """
     from runtime.check import collectives
 
-    _report(Step.GROUP, {})
-    _report(Step.ALL_REDUCE, collectives.measure_all_reduce())
+    _report(CheckStep.GROUP, {})
+    _report(CheckStep.ALL_REDUCE, collectives.measure_all_reduce())
 
 
 @rpc
@@ -103,7 +103,7 @@ def _wait_for_callers() -> None:
     barrier("done")
 
 
-def _attempt(step: Step, work: Callable[[], dict[str, Any]]) -> None:
+def _attempt(step: CheckStep, work: Callable[[], dict[str, Any]]) -> None:
     """Do one step and report it. Its failure does not keep the next steps from running."""
     try:
         values = work()
@@ -115,7 +115,7 @@ def _attempt(step: Step, work: Callable[[], dict[str, Any]]) -> None:
         _report(step, values)
 
 
-def _report(step: Step, values: dict[str, Any], error: str = "") -> None:
+def _report(step: CheckStep, values: dict[str, Any], error: str = "") -> None:
     me = current_worker().actor_info
-    sys.stdout.write(Result(step, me.host, me.rank, values, error).to_line())
+    sys.stdout.write(StepResult(step, me.host, me.rank, values, error).to_line())
     sys.stdout.flush()

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 
-class View(NamedTuple):
+class MemoryLayout(NamedTuple):
     """Where the elements of a tensor or an array lie. Strides are in bytes."""
 
     device: str
@@ -23,7 +23,7 @@ class View(NamedTuple):
     itemsize: int
 
     @classmethod
-    def of(cls, local: Any) -> View:
+    def of(cls, local: Any) -> MemoryLayout:
         """Describe a plain tensor or an array."""
         if isinstance(local, np.ndarray):
             return cls("cpu", local.ctypes.data, local.shape, local.strides, local.itemsize)
@@ -48,7 +48,7 @@ class View(NamedTuple):
         return any(length > 1 and stride == 0 for length, stride in steps)
 
 
-def group_overlapping(views: Iterable[View]) -> list[list[int]]:
+def group_overlapping(views: Iterable[MemoryLayout]) -> list[list[int]]:
     """Return the positions of the views whose addresses overlap, in groups of two or more."""
     spans_by_device = defaultdict[str, list[tuple[int, int, int]]](list)
     for position, view in enumerate(views):
@@ -66,7 +66,7 @@ def group_overlapping(views: Iterable[View]) -> list[list[int]]:
     return [sorted(group) for group in groups if len(group) > 1]
 
 
-def find_conflict(views: Sequence[View], contents: Sequence[Any]) -> tuple[int, int] | None:
+def find_conflict(views: Sequence[MemoryLayout], contents: Sequence[Any]) -> tuple[int, int] | None:
     """Return the positions of two views that would overwrite each other's values, if any.
 
     `contents` has the bytes for each view, row by row. They are tried out in spare memory.

@@ -15,16 +15,16 @@ from typing import Any, NamedTuple, TypeVar
 from xxhash import xxh3_128_digest
 
 from runtime.base.serial import map_on_threads
-from runtime.checkpoint.layout import part_name
+from runtime.checkpoint.layout import name_part
 from runtime.errors import CheckpointCorrupt
-from runtime.storage.store import Folder, Store
+from runtime.storage.store import FolderStore, Store
 from runtime.transport.memory import allocate
 
 FORMAT = 3
 """The format in which states are saved (`docs/checkpoint-format.md`)."""
 
-BLOCK = 1 << 20
-SPAN = 16 * BLOCK
+BLOCK_BYTES = 1 << 20
+SPAN_BYTES = 16 * BLOCK_BYTES
 """About so much is read with one request."""
 _DIGEST_BYTES = 32
 _READERS = 8
@@ -42,26 +42,28 @@ CHECKSUMS: dict[int, Callable[[memoryview], bytes]] = {
 """Gives the digest of a block, for each format of states that can be read."""
 
 
-def stored_size(size: int) -> int:
+def compute_stored_size(size: int) -> int:
     """Return the size of `size` bytes with their table, which is the room that `seal` needs."""
-    return size + _divide_up(size, BLOCK) * _DIGEST_BYTES
+    return size + _divide_up(size, BLOCK_BYTES) * _DIGEST_BYTES
 
 
-def _data_size(stored: int) -> int:
+def _compute_data_size(stored: int) -> int:
     """Return the size of a stored blob without its table."""
-    return stored - _divide_up(stored, BLOCK + _DIGEST_BYTES) * _DIGEST_BYTES
+    return stored - _divide_up(stored, BLOCK_BYTES + _DIGEST_BYTES) * _DIGEST_BYTES
 
 
 def seal(stored: memoryview) -> str:
     """Write the table behind the bytes, and return the blob's id."""
-    size = _data_size(len(stored))
+    size = _compute_data_size(len(stored))
     data = stored[:size]
     checksum = CHECKSUMS[FORMAT]
-    stored[size:] = b"".join(checksum(data[at : at + BLOCK]) for at in range(0, size, BLOCK))
+    stored[size:] = b"".join(
+        checksum(data[at : at + BLOCK_BYTES]) for at in range(0, size, BLOCK_BYTES)
+    )
     return sha256(stored[size:]).hexdigest()
 
 
-class Wanted(NamedTuple):
+class BlobRange(NamedTuple):
     """A range of a blob, and the callback that gets its bytes. They are valid during the call."""
 
     blob: str
@@ -70,11 +72,11 @@ class Wanted(NamedTuple):
     take: Callable[[memoryview], object]
 
 
-class Blobs:
+class BlobReader:
     """Reads the blobs of one step. Raises `CheckpointCorrupt`, and the store's `OSError`."""
 
     def __init__(self, store: Store, manifest: Mapping[str, Any]) -> None:
-        self._parts = store.below(manifest["folder"])
+        self._parts = store.open_subfolder(manifest["folder"])
         self._step = manifest["step"]
         self._checksum = CHECKSUMS[manifest["format"]]
         self._extents: Mapping[str, list[list[int]]] = manifest["blobs"]
@@ -83,7 +85,7 @@ class Blobs:
     def size(self, blob: str) -> int:
         """Return the size of a blob's data."""
         stored = sum(length for _, _, length in self._extents[blob])
-        return _data_size(stored)
+        return _compute_data_size(stored)
 
     def whole(self, blob: str) -> bytes:
         """Read and check all data of a blob."""
@@ -91,7 +93,7 @@ class Blobs:
         self._read_blocks(blob, 0, data)
         return bytes(data)
 
-    def fetch(self, wanted: Iterable[Wanted]) -> None:
+    def fetch(self, wanted: Iterable[BlobRange]) -> None:
         """Read and check the ranges, and call their callbacks on this thread, in their order.
 
         No callback sees a byte that has not been checked.
@@ -99,7 +101,7 @@ class Blobs:
         # New pages cost more than reading and checking together, so the buffers go round.
         spare_buffers: deque[memoryview] = deque()
 
-        def read(span: _Span) -> tuple[_Span, memoryview]:
+        def read(span: _BlockSpan) -> tuple[_BlockSpan, memoryview]:
             size = min(span.end, self.size(span.blob)) - span.start
             buffer = _take_buffer(spare_buffers, size)
             self._read_blocks(span.blob, span.start, buffer[:size])
@@ -114,16 +116,16 @@ class Blobs:
         """Read and check all blobs."""
         sizes = ((blob, self.size(blob)) for blob in self._extents)
         self.fetch(
-            Wanted(blob, at, min(size, at + SPAN), lambda data: None)
+            BlobRange(blob, at, min(size, at + SPAN_BYTES), lambda data: None)
             for blob, size in sizes
-            for at in range(0, size, SPAN)
+            for at in range(0, size, SPAN_BYTES)
         )
 
-    def _map(self, read: Callable[[_Span], T], spans: Iterable[_Span]) -> Iterator[T]:
+    def _map(self, read: Callable[[_BlockSpan], T], spans: Iterable[_BlockSpan]) -> Iterator[T]:
         """Call `read` for each span, ahead of the caller where that is faster."""
         # The kernel reads ahead in files by itself. Without spare cores, threads only push each
         # other's buffers out of the processor's cache, which costs half as much time again.
-        if isinstance(self._parts, Folder) and len(os.sched_getaffinity(0)) <= _FEW_CORES:
+        if isinstance(self._parts, FolderStore) and len(os.sched_getaffinity(0)) <= _FEW_CORES:
             return map(read, spans)
         return map_on_threads(read, spans, _READERS)
 
@@ -131,16 +133,16 @@ class Blobs:
         """Fill `into` with whole blocks, from byte `start` on, and check them."""
         table = self._load_table(blob)
         self._read_stored(blob, start, into)
-        for at in range(0, len(into), BLOCK):
-            block = into[at : at + BLOCK]
-            entry = (start + at) // BLOCK * _DIGEST_BYTES
+        for at in range(0, len(into), BLOCK_BYTES):
+            block = into[at : at + BLOCK_BYTES]
+            entry = (start + at) // BLOCK_BYTES * _DIGEST_BYTES
             if self._checksum(block) != table[entry : entry + _DIGEST_BYTES]:
                 raise self._damaged(blob, start + at, start + at + len(block))
 
     def _load_table(self, blob: str) -> memoryview:
         if blob not in self._tables:
             start = self.size(blob)
-            end = stored_size(start)
+            end = compute_stored_size(start)
             table = allocate(end - start)
             self._read_stored(blob, start, table)
             if sha256(table).hexdigest() != blob:
@@ -164,7 +166,7 @@ class Blobs:
         for rank, at, length in self._extents[blob]:
             if start < length and end > 0:
                 skipped = max(0, start)
-                yield part_name(rank), at + skipped, min(end, length) - skipped
+                yield name_part(rank), at + skipped, min(end, length) - skipped
             start -= length
             end -= length
 
@@ -178,36 +180,36 @@ class Blobs:
         )
 
 
-class _Span(NamedTuple):
+class _BlockSpan(NamedTuple):
     """Whole blocks that are read with one request, and the ranges that lie in them."""
 
     blob: str
     start: int
     end: int
-    wanted: list[Wanted]
+    wanted: list[BlobRange]
 
     @classmethod
-    def around(cls, wanted: list[Wanted]) -> _Span:
+    def around(cls, wanted: list[BlobRange]) -> _BlockSpan:
         """Make the span of sorted ranges of one blob."""
-        first_block = wanted[0].start // BLOCK
-        end_block = _divide_up(max(one.end for one in wanted), BLOCK)
-        return cls(wanted[0].blob, first_block * BLOCK, end_block * BLOCK, wanted)
+        first_block = wanted[0].start // BLOCK_BYTES
+        end_block = _divide_up(max(one.end for one in wanted), BLOCK_BYTES)
+        return cls(wanted[0].blob, first_block * BLOCK_BYTES, end_block * BLOCK_BYTES, wanted)
 
 
-def _join_to_spans(wanted: Iterable[Wanted]) -> Iterator[_Span]:
+def _join_to_spans(wanted: Iterable[BlobRange]) -> Iterator[_BlockSpan]:
     """Join ranges that lie close together."""
-    joined: list[Wanted] = []
+    joined: list[BlobRange] = []
     for one in sorted(wanted, key=lambda one: one[:3]):
         if joined and (
             one.blob != joined[0].blob
-            or one.start > joined[-1].end + BLOCK
-            or one.end > joined[0].start + SPAN
+            or one.start > joined[-1].end + BLOCK_BYTES
+            or one.end > joined[0].start + SPAN_BYTES
         ):
-            yield _Span.around(joined)
+            yield _BlockSpan.around(joined)
             joined = []
         joined.append(one)
     if joined:
-        yield _Span.around(joined)
+        yield _BlockSpan.around(joined)
 
 
 def _take_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:
@@ -220,7 +222,7 @@ def _take_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:
         if len(buffer) >= size:
             return buffer
     # A span is up to a block longer at each end. Pages that nobody touches cost nothing.
-    return allocate(max(size, SPAN + 2 * BLOCK))
+    return allocate(max(size, SPAN_BYTES + 2 * BLOCK_BYTES))
 
 
 def _divide_up(size: int, unit: int) -> int:

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from runtime.checkpoint import manifests
-from runtime.checkpoint.layout import PARTS, manifest_name
+from runtime.checkpoint.layout import PARTS, name_manifest
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError
@@ -21,7 +21,7 @@ T = TypeVar("T")
 _OF_OTHERS = (".pt", ".pth", ".pth.tar", ".bin", ".safetensors")
 
 
-class Shelf:
+class Catalog:
     """Raises `FileNotFoundError` only for a step that is not there; all that a store says is a `CheckpointError`."""
 
     def __init__(self, series: Series, path: str) -> None:
@@ -40,12 +40,12 @@ class Shelf:
 
     def states(self) -> list[int]:
         with self.store("list checkpoints") as store:
-            return manifests.steps(store)
+            return manifests.list_steps(store)
 
     def other_folders(self) -> list[str]:
         """Those that may hold the series that the user meant."""
         with self.store("list checkpoints") as store:
-            return [name for name in store.folders() if not PARTS.fullmatch(name)]
+            return [name for name in store.list_folders() if not PARTS.fullmatch(name)]
 
     def steps(self) -> list[int]:
         return sorted({*self.series.steps(), *self.states()})
@@ -75,14 +75,14 @@ class Shelf:
             )
 
     def restore(self, target: Any, step: int | None, rank: int, world: int) -> Any:
-        from runtime.checkpoint.restoring import Restoring  # and numpy
+        from runtime.checkpoint.restoring import StateRestorer  # and numpy
 
         def read(step: int) -> Any:
             with self.store(f"restore step {step}") as store:
                 try:
-                    return Restoring(store, self.manifest(step), rank, world).into(target)
+                    return StateRestorer(store, self.manifest(step), rank, world).into(target)
                 except CheckpointCorrupt as error:
-                    if step not in manifests.steps(store):
+                    if step not in manifests.list_steps(store):
                         raise CheckpointError(
                             f"step {step} was deleted from {store.path} while it was read; try again, or raise keep_last_n",
                             step,
@@ -109,7 +109,7 @@ class Shelf:
     def _tell_what_is_there(self) -> None:
         """Programs take `FileNotFoundError` for their first run, and would train from the beginning without a word."""
         with self.store("list checkpoints") as store:
-            names = store.names()
+            names = store.list_files()
         if ".metadata" in names:
             raise CheckpointError(
                 f"{self.path} has torch's own format: read it with torch.distributed.checkpoint.load, and save it again"
@@ -141,7 +141,7 @@ class Shelf:
             fault = saved.find_fault()
             if fault is not None:
                 message = f"step {step} in {store.path} cannot be restored: {fault}"
-                raise CheckpointCorrupt(message, step, manifest_name(step))
+                raise CheckpointCorrupt(message, step, name_manifest(step))
 
         return self._both(step, "verify", of_state, self.series.verify) is not False
 

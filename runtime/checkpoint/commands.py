@@ -13,21 +13,21 @@ from typing import Any
 
 from runtime import config
 from runtime.checkpoint import layout, manifests
-from runtime.checkpoint.catalog import Shelf
-from runtime.checkpoint.output import replacing
+from runtime.checkpoint.catalog import Catalog
+from runtime.checkpoint.output import replace_atomically
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError, MisuseError
-from runtime.storage.paths import address_of, store_at
+from runtime.storage.paths import open_store, resolve_address
 
 _MAX_SHARD_BYTES = 5 * 10**9
 
 
 def run(arguments: Namespace) -> int:
     """Gives the exit code. Raises `RuntimeFault`."""
-    address = address_of(
+    address = resolve_address(
         arguments.path, None, config.read_config().storage, None, arguments.endpoint_url
     )
-    shelf = Shelf(Series(store_at(address)), address.path)
+    shelf = Catalog(Series(open_store(address)), address.path)
     if not shelf.steps() and not getattr(arguments, "json", False):
         below = ", ".join(shelf.other_folders()[:8])
         hint = f"; it has the folders {below}" if below else ""
@@ -40,7 +40,7 @@ def run(arguments: Namespace) -> int:
         raise CheckpointError(str(error)) from None
 
 
-def _ls(shelf: Shelf, arguments: Namespace) -> int:
+def _ls(shelf: Catalog, arguments: Namespace) -> int:
     rows = sorted(_listed(shelf), key=lambda row: row["step"])
     if arguments.json:
         _say(json.dumps(json.loads(json.dumps(rows), parse_constant=str)))  # NaN is no JSON
@@ -55,23 +55,23 @@ def _ls(shelf: Shelf, arguments: Namespace) -> int:
     return 0
 
 
-def _listed(shelf: Shelf) -> Iterator[dict[str, Any]]:
+def _listed(shelf: Catalog) -> Iterator[dict[str, Any]]:
     with shelf.store("list checkpoints") as store:
         for step in shelf.states():
             row = {"step": step, "kind": "damaged", "ranks": 0, "size": 0, "metadata": {}}
             with suppress(FileNotFoundError):  # it has expired just now
                 with suppress(CheckpointCorrupt):
                     found = manifests.read(store, step)
-                    size = manifests.part_sizes(found).total()
+                    size = manifests.compute_part_sizes(found).total()
                     row |= {
                         "kind": "state",
                         "ranks": len(found["ranks"]),
                         "size": size,
                         "metadata": found["metadata"],
                     }
-                yield row | {"saved": store.stat(layout.manifest_name(step)).modified_s}
+                yield row | {"saved": store.stat(layout.name_manifest(step)).modified_s}
         names: dict[int, list[str]] = {}
-        for piece in filter(None, map(layout.parse, store.names())):
+        for piece in filter(None, map(layout.parse_file_name, store.list_files())):
             names.setdefault(piece.step, []).append(piece.name)
         for step, files in names.items():
             with suppress(FileNotFoundError):
@@ -86,7 +86,7 @@ def _listed(shelf: Shelf) -> Iterator[dict[str, Any]]:
                 }
 
 
-def _verify(shelf: Shelf, arguments: Namespace) -> int:
+def _verify(shelf: Catalog, arguments: Namespace) -> int:
     code = 0
     for step in arguments.steps or shelf.steps():
         try:
@@ -97,7 +97,7 @@ def _verify(shelf: Shelf, arguments: Namespace) -> int:
     return code
 
 
-def _rm(shelf: Shelf, arguments: Namespace) -> int:
+def _rm(shelf: Catalog, arguments: Namespace) -> int:
     if unknown := set(arguments.steps) - set(shelf.steps()):
         raise CheckpointError(
             f"no checkpoint of step {min(unknown)} in {shelf.path}; nothing is removed"
@@ -108,7 +108,7 @@ def _rm(shelf: Shelf, arguments: Namespace) -> int:
     return 0
 
 
-def _export(shelf: Shelf, arguments: Namespace) -> int:
+def _export(shelf: Catalog, arguments: Namespace) -> int:
     step = shelf.steps()[-1] if arguments.step is None else arguments.step
     out = arguments.out
     if "://" in out:
@@ -128,7 +128,7 @@ def _export(shelf: Shelf, arguments: Namespace) -> int:
     return 0
 
 
-def _export_state(shelf: Shelf, step: int, arguments: Namespace) -> None:
+def _export_state(shelf: Catalog, step: int, arguments: Namespace) -> None:
     from runtime.checkpoint.export import Export  # This imports torch.
 
     export = Export(shelf, step, arguments.key, arguments.dtype)
@@ -140,7 +140,7 @@ def _export_state(shelf: Shelf, step: int, arguments: Namespace) -> None:
         export.write_torch_file(arguments.out)
 
 
-def _export_bytes(shelf: Shelf, step: int, arguments: Namespace) -> None:
+def _export_bytes(shelf: Catalog, step: int, arguments: Namespace) -> None:
     out = arguments.out
     wants_tensors = arguments.key or arguments.dtype or _is_safetensors(out) or _is_folder(out)
     if wants_tensors and step in shelf.series.steps():
@@ -149,7 +149,7 @@ def _export_bytes(shelf: Shelf, step: int, arguments: Namespace) -> None:
             "no --key, no .safetensors, no --dtype, no folder"
         )
     data = shelf.load(step)
-    with replacing(out) as file:
+    with replace_atomically(out) as file:
         file.write(data)
 
 

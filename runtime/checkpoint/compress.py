@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from runtime.errors import ConfigError
-from runtime.storage.store import PIECE_BYTES
+from runtime.storage.store import WRITE_BYTES
 
 _PACKAGES = {"zstd": ("zstandard", "zstandard"), "lz4": ("lz4.frame", "lz4")}
 _GZIP = 16 + zlib.MAX_WBITS
@@ -29,9 +29,9 @@ def check(compression: str | None) -> None:
         _module(compression)
 
 
-def pieces(data: memoryview, compression: str | None) -> Iterator[bytes | memoryview]:
+def compress(data: memoryview, compression: str | None) -> Iterator[bytes | memoryview]:
     """What is to be written for `data`, in order."""
-    parts = (data[i : i + PIECE_BYTES] for i in range(0, len(data), PIECE_BYTES))
+    parts = (data[i : i + WRITE_BYTES] for i in range(0, len(data), WRITE_BYTES))
     if compression is None:
         yield from parts
         return
@@ -48,7 +48,7 @@ def pieces(data: memoryview, compression: str | None) -> Iterator[bytes | memory
     yield squeeze.flush()
 
 
-def expand(stored: bytes, compression: str | None) -> bytes:
+def decompress(stored: bytes, compression: str | None) -> bytes:
     """The bytes that were saved. `ValueError` (with its cause) when `stored` cannot be expanded."""
     if compression is None:
         return stored

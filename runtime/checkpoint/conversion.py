@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from runtime.checkpoint.index import MisfitError, Path, where
+from runtime.checkpoint.index import MisfitError, Path, format_path
 
 
 class _Range(NamedTuple):
@@ -25,7 +25,9 @@ class Conversion:
     def __init__(self, saved: Any, target: Any, path: Path) -> None:
         self._from = _find_range(saved)
         self._to = _find_range(target)
-        self.description = f"{where(path)} was saved as {_name(saved)}, but is {_name(target)} here"
+        self.description = (
+            f"{format_path(path)} was saved as {_name(saved)}, but is {_name(target)} here"
+        )
 
     @property
     def may_round(self) -> bool:

@@ -13,10 +13,10 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from runtime.base.geometry import Box, Flaw, find_flaws
-from runtime.checkpoint.index import Leaf, Path, where
+from runtime.checkpoint.index import Leaf, Path, format_path
 
 
-class Piece(NamedTuple):
+class TensorChunk(NamedTuple):
     """A box of a tensor. It lies row by row in the blob with the id `blob`, from byte `at` on."""
 
     box: Box
@@ -31,12 +31,12 @@ class Holding(NamedTuple):
     leaf: Leaf
     blobs: Mapping[str, str]
 
-    def list_pieces(self) -> tuple[Piece, ...]:
+    def list_pieces(self) -> tuple[TensorChunk, ...]:
         """Return the pieces that the rank holds."""
         pieces = []
         for chunk in self.leaf["chunks"]:
             box = Box(tuple(chunk["offset"]), tuple(chunk["shape"]))
-            pieces.append(Piece(box, self.blobs[chunk["blob"]], chunk["at"]))
+            pieces.append(TensorChunk(box, self.blobs[chunk["blob"]], chunk["at"]))
         return tuple(pieces)
 
 
@@ -49,7 +49,7 @@ class SavedTensor(NamedTuple):
     mesh: str | None
     """The label of a DTensor's mesh. Plain tensors have none, nor has anything in format 2."""
     ranks: tuple[int, ...]
-    pieces: tuple[Piece, ...]
+    pieces: tuple[TensorChunk, ...]
 
     @property
     def is_sharded(self) -> bool:
@@ -67,7 +67,7 @@ class SavedTensor(NamedTuple):
 
     def describe(self, flaw: Flaw) -> str:
         """Say what is wrong with this tensor."""
-        subject = f"{where(self.path)} of shape {list(self.shape)}"
+        subject = f"{format_path(self.path)} of shape {list(self.shape)}"
         if flaw.times:
             return f"the shards of {subject} overlap at element {list(flaw.element)}"
         return (
@@ -111,12 +111,12 @@ def _assemble_group(path: Path, group: list[Holding]) -> list[SavedTensor]:
     leaf = group[0].leaf
     shape = tuple(leaf["shape"])
 
-    def make_copy(shards: list[tuple[int, tuple[Piece, ...]]]) -> SavedTensor:
+    def make_copy(shards: list[tuple[int, tuple[TensorChunk, ...]]]) -> SavedTensor:
         ranks = tuple(sorted(rank for rank, _ in shards))
         pieces = tuple(sorted(piece for _, pieces in shards for piece in pieces))
         return SavedTensor(path, leaf["dtype"], shape, leaf.get("mesh"), ranks, pieces)
 
-    holders = defaultdict[tuple[Box, ...], list[tuple[int, tuple[Piece, ...]]]](list)
+    holders = defaultdict[tuple[Box, ...], list[tuple[int, tuple[TensorChunk, ...]]]](list)
     for holding in group:
         pieces = holding.list_pieces()
         holders[tuple(piece.box for piece in pieces)].append((holding.rank, pieces))

@@ -29,22 +29,22 @@ from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, W
 from torch.futures import Future
 
 from runtime.checkpoint import lone_shards, manifests
-from runtime.checkpoint.blobs import seal, stored_size
-from runtime.checkpoint.catalog import Shelf
-from runtime.checkpoint.devices import Shown
-from runtime.checkpoint.index import DICTS, INDEX, Path, opened
-from runtime.checkpoint.layout import part_name, parts_folder
-from runtime.checkpoint.restoring import Restoring
+from runtime.checkpoint.blobs import compute_stored_size, seal
+from runtime.checkpoint.catalog import Catalog
+from runtime.checkpoint.devices import LiveValue
+from runtime.checkpoint.index import DICTS, INDEX, Path, open_node
+from runtime.checkpoint.layout import name_part, name_parts_folder
+from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.checkpoint.staging import Handing, dcp_writers, under_way
-from runtime.checkpoint.tensors import Shard, is_sharded, shard_of
+from runtime.checkpoint.staging import Stager, dcp_writers, list_steps_in_progress
+from runtime.checkpoint.tensors import LocalShard, is_sharded, shard_of
 from runtime.errors import CheckpointError, MisuseError
-from runtime.storage.paths import role_folder, store_at
-from runtime.storage.store import Address, Store, put
+from runtime.storage.paths import open_role_folder, open_store
+from runtime.storage.store import Store, StoreAddress, put
 
 
-class _Placed:
+class _NoCheckpointId:
     """The manager has said where."""
 
     def reset(self, checkpoint_id: Any = None) -> None:
@@ -58,12 +58,12 @@ class _Placed:
         return False
 
 
-class Writer(_Placed, StorageWriter):
+class DcpWriter(_NoCheckpointId, StorageWriter):
     """See `CheckpointManager.dcp_writer`. It can be pickled, for `async_save` in a process."""
 
     def __init__(
         self,
-        address: Address,
+        address: StoreAddress,
         step: int,
         keep_last_n: int | None,
         roles: tuple[str, Sequence[str]] | None,
@@ -85,12 +85,14 @@ class Writer(_Placed, StorageWriter):
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
-        self._folder = parts_folder(self._step, secrets.token_hex(6))
+        self._folder = name_parts_folder(self._step, secrets.token_hex(6))
         store = self._store()
         # torch checks that the shards cover their tensors only if several ranks save.
         if len(plans) == 1 and (name := _find_partial_tensor(plans[0])) is not None:
-            lone_shards.refuse_or_warn(Shelf(Series(store), store.path), (name,))
-        manifests.clear_away(store, lambda step: step not in under_way(self._address.path))
+            lone_shards.refuse_or_warn(Catalog(Series(store), store.path), (name,))
+        manifests.remove_orphaned_parts(
+            store, lambda step: step not in list_steps_in_progress(self._address.path)
+        )
         return [replace(plan, storage_data=(self._folder, rank)) for rank, plan in enumerate(plans)]
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
@@ -102,7 +104,7 @@ class Writer(_Placed, StorageWriter):
                 value = torch.load(io.BytesIO(data.getvalue()), "cpu", weights_only=False)
             else:
                 assert box is not None
-                value = Shard(
+                value = LocalShard(
                     shard_of(data, (item.index.fqn,)).local, list(box.chunk.offsets), list(box.size)
                 )
             values.append({item.index.fqn: value})
@@ -126,7 +128,7 @@ class Writer(_Placed, StorageWriter):
                     nodes[name]["tensor"]["chunks"] += node["tensor"]["chunks"]
         paths = metadata.planner_data or {name: (name,) for name in nodes}
         index = json.dumps(_nested({paths[name]: nodes[name] for name in paths})).encode()
-        with_room_for_table = bytearray(index.ljust(stored_size(len(index))))
+        with_room_for_table = bytearray(index.ljust(compute_stored_size(len(index))))
         # The index has a file of its own, as if one more rank had written it.
         written |= self._write(len(results), {INDEX: memoryview(with_room_for_table)})
         manifest = {
@@ -142,7 +144,7 @@ class Writer(_Placed, StorageWriter):
     def _copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
         """Copy this rank's share to the host. Only tensors on a GPU need the manager's memory."""
         if snapshot.gpus:
-            with Handing.of(self._address.path).copy(snapshot) as pinned:
+            with Stager.of(self._address.path).copy(snapshot) as pinned:
                 yield pinned
         else:
             memory = memoryview(bytearray(snapshot.size))
@@ -151,35 +153,35 @@ class Writer(_Placed, StorageWriter):
 
     def _write(self, rank: int, views: dict[str, memoryview]) -> dict[str, Any]:
         """Gives id and extents by name."""
-        written, at, parts = {}, 0, self._store().below(self._folder)
+        written, at, parts = {}, 0, self._store().open_subfolder(self._folder)
         for name, view in views.items():
             written[name] = seal(view), [[rank, at, len(view)]]
             at += len(view)
         if views:
             parts.create()
-            put(parts, part_name(rank), views.values())
+            put(parts, name_part(rank), views.values())
         return written
 
     def _store(self) -> Store:
-        store = store_at(self._address)
+        store = open_store(self._address)
         store.create()
-        return role_folder(store, self._roles, claim=True)
+        return open_role_folder(store, self._roles, claim=True)
 
 
-class Reader(_Placed, StorageReader):
+class DcpReader(_NoCheckpointId, StorageReader):
     """See `CheckpointManager.dcp_reader`. To torch each tensor is one chunk, of which any box can be read."""
 
-    def __init__(self, shelf: Shelf, step: int, rank: int, world: int) -> None:
+    def __init__(self, shelf: Catalog, step: int, rank: int, world: int) -> None:
         self._shelf, self._manifest, self._who = shelf, shelf.manifest(step), (rank, world)
         self._nodes: dict[str, tuple[Path, Path, Any]] = {}
         with shelf.store(f"read step {step}") as store:
-            for found in _flat(Restoring(store, self._manifest, *self._who).tree, (), ()):
+            for found in _flat(StateRestorer(store, self._manifest, *self._who).tree, (), ()):
                 self._nodes[".".join(map(str, found[0]))] = found
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> about.Metadata:
         items: dict[str, Any] = {}
         for name, (_, _, node) in self._nodes.items():
-            kind, leaf = opened(node)
+            kind, leaf = open_node(node)
             items[name] = about.BytesStorageMetadata()
             if kind == "tensor":
                 size = torch.Size(leaf["shape"])
@@ -207,9 +209,9 @@ class Reader(_Placed, StorageReader):
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
         tensors, values = [], []
         # torch takes a tuple as one value, with all tensors in it. Its planner has the present one.
-        present = Shown(getattr(planner, "state_dict", None))
+        present = LiveValue(getattr(planner, "state_dict", None))
         with self._shelf.store(f"read step {self._manifest['step']}") as store:
-            restoring = Restoring(store, self._manifest, *self._who)
+            restoring = StateRestorer(store, self._manifest, *self._who)
             for item in plan.items:
                 _, path, node = self._nodes[item.storage_index.fqn]
                 shown = present.at(item.dest_index.fqn)
@@ -241,7 +243,7 @@ def _find_partial_tensor(plan: SavePlan) -> str | None:
     return next((name for name in whole if planned[name] < whole[name]), None)
 
 
-def _locate(item: ReadItem, into: Any, target: Any, path: Path) -> Shard:
+def _locate(item: ReadItem, into: Any, target: Any, path: Path) -> LocalShard:
     """Say which part of the saved tensor belongs in `into`, which torch has cut from `target`."""
     local = shard_of(into, path).local
     if is_sharded(target):
@@ -249,12 +251,12 @@ def _locate(item: ReadItem, into: Any, target: Any, path: Path) -> Shard:
         shard = shard_of(target, path)
         if shard.local.shape == local.shape:
             return shard._replace(local=local)
-    return Shard(local, list(item.storage_offsets), [])
+    return LocalShard(local, list(item.storage_offsets), [])
 
 
 def _flat(node: Any, theirs: Path, ours: Path) -> Iterator[tuple[Path, Path, Any]]:
     """The nodes that are single items to torch, with their path there and here."""
-    kind, content = opened(node)
+    kind, content = open_node(node)
     if kind in DICTS or (kind == "list" and _is_split(node)):
         for key, item in content.items():
             yield from _flat(item, (*theirs, key if kind == "list" else str(key)), (*ours, key))
@@ -266,7 +268,7 @@ def _is_split(node: Any) -> bool:
     return (
         any(map(_is_split, node))
         if isinstance(node, list)
-        else opened(node)[0] in (*DICTS, "tensor")
+        else open_node(node)[0] in (*DICTS, "tensor")
     )
 
 

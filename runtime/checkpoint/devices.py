@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runtime.checkpoint.snapshot import LARGE
-from runtime.checkpoint.tensors import is_a, is_sharded, is_tensor, shard_of
+from runtime.checkpoint.snapshot import LARGE_BYTES
+from runtime.checkpoint.tensors import is_sharded, is_tensor, is_torch_instance, shard_of
 
 
 @dataclass(frozen=True)
-class Shown:
+class LiveValue:
     """Holds the value that the running program has at one place of the state.
 
     `loading` is that of the object which shows it. Without one, only the device counts.
@@ -26,25 +26,25 @@ class Shown:
     value: Any = None
     loading: LoadPlan | None = None
 
-    def at(self, key: Any) -> Shown:
+    def at(self, key: Any) -> LiveValue:
         """Go down to an entry or an item."""
         if isinstance(self.value, Mapping):
             # torch.distributed.checkpoint has made text of all keys.
             is_number = isinstance(key, str) and key.removeprefix("-").isdecimal()
             if is_number and key not in self.value:
                 key = int(key)
-            return Shown(self.value.get(key), self.loading)
+            return LiveValue(self.value.get(key), self.loading)
         if isinstance(self.value, list | tuple | deque) and self.value and isinstance(key, int):
             if key < len(self.value):
-                return Shown(self.value[key], self.loading)
+                return LiveValue(self.value[key], self.loading)
             # A history was longer when it was saved. Its further items go where the last one is.
-            return Shown(self.value[-1])
-        return Shown()
+            return LiveValue(self.value[-1])
+        return LiveValue()
 
     def is_on_device(self) -> bool:
         """Tell whether this is a tensor in the memory of a GPU or another accelerator."""
         # A lazy module makes its parameters itself, on their device.
-        if not is_tensor(self.value) or is_a(self.value, "UninitializedTensorMixin"):
+        if not is_tensor(self.value) or is_torch_instance(self.value, "UninitializedTensorMixin"):
             return False
         return self.value.device.type not in ("cpu", "meta")
 
@@ -57,7 +57,7 @@ class DeviceMemory:
     """The device memory that one restore may write to, with the saved tensor that belongs there."""
 
     def __init__(self) -> None:
-        self.spare_bytes = LARGE
+        self.spare_bytes = LARGE_BYTES
         """The bytes that a restore may need beside the state: those of its largest tensor."""
         self._claims = defaultdict[Any, list[tuple[int, int, Any]]](list)
         self._contested: set[tuple[Any, int]] | None = None

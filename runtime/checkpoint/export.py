@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 import torch
 
 from runtime.checkpoint import safetensors_files
-from runtime.checkpoint.catalog import Shelf
+from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.coverage import SavedTensor
-from runtime.checkpoint.devices import Shown
-from runtime.checkpoint.index import DICTS, Path, opened, walk, where
-from runtime.checkpoint.output import replacing
+from runtime.checkpoint.devices import LiveValue
+from runtime.checkpoint.index import DICTS, Path, format_path, open_node, walk
+from runtime.checkpoint.output import replace_atomically
 from runtime.checkpoint.reading import read_whole
-from runtime.checkpoint.restoring import Restoring
+from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.safetensors_files import LazyTensor
 from runtime.checkpoint.saved import SavedStep
 from runtime.errors import CheckpointError, MisuseError, listed
@@ -45,7 +45,7 @@ class Selection(NamedTuple):
 class Export:
     """One step, or one entry of it, which can be written in three forms."""
 
-    def __init__(self, shelf: Shelf, step: int, key: str | None, dtype: str | None) -> None:
+    def __init__(self, shelf: Catalog, step: int, key: str | None, dtype: str | None) -> None:
         self._shelf = shelf
         self._verb = f"export step {step}"
         self._manifest = shelf.manifest(step)
@@ -85,7 +85,7 @@ class Export:
         """Write all tensors, also tied ones, so that `load_state_dict` misses none."""
         named = [(_join(self._shorten(tensor.path)), tensor) for tensor in self._choose_copies()]
         tensors = self._plan_reads(named)
-        with replacing(path) as file:
+        with replace_atomically(path) as file:
             safetensors_files.write_file(tensors, file)
 
     def write_torch_file(self, path: str) -> None:
@@ -97,7 +97,7 @@ class Export:
             if tensor.path not in own_paths:
                 self._insert(value, tensor)
         value = self._rename_and_convert(value, self._selection.path)
-        with replacing(path) as file:
+        with replace_atomically(path) as file:
             try:
                 torch.save(value, file)
             except RuntimeError as error:  # This is how torch tells of a full disk.
@@ -130,7 +130,7 @@ class Export:
             if first.is_sharded or (refuse_weights and len(first.shape) > 1):
                 raise CheckpointError(
                     f"step {self._step.number}: ranks {first.ranks[0]} and {second.ranks[0]} have "
-                    f"different tensors at {where(first.path)}, as pipeline stages or experts do "
+                    f"different tensors at {format_path(first.path)}, as pipeline stages or experts do "
                     "that number their parts from 0. Save them under their names in the whole "
                     "model, or export another entry with --key",
                     self._step.number,
@@ -139,7 +139,7 @@ class Export:
             log.warning(
                 "step %d: these tensors differ between the ranks, and are the first rank's: %s",
                 self._step.number,
-                listed([where(copies[0].path) for copies in differing], 3),
+                listed([format_path(copies[0].path) for copies in differing], 3),
             )
         return [copies[0] for copies in self._copies.values()]
 
@@ -147,7 +147,7 @@ class Export:
         """Refuse what is no flat `state_dict()`: `from_pretrained` would pass over all its names."""
         if len(keys) > 1 and not str(keys[0]).endswith("_extra_state"):
             raise MisuseError(
-                f"a folder takes the weights of one model, but {where(tensor.path)} lies deeper: "
+                f"a folder takes the weights of one model, but {format_path(tensor.path)} lies deeper: "
                 f"choose the model with --key, as in --key {_join(tensor.path[:-1])}"
             )
 
@@ -159,7 +159,7 @@ class Export:
         for name, tensor in named:
             if name in paths:
                 raise MisuseError(
-                    f"{where(paths[name])} and {where(tensor.path)} would both be named {name}: "
+                    f"{format_path(paths[name])} and {format_path(tensor.path)} would both be named {name}: "
                     "export one of them with --key"
                 )
             paths[name] = tensor.path
@@ -188,7 +188,7 @@ class Export:
         overflowed = converted.isinf()
         if overflowed.any() and tensor[overflowed].isfinite().any():
             raise MisuseError(
-                f"{where(path)} has values that are too large for {converted.dtype}: "
+                f"{format_path(path)} has values that are too large for {converted.dtype}: "
                 "choose another --dtype"
             )
         return converted
@@ -199,11 +199,11 @@ class Export:
         """Read the selected value as the first rank that has it saved it."""
         rank, path, _ = self._selection
         with self._shelf.store(self._verb) as store:
-            reader = Restoring(store, self._manifest, rank, len(self._step.ranks))
+            reader = StateRestorer(store, self._manifest, rank, len(self._step.ranks))
             node = reader.tree
             for key in path:
-                node = opened(node)[1][key]
-            finish = reader.plan_value(node, path, Shown(None))
+                node = open_node(node)[1][key]
+            finish = reader.plan_value(node, path, LiveValue(None))
             reader.fetch()
             return finish()
 
@@ -220,7 +220,7 @@ class Export:
         if keys and isinstance(value, dict) and keys[-1] not in value:
             value[keys[-1]] = self._read(tensor)
         else:
-            log.warning("%s of rank %d is left out", where(tensor.path), tensor.ranks[0])
+            log.warning("%s of rank %d is left out", format_path(tensor.path), tensor.ranks[0])
 
     def _rename_and_convert(self, value: Any, path: Path) -> Any:
         if isinstance(value, torch.Tensor):
@@ -240,7 +240,7 @@ class Export:
                 continue
             name = _join([key]).removeprefix(prefix) if isinstance(key, str) and key else key
             if name in value:
-                raise MisuseError(f"{where(path)} would have two entries named {name}")
+                raise MisuseError(f"{format_path(path)} would have two entries named {name}")
             value[name] = self._rename_and_convert(item, (*path, key))
         # A module's state dict has the versions of its parts, by their names.
         if prefix and hasattr(value, "_metadata"):
@@ -292,9 +292,9 @@ def _find_key(step: SavedStep, key: str) -> Selection:
 
 def _descend(node: Any, reached: Selection, key: str) -> Selection:
     """Follow a key with dots from a node. The keys of the state may have dots themselves."""
-    kind, content = opened(node)
+    kind, content = open_node(node)
     if kind not in (*DICTS, "list", "tuple"):
-        raise LookupError(f"{where(reached.path)} has no keys: no --key {key}")
+        raise LookupError(f"{format_path(reached.path)} has no keys: no --key {key}")
     children: Mapping[Any, Any] = content
     by_text = {str(child): child for child in children}
     if key in by_text:
@@ -309,6 +309,8 @@ def _descend(node: Any, reached: Selection, key: str) -> Selection:
     if any(_join([text]).startswith(f"{key}.") for text in by_text):
         return reached._replace(prefix=f"{key}.")
     if kind not in DICTS:
-        raise LookupError(f"{where(reached.path)} is a {kind}, which has no keys: no --key {key}")
+        raise LookupError(
+            f"{format_path(reached.path)} is a {kind}, which has no keys: no --key {key}"
+        )
     known = listed(list(map(repr, children)), 8)
-    raise LookupError(f"{where(reached.path)} was saved without {key!r}; it has {known}")
+    raise LookupError(f"{format_path(reached.path)} was saved without {key!r}; it has {known}")

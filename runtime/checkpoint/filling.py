@@ -10,16 +10,16 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from runtime.checkpoint import aliases, optimizers
-from runtime.checkpoint.blobs import Wanted
+from runtime.checkpoint.blobs import BlobRange
 from runtime.checkpoint.conversion import Conversion
-from runtime.checkpoint.coverage import Piece
-from runtime.checkpoint.devices import DeviceMemory, Shown, can_be_filled
-from runtime.checkpoint.index import Leaf, MisfitError, Path, where
-from runtime.checkpoint.optimizers import Like
-from runtime.checkpoint.reading import want_shard
+from runtime.checkpoint.coverage import TensorChunk
+from runtime.checkpoint.devices import DeviceMemory, LiveValue, can_be_filled
+from runtime.checkpoint.index import Leaf, MisfitError, Path, format_path
+from runtime.checkpoint.optimizers import ParameterTarget
+from runtime.checkpoint.reading import list_shard_ranges
 from runtime.checkpoint.saved import SavedStep
-from runtime.checkpoint.sources import Sources
-from runtime.checkpoint.tensors import Shard, is_sharded, is_tensor, shard_of
+from runtime.checkpoint.sources import ChunkChooser
+from runtime.checkpoint.tensors import LocalShard, is_sharded, is_tensor, shard_of
 
 log = logging.getLogger(__name__)
 
@@ -34,23 +34,23 @@ class _Fill(NamedTuple):
     """The pieces that go into one shard. `dtype` is the saved one."""
 
     path: Path
-    shard: Shard
-    pieces: Sequence[Piece]
+    shard: LocalShard
+    pieces: Sequence[TensorChunk]
     dtype: Any
 
 
-class Filling:
+class TensorFiller:
     """The tensors and arrays of one restore. Nothing is changed before `fetch`.
 
     Raises `MisfitError`.
     """
 
-    def __init__(self, step: SavedStep, sources: Sources) -> None:
+    def __init__(self, step: SavedStep, sources: ChunkChooser) -> None:
         self.device_memory = DeviceMemory()
         self._step = step
         self._sources = sources
         self._into_new: list[_Fill] = []
-        self._in_place: dict[tuple[aliases.View, Any, tuple[Piece, ...]], _Fill] = {}
+        self._in_place: dict[tuple[aliases.MemoryLayout, Any, tuple[TensorChunk, ...]], _Fill] = {}
         """The fills of the program's own memory. Tied weights have one key."""
         self._has_shards = False
         self._made_whole: Path = ()
@@ -64,18 +64,18 @@ class Filling:
         dtype = np.dtype(leaf["dtype"])
         is_array = kind == "array" and isinstance(target, np.ndarray)
         if is_array and _can_hold(target, leaf["shape"], dtype):
-            self.fill_in_place(Shard.whole(target), leaf, path)
+            self.fill_in_place(LocalShard.whole(target), leaf, path)
             return lambda: target
 
         made = np.empty(leaf["shape"], dtype)
-        self._into_new.append(self._choose(Shard.whole(made), leaf, path))
+        self._into_new.append(self._choose(LocalShard.whole(made), leaf, path))
         if kind == "scalar":
             return lambda: made[()]
         if kind == "bytes":
             return made.tobytes
         return lambda: made
 
-    def plan_tensor(self, leaf: Leaf, target: Any, path: Path, shown: Shown) -> Finish:
+    def plan_tensor(self, leaf: Leaf, target: Any, path: Path, shown: LiveValue) -> Finish:
         """Plan a tensor. Without a target it goes to the device of the one that is `shown`."""
         if is_tensor(target):
             shard = shard_of(target, path)
@@ -83,7 +83,7 @@ class Filling:
             self.device_memory.claim(shard.local, leaf)
             self.fill_in_place(shard, leaf, path)
             return lambda: target
-        if isinstance(target, Like):
+        if isinstance(target, ParameterTarget):
             return self._plan_optimizer_tensor(leaf, target, path, shown)
 
         chunks = leaf["chunks"]
@@ -91,14 +91,14 @@ class Filling:
             self._made_whole = path
         return self._plan_by_host(leaf, _get_torch_dtype(leaf), path, shown)
 
-    def fill_in_place(self, shard: Shard, leaf: Leaf, path: Path) -> None:
+    def fill_in_place(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
         """Plan to fill memory that the program has."""
         fill = self._choose(shard, leaf, path)
         if not fill.pieces:
             return
-        view = aliases.View.of(shard.local)
+        view = aliases.MemoryLayout.of(shard.local)
         if view.is_expanded():
-            raise MisfitError(f"the elements of {where(path)} share their memory: clone() it")
+            raise MisfitError(f"the elements of {format_path(path)} share their memory: clone() it")
         self._in_place.setdefault((view, shard.local.dtype, tuple(fill.pieces)), fill)
 
     def warn_later(self, kind: str, warning: str) -> None:
@@ -115,13 +115,15 @@ class Filling:
         if self._has_shards and self._made_whole:
             self.warn_later(
                 "whole",
-                f"{where(self._made_whole)} was sharded, and is a whole plain tensor now; "
+                f"{format_path(self._made_whole)} was sharded, and is a whole plain tensor now; "
                 "for an optimizer, pass the object",
             )
         for warning in [*self._warnings.values(), *self._sources.list_warnings()]:
             log.warning("step %d: %s", self._step.number, warning)
 
-    def _plan_optimizer_tensor(self, leaf: Leaf, like: Like, path: Path, shown: Shown) -> Finish:
+    def _plan_optimizer_tensor(
+        self, leaf: Leaf, like: ParameterTarget, path: Path, shown: LiveValue
+    ) -> Finish:
         """Plan a tensor of a parameter's state. The optimizer moves what stays on the CPU here."""
         parameter = like.parameter
         dtype = _get_torch_dtype(leaf)
@@ -165,7 +167,12 @@ class Filling:
             )
 
     def _plan_by_host(
-        self, leaf: Leaf, dtype: Any, path: Path, shown: Shown, like: Like | None = None
+        self,
+        leaf: Leaf,
+        dtype: Any,
+        path: Path,
+        shown: LiveValue,
+        like: ParameterTarget | None = None,
     ) -> Finish:
         """Plan a tensor that is read into new host memory, and then goes where `shown` is."""
         import torch
@@ -178,12 +185,17 @@ class Filling:
 
         host = torch.empty(leaf["shape"], dtype=dtype, device="cpu")
         is_new = like is None and shown.value is None
-        self._into_new.append(self._choose(Shard.whole(host), leaf, path, like, is_new))
+        self._into_new.append(self._choose(LocalShard.whole(host), leaf, path, like, is_new))
         device = shown.value.device if shown.is_on_device() else host.device
         return partial(host.to, device)
 
     def _choose(
-        self, shard: Shard, leaf: Leaf, path: Path, like: Like | None = None, is_new: bool = False
+        self,
+        shard: LocalShard,
+        leaf: Leaf,
+        path: Path,
+        like: ParameterTarget | None = None,
+        is_new: bool = False,
     ) -> _Fill:
         self._has_shards |= shard.mesh is not None
         if self._sources.was_interleaved(leaf, path, shard):
@@ -197,7 +209,7 @@ class Filling:
 
     def _check_conversions(self, fills: list[_Fill]) -> None:
         """Refuse values that their new dtype cannot hold, and warn of those that it rounds."""
-        wanted: list[Wanted] = []
+        wanted: list[BlobRange] = []
         for fill in fills:
             if fill.dtype == fill.shard.local.dtype:
                 continue
@@ -205,7 +217,7 @@ class Filling:
             if conversion.may_round:
                 self.warn_later("rounding", f"{conversion.description}: its values are rounded")
             if conversion.needs_check:
-                wanted += want_shard(fill.shard, fill.pieces, fill.dtype, conversion.check)
+                wanted += list_shard_ranges(fill.shard, fill.pieces, fill.dtype, conversion.check)
         if wanted:
             self._step.blobs.fetch(wanted)
 
@@ -219,16 +231,16 @@ class Filling:
             contents = [_get_bytes(trial.shard.local) for trial in trials]
             conflict = aliases.find_conflict([views[position] for position in group], contents)
             if conflict is not None:
-                first, second = (where(trials[position].path) for position in conflict)
+                first, second = (format_path(trials[position].path) for position in conflict)
                 raise MisfitError(
                     f"{first} and {second} were saved apart, with different values, but share "
                     "their memory here: untie them, or clone() one"
                 )
 
     def _read(self, fills: list[_Fill]) -> None:
-        wanted: list[Wanted] = []
+        wanted: list[BlobRange] = []
         for fill in fills:
-            wanted += want_shard(fill.shard, fill.pieces, fill.dtype)
+            wanted += list_shard_ranges(fill.shard, fill.pieces, fill.dtype)
         self._step.blobs.fetch(wanted)
 
 
@@ -236,7 +248,7 @@ def refuse_other_tensor(kind: str, leaf: Leaf, target: Any, path: Path) -> None:
     """Raise `MisfitError` if `target` is a tensor, and no tensor of its shape was saved."""
     if is_tensor(target) and (kind, leaf["shape"]) != ("tensor", list(target.shape)):
         raise MisfitError(
-            f"{where(path)} was saved as {kind} of shape {leaf['shape']}, "
+            f"{format_path(path)} was saved as {kind} of shape {leaf['shape']}, "
             f"but is a tensor of shape {list(target.shape)} here"
         )
 

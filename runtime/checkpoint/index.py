@@ -42,12 +42,12 @@ class NotPlainError(Exception):
     """A node has tensors or arrays in it."""
 
 
-def where(path: Path) -> str:
+def format_path(path: Path) -> str:
     """Write a path as the expression that leads to its value."""
     return "state" + "".join(f"[{key!r}]" for key in path)
 
 
-def opened(node: Any) -> tuple[str, Any]:
+def open_node(node: Any) -> tuple[str, Any]:
     """Return a node's kind and content. A container's content is its children, by key or position.
 
     Numbers, text and None have the kind "".
@@ -68,7 +68,7 @@ def decode_key(node: Any) -> Any:
     """Return the value of a node that could be the key of a dict."""
     if not isinstance(node, dict):
         return node
-    kind, content = opened(node)
+    kind, content = open_node(node)
     if kind == "tuple":
         return tuple(map(decode_key, content.values()))
     if kind == "set":
@@ -119,7 +119,7 @@ def walk(node: Any, path: Path = ()) -> Iterator[tuple[Path, dict[str, Any]]]:
         return
     if isinstance(node, dict):
         yield path, node
-    kind, content = opened(node)
+    kind, content = open_node(node)
     if kind in _CONTAINERS:
         for key, item in content.items():
             if type(item) not in SCALARS:

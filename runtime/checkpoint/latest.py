@@ -28,12 +28,12 @@ class RecoveryInfo(NamedTuple):
 
 def latest_checkpoint() -> RecoveryInfo | None:
     """What any role of this job has last committed with `save`, or told with `notify_checkpoint`. None at a job's start."""
-    return recovery_info(run_with_client(_asking({"op": "latest"}), "latest_checkpoint_async"))
+    return make_recovery_info(run_with_client(_asking({"op": "latest"}), "latest_checkpoint_async"))
 
 
 async def latest_checkpoint_async() -> RecoveryInfo | None:
     """As `latest_checkpoint`."""
-    return recovery_info(await run_with_client_async(_asking({"op": "latest"})))
+    return make_recovery_info(await run_with_client_async(_asking({"op": "latest"})))
 
 
 def notify_checkpoint(
@@ -43,7 +43,9 @@ def notify_checkpoint(
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
     """Tell the job of a checkpoint that was written in another way than by `save`."""
-    run_with_client(_asking(notice(step, path, size, metadata)), "notify_checkpoint_async")
+    run_with_client(
+        _asking(make_notification(step, path, size, metadata)), "notify_checkpoint_async"
+    )
 
 
 async def notify_checkpoint_async(
@@ -53,14 +55,14 @@ async def notify_checkpoint_async(
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
     """As `notify_checkpoint`."""
-    await run_with_client_async(_asking(notice(step, path, size, metadata)))
+    await run_with_client_async(_asking(make_notification(step, path, size, metadata)))
 
 
-def recovery_info(found: dict[str, Any] | None) -> RecoveryInfo | None:
+def make_recovery_info(found: dict[str, Any] | None) -> RecoveryInfo | None:
     return RecoveryInfo(**found | {"metadata": json.loads(found["metadata"])}) if found else None
 
 
-def notice(
+def make_notification(
     step: int, path: str | os.PathLike[str], size: int | None, metadata: Mapping[str, Any] | None
 ) -> dict[str, Any]:
     if not os.fspath(path):

@@ -39,7 +39,7 @@ _DIGEST_LINE = re.compile(r"(?P<digest>[0-9a-f]{64})  (?P<name>.+)")
 _GENERATION_LINE = re.compile(rb"^# generation ([0-9]+)$", re.MULTILINE)
 
 
-class Piece(NamedTuple):
+class CheckpointFile(NamedTuple):
     """One checkpoint file: whose bytes of which step, and how they are stored."""
 
     step: int
@@ -56,19 +56,19 @@ class Piece(NamedTuple):
         return self.name + DIGEST_SUFFIX
 
 
-def parse(name: str) -> Piece | None:
+def parse_file_name(name: str) -> CheckpointFile | None:
     """The piece that a file of this name holds; None for names that are not ours."""
     found = _NAME.fullmatch(name)
     if found is None:
         return None
-    return Piece(
+    return CheckpointFile(
         step=int(found["step"]),
         rank=int(found["rank"] or 0),
         compression=_COMPRESSION_OF[found["suffix"]],
     )
 
 
-def digest_text(name: str, digests: tuple[str, ...], generation: int = 0) -> bytes:
+def format_digest_file(name: str, digests: tuple[str, ...], generation: int = 0) -> bytes:
     """Return the content of a digest file. While a file is replaced, either of two digests is right.
 
     The generation (`retention.py`) is a comment for `sha256sum`, and is left out while it is 0.
@@ -92,13 +92,13 @@ def read_digests(name: str, text: bytes) -> tuple[str, ...]:
     return tuple(line["digest"] for line in found if line is not None and line["name"] == name)
 
 
-def manifest_name(step: int) -> str:
+def name_manifest(step: int) -> str:
     return f"checkpoint-{step}.manifest.json"
 
 
-def parts_folder(step: int, token: str) -> str:
+def name_parts_folder(step: int, token: str) -> str:
     return f"checkpoint-{step}.{token}.parts"
 
 
-def part_name(rank: int) -> str:
+def name_part(rank: int) -> str:
     return f"rank{rank}.bin"

@@ -15,8 +15,8 @@ from contextlib import suppress
 
 from runtime import config
 from runtime.checkpoint import manifests
-from runtime.checkpoint.catalog import Shelf
-from runtime.checkpoint.index import Path, where
+from runtime.checkpoint.catalog import Catalog
+from runtime.checkpoint.index import Path, format_path
 from runtime.checkpoint.saved import SavedStep
 from runtime.errors import CheckpointCorrupt, MisuseError
 
@@ -36,12 +36,12 @@ _RANK_IN_PATH = re.compile(
 """Finds numbers that may be a rank. It passes over those in /mnt/disk0, seed0 or qwen-0.5b."""
 
 
-def refuse_or_warn(shelf: Shelf, sharded: Path) -> None:
+def refuse_or_warn(shelf: Catalog, sharded: Path) -> None:
     """Warn if the path seems to be this rank's own, and else raise `MisuseError`.
 
     `sharded` is the place in the state of a tensor of which the rank has only a part.
     """
-    problem = f"{where(sharded)} is sharded, and this rank has only a part of it"
+    problem = f"{format_path(sharded)} is sharded, and this rank has only a part of it"
     remedy = "Call save() on all ranks of the job, on one path and without alone=True"
     if not _is_own_path(shelf):
         raise MisuseError(
@@ -57,7 +57,7 @@ def refuse_or_warn(shelf: Shelf, sharded: Path) -> None:
     )
 
 
-def _is_own_path(shelf: Shelf) -> bool:
+def _is_own_path(shelf: Catalog) -> bool:
     """Tell whether the path has only lone shards, or has nothing yet and names this rank."""
     has_lone_shards = False
     steps = shelf.states()

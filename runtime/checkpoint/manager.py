@@ -2,7 +2,7 @@
 
 What one manager does with its store runs beside the caller, in the order in which it was asked for (`lane.py`), so a
 `load` sees the saves before it. What a save runs into in the background is logged at once, and raised by the next `wait`
-or found at the worker's end (`unseen.py`).
+or found at the worker's end (`background_saves.py`).
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from runtime.base.checks import as_json, whole
 from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.base.serial import SerialExecutor
 from runtime.calls import context
-from runtime.checkpoint import compress, lone_shards, unseen
-from runtime.checkpoint.catalog import Shelf
+from runtime.checkpoint import background_saves, compress, lone_shards
+from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.staging import Handing, SaveHandle, own_place, wait_for_earlier_saves
+from runtime.checkpoint.staging import SaveHandle, Stager, identify_saver, wait_for_earlier_saves
 from runtime.errors import MisuseError, Timeout
-from runtime.storage.backends import StorageBackend, with_own_lease
-from runtime.storage.files import Files
-from runtime.storage.paths import address_of, series_at, store_at
+from runtime.storage.backends import StorageBackend, attach_own_lease
+from runtime.storage.files import FileSystem
+from runtime.storage.paths import locate_series, open_store, resolve_address
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class CheckpointManager:
     `CheckpointError` for what the storage says.
     """
 
-    _files: ClassVar[Files] = Files()
+    _files: ClassVar[FileSystem] = FileSystem()
 
     def __init__(
         self,
@@ -100,21 +100,21 @@ class CheckpointManager:
         compress.check(compression)
         if not isinstance(storage_path, StorageBackend):
             storage_path = StorageBackend(
-                address_of(storage_path, backend, settings.storage, region, endpoint_url)
+                resolve_address(storage_path, backend, settings.storage, region, endpoint_url)
             )
         self._backend = storage_path
-        self._address = with_own_lease(series_at(storage_path.address, name))
+        self._address = attach_own_lease(locate_series(storage_path.address, name))
         self._path = self._address.path
         self._rank = None if rank is None else whole("rank", rank, 0)
         self._series = Series(
-            store_at(self._address, self._files),
+            open_store(self._address, self._files),
             rank=config.own_rank() if self._rank is None else self._rank,
             compression=compression,
             keep_last_n=self._keep,
             writer=config.own_role(),
         )
-        self._shelf = Shelf(self._series, self._path)
-        self._handing = Handing.of(self._path)  # its shared memory lasts while a manager holds it
+        self._shelf = Catalog(self._series, self._path)
+        self._handing = Stager.of(self._path)  # its shared memory lasts while a manager holds it
         self._lane = SerialExecutor(f"checkpoints in {self._path}")
         self._counted = CheckpointStatistics()
         self._saves_lone_shards = False
@@ -138,7 +138,7 @@ class CheckpointManager:
         from runtime.checkpoint.snapshot import Snapshot  # and numpy
 
         step, snapshot = whole("step", step, 0), Snapshot(state)
-        is_alone = alone or own_place().world == 1
+        is_alone = alone or identify_saver().world == 1
         if is_alone and snapshot.first_part is not None and not self._saves_lone_shards:
             self._wait_for_states()
             lone_shards.refuse_or_warn(self._shelf, snapshot.first_part)
@@ -150,7 +150,7 @@ class CheckpointManager:
             "keep_last_n": self._keep,
             "metadata": as_json(metadata),
         }
-        self._handing = Handing.of(self._path)  # another one after a fork
+        self._handing = Stager.of(self._path)  # another one after a fork
         return self._handing.save(
             snapshot, step, settings, alone, partial(self._in_background, step, snapshot.size)
         )
@@ -174,17 +174,17 @@ class CheckpointManager:
 
     def dcp_writer(self, step: int) -> Any:
         """A `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`."""
-        from runtime.checkpoint.dcp import Writer
+        from runtime.checkpoint.dcp import DcpWriter
 
         self._wait_for_states()
-        return Writer(self._address, whole("step", step, 0), self._keep, config.own_role())
+        return DcpWriter(self._address, whole("step", step, 0), self._keep, config.own_role())
 
     def dcp_reader(self, step: int | None = None) -> Any:
         """A `storage_reader` for `torch.distributed.checkpoint.load`. None: of the newest step."""
-        from runtime.checkpoint.dcp import Reader
+        from runtime.checkpoint.dcp import DcpReader
 
         self._wait_for_states()
-        return Reader(
+        return DcpReader(
             self._shelf,
             self._shelf.newest_state() if step is None else whole("step", step, 0),
             *self._rank_and_world(),
@@ -210,7 +210,7 @@ class CheckpointManager:
             wait_for_all([first])
         written = self._submit(step, *self._commit_of(payload, step))
         wait_for_all([written])
-        unseen.forget(written)
+        background_saves.forget(written)
         try:
             written.result()
         finally:
@@ -270,7 +270,7 @@ class CheckpointManager:
 
     def statistics(self) -> CheckpointStatistics:
         """Counts of saves, failures, loads and bytes, and the time of the last save."""
-        return replace(self._counted, in_flight=len(unseen.unfinished(self._lane)))
+        return replace(self._counted, in_flight=len(background_saves.find_unfinished(self._lane)))
 
     # Saving, in the thread
 
@@ -280,7 +280,7 @@ class CheckpointManager:
 
     def _submit(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
         written = self._lane.submit(self._save, step, size, write)
-        unseen.remember(self._lane, step, written)
+        background_saves.remember(self._lane, step, written)
         return written
 
     def _in_background(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
@@ -289,7 +289,7 @@ class CheckpointManager:
         return written
 
     def _first_of_too_many(self) -> SafeFuture[None] | None:
-        unfinished = unseen.unfinished(self._lane)
+        unfinished = background_saves.find_unfinished(self._lane)
         return next(iter(unfinished)) if len(unfinished) >= _IN_FLIGHT else None
 
     def _save(self, step: int, size: int, write: _Write) -> None:
@@ -304,7 +304,7 @@ class CheckpointManager:
         self._counted = replace(self._counted, last_step=step, last_save_s=took)
 
     def _raise_failures(self) -> None:
-        failures = unseen.take_failures(self._lane)
+        failures = background_saves.take_failures(self._lane)
         if not failures:
             return
         for other in failures[1:]:
@@ -324,11 +324,11 @@ class CheckpointManager:
 
     def _wait_for_states(self) -> None:
         """Until this process's last `save` is over, and those that dead trainers have left."""
-        Handing.of(self._path).wait()
+        Stager.of(self._path).wait()
         wait_for_earlier_saves(self._path)
 
     def _rank_and_world(self) -> tuple[int, int]:
-        me = own_place()
+        me = identify_saver()
         return me.rank if self._rank is None else self._rank, me.world
 
     # From any thread, with or without a loop
@@ -355,7 +355,7 @@ class CheckpointManager:
         raise self._timeout(timeout)
 
     def _timeout(self, timeout: float | None) -> Timeout:
-        steps = map(str, unseen.unfinished(self._lane).values())
+        steps = map(str, background_saves.find_unfinished(self._lane).values())
         return Timeout(
             f"after {timeout:g} s, step {', '.join(steps) or '?'} is still being written to {self._path}",
             waited_s=timeout or 0.0,

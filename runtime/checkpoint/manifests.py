@@ -20,10 +20,10 @@ from typing import Any
 from runtime.base.serial import map_on_threads
 from runtime.checkpoint import retention
 from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
-from runtime.checkpoint.layout import MANIFEST, PARTS, manifest_name, part_name
+from runtime.checkpoint.layout import MANIFEST, PARTS, name_manifest, name_part
 from runtime.checkpoint.saved import SavedStep
 from runtime.errors import CheckpointCorrupt, CheckpointError
-from runtime.storage.store import Folder, Store, map_small_reads
+from runtime.storage.store import FolderStore, Store, map_small_reads
 
 log = logging.getLogger(__name__)
 
@@ -34,13 +34,15 @@ _HEAD_BYTES = 256
 _REQUESTS_AT_ONCE = 16
 
 
-def steps(store: Store) -> list[int]:
-    return sorted(int(found[1]) for name in store.names() if (found := MANIFEST.fullmatch(name)))
+def list_steps(store: Store) -> list[int]:
+    return sorted(
+        int(found[1]) for name in store.list_files() if (found := MANIFEST.fullmatch(name))
+    )
 
 
 def read(store: Store, step: int) -> dict[str, Any]:
     """Raises `FileNotFoundError`, `CheckpointCorrupt`, and `CheckpointError` for a later format."""
-    name = manifest_name(step)
+    name = name_manifest(step)
     stored = store.read(name)
     body = stored.partition(b"\n")[2].partition(b"\n")[0]
     if stored != _wrapped(body):
@@ -59,11 +61,11 @@ def read(store: Store, step: int) -> dict[str, Any]:
     return manifest
 
 
-def part_sizes(manifest: Mapping[str, Any]) -> Counter[str]:
+def compute_part_sizes(manifest: Mapping[str, Any]) -> Counter[str]:
     sizes = Counter[str]()
     for extents in manifest["blobs"].values():
         for rank, at, length in extents:
-            sizes[part_name(rank)] = max(sizes[part_name(rank)], at + length)
+            sizes[name_part(rank)] = max(sizes[name_part(rank)], at + length)
     return sizes
 
 
@@ -95,25 +97,25 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
 
     expired: list[int] = []
     if keep_last_n is not None:
-        with only_tidying(store):
+        with warn_if_cleanup_fails(store):
             is_good = cache(lambda known: known == step or _is_good(store, known))
             expired = retention.choose_expired(step, generations, keep_last_n, is_good)
             for known in expired:
-                store.remove(manifest_name(known))
-    clear_away(store, lambda other: other in (step, *expired))
+                store.remove(name_manifest(known))
+    remove_orphaned_parts(store, lambda other: other in (step, *expired))
     return len(expired)
 
 
 def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
     """Write a manifest, unless its parts are gone."""
-    name = manifest_name(manifest["step"])
+    name = name_manifest(manifest["step"])
     text = _wrapped(json.dumps(manifest).encode())
     # A writer may freeze here, and wake when its successor has cleared its parts away and saved
     # the step anew. What was staged among the parts is gone then too, and replaces nothing.
-    staging = store.below(manifest["folder"]) if isinstance(store, Folder) else store
-    with store.locked():
+    staging = store.open_subfolder(manifest["folder"]) if isinstance(store, FolderStore) else store
+    with store.lock():
         _check_parts(store, manifest)
-        with staging.staged(name, [text]) as staged:
+        with staging.stage(name, [text]) as staged:
             store.publish(staged, name)
     try:
         # Without the lock, another job may have cleared the parts away just now.
@@ -126,8 +128,8 @@ def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
 
 def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
     """Raise `CheckpointError` unless this host sees all that the ranks have written."""
-    parts = store.below(manifest["folder"])
-    sizes = part_sizes(manifest)
+    parts = store.open_subfolder(manifest["folder"])
+    sizes = compute_part_sizes(manifest)
 
     def check(name: str) -> None:
         with suppress(FileNotFoundError):
@@ -142,14 +144,14 @@ def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
 
 
 def _read_generations(store: Store) -> dict[int, int | None]:
-    committed = steps(store)
+    committed = list_steps(store)
     found = map_small_reads(store, partial(_read_generation, store), committed)
     return dict(zip(committed, found, strict=True))
 
 
 def _read_generation(store: Store, step: int) -> int | None:
     try:
-        head = store.read(manifest_name(step), 0, _HEAD_BYTES)
+        head = store.read(name_manifest(step), 0, _HEAD_BYTES)
     except OSError:
         return None  # An old manifest that cannot be read must not fail a new save.
     found = _GENERATION.search(head)
@@ -169,18 +171,20 @@ def _is_good(store: Store, step: int) -> bool:
 
 
 def delete(store: Store, step: int) -> None:
-    store.remove(manifest_name(step))
-    clear_away(store, lambda other: other == step)
+    store.remove(name_manifest(step))
+    remove_orphaned_parts(store, lambda other: other == step)
 
 
-def clear_away(store: Store, is_over: Callable[[int], bool]) -> None:
+def remove_orphaned_parts(store: Store, is_over: Callable[[int], bool]) -> None:
     """Remove the parts that no manifest names, of the steps whose saving `is_over`."""
-    with only_tidying(store):
-        with store.locked():
+    with warn_if_cleanup_fails(store):
+        with store.lock():
             folders = {
-                name: int(found[1]) for name in store.folders() if (found := PARTS.fullmatch(name))
+                name: int(found[1])
+                for name in store.list_folders()
+                if (found := PARTS.fullmatch(name))
             }
-            counts, committed = Counter(folders.values()), set(steps(store))
+            counts, committed = Counter(folders.values()), set(list_steps(store))
             # The only folder of a committed step is the one that its manifest names.
             doubtful = (
                 name for name, step in folders.items() if counts[step] > 1 or step not in committed
@@ -188,7 +192,7 @@ def clear_away(store: Store, is_over: Callable[[int], bool]) -> None:
             for name in doubtful:
                 if is_over(folders[name]) and _is_unnamed(store, folders[name], name):
                     store.sync()  # or a power loss could bring the manifest back
-                    store.below(name).remove_all()
+                    store.open_subfolder(name).remove_all()
         store.sweep(lambda name: bool(MANIFEST.fullmatch(name)))
 
 
@@ -203,7 +207,7 @@ def _is_unnamed(store: Store, step: int, folder: str) -> bool:
 
 
 @contextmanager
-def only_tidying(store: Store) -> Iterator[None]:
+def warn_if_cleanup_fails(store: Store) -> Iterator[None]:
     """What fails in here fails no save."""
     try:
         yield

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from runtime.base import syscalls
 from runtime.base.serial import SerialExecutor
-from runtime.checkpoint.room import reserve
+from runtime.checkpoint.memory_budget import reserve
 
 if TYPE_CHECKING:
     from runtime.checkpoint.snapshot import Snapshot
@@ -26,7 +26,7 @@ _PORTABLE = 1
 """`cudaHostRegisterPortable`: the memory counts as pinned for all devices."""
 
 
-class Memory:
+class StagingMemory:
     """A file in memory, `fd`, and its mapping, `view`. Raises `OSError` if there is no room."""
 
     def __init__(self, size: int, local_ranks: int = 1) -> None:

@@ -1,6 +1,6 @@
 """Decide what of an object is read in place, and what its `load_state_dict` gets.
 
-Each `of_…` function gives a `Way`. A `LookupError` says what does not fit.
+Each `of_…` function gives a `ObjectPlan`. A `LookupError` says what does not fit.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from runtime.checkpoint.index import SCALARS, Path, is_flat_list
-from runtime.checkpoint.snapshot import stateful, uncompiled
-from runtime.checkpoint.tensors import is_a, is_tensor, is_wrapper
+from runtime.checkpoint.snapshot import find_stateful, strip_compile_prefix
+from runtime.checkpoint.tensors import is_tensor, is_torch_instance, is_wrapper
 from runtime.errors import listed
 
 
@@ -18,7 +18,7 @@ class Template(dict[Any, Any]):
     """Holds the entries of a dict that are read in place. The dict is made anew, as saved."""
 
 
-class Way(NamedTuple):
+class ObjectPlan(NamedTuple):
     """How one object is restored."""
 
     template: Any
@@ -36,25 +36,26 @@ def needs_dict(thing: Any) -> bool:
 
 def list_module_paths(state: Any) -> Iterator[Path]:
     """Yield the paths of the tensors of a module, or of the modules that are entries of a dict."""
-    is_dict = isinstance(state, Mapping) and stateful(state) is None
+    is_dict = isinstance(state, Mapping) and find_stateful(state) is None
     entries = {(key,): value for key, value in state.items()} if is_dict else {(): state}
     for path, value in entries.items():
-        module = stateful(value)
-        if is_a(module, "Module"):
+        module = find_stateful(value)
+        if is_torch_instance(module, "Module"):
             for name, entry in module.state_dict().items():
                 if is_tensor(entry):
-                    yield (*path, uncompiled(name))
+                    yield (*path, strip_compile_prefix(name))
 
 
-def of_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]) -> Way:
+def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]) -> ObjectPlan:
     """Plan to restore a module. All is read in place but what the module may resize as it loads."""
     own = module.state_dict()
-    names = {uncompiled(name): name for name in own}
-    keys = {uncompiled(key): key for key in saved}
+    names = {strip_compile_prefix(name): name for name in own}
+    keys = {strip_compile_prefix(key): key for key in saved}
 
     own_versions = getattr(own, "_metadata", {})
     own._metadata = {
-        name: versions.get(uncompiled(f"{name}."), about) for name, about in own_versions.items()
+        name: versions.get(strip_compile_prefix(f"{name}."), about)
+        for name, about in own_versions.items()
     }
     sides = {"not saved": names.keys() - keys, "only saved": keys.keys() - names}
     odd = [f"{side}: {listed(sorted(some), 5)}" for side, some in sides.items() if some]
@@ -66,19 +67,21 @@ def of_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]
 
     def is_fixed(name: str) -> bool:
         value = own[name]
-        is_lazy = is_a(value, "UninitializedTensorMixin")
+        is_lazy = is_torch_instance(value, "UninitializedTensorMixin")
         varies = is_lazy or name in resizable or name.endswith("_extra_state")
         return is_wrapper(value) or not varies
 
     def load(state: Mapping[str, Any]) -> None:
         own.clear()
-        own.update({names.get(uncompiled(key), key): value for key, value in state.items()})
+        own.update(
+            {names.get(strip_compile_prefix(key), key): value for key, value in state.items()}
+        )
         module.load_state_dict(own)
 
     common = {keys[plain]: name for plain, name in names.items() if plain in keys}
     in_place = Template((key, own[name]) for key, name in common.items() if is_fixed(name))
     shown = {key: own[name] for key, name in common.items()}
-    return Way(in_place, shown, load)
+    return ObjectPlan(in_place, shown, load)
 
 
 def _find_resizable_buffers(module: Any) -> set[str]:
@@ -99,17 +102,17 @@ def _is_of_torch(method: Any, package: str) -> bool:
     return str(getattr(method, "__module__", "")).startswith(package)
 
 
-def of_other(thing: Any) -> Way:
+def plan_other_object(thing: Any) -> ObjectPlan:
     """Plan to restore an object of which nothing is known but its `state_dict()`."""
     own = thing.state_dict()
 
     def load(state: Any) -> None:
         thing.load_state_dict(_renumbered(state, own))
 
-    return Way(_keep_fixed(own), own, load)
+    return ObjectPlan(_keep_fixed(own), own, load)
 
 
-def numbered_as(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
+def restore_integer_keys(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
     """Make keys numbers again where those of `own` are, since `dcp.save` makes text of all."""
     are_digits = all(isinstance(key, str) and key.removeprefix("-").isdecimal() for key in saved)
     if are_digits and set(map(type, own)) == {int}:
@@ -119,9 +122,9 @@ def numbered_as(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]
 
 
 def _renumbered(state: Any, own: Any) -> Any:
-    """`numbered_as` at every depth, in place."""
+    """`restore_integer_keys` at every depth, in place."""
     if isinstance(state, dict) and isinstance(own, Mapping):
-        for key in numbered_as(own, state).keys() & own.keys():
+        for key in restore_integer_keys(own, state).keys() & own.keys():
             _renumbered(state[key], own[key])
     elif isinstance(state, list) and isinstance(own, list) and not is_flat_list(state):
         for pair in zip(state, own, strict=False):
@@ -134,7 +137,7 @@ def _keep_fixed(value: Any) -> Any:
 
     All else may differ, like the size of a replay buffer.
     """
-    if stateful(value) is not None or is_wrapper(value):
+    if find_stateful(value) is not None or is_wrapper(value):
         return value
     if isinstance(value, Mapping):
         entries = {key: _keep_fixed(item) for key, item in value.items()}

@@ -11,9 +11,9 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from runtime.checkpoint.objects import Template, Way
-from runtime.checkpoint.snapshot import uncompiled
-from runtime.checkpoint.tensors import identify_memory, is_a, is_sharded, is_wrapper
+from runtime.checkpoint.objects import ObjectPlan, Template
+from runtime.checkpoint.snapshot import strip_compile_prefix
+from runtime.checkpoint.tensors import identify_memory, is_sharded, is_torch_instance, is_wrapper
 from runtime.errors import listed
 
 log = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 _MOMENTS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
 
 
-class Like(NamedTuple):
+class ParameterTarget(NamedTuple):
     """Stands for an optimizer's state of a parameter, which a new optimizer does not have yet."""
 
     parameter: Any
@@ -46,7 +46,9 @@ class SavedOptimizer(NamedTuple):
     """Returns the ranks that saved the same `parameters`."""
 
 
-def of_optimizer(optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]) -> Way:
+def plan_optimizer(
+    optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]
+) -> ObjectPlan:
     """Plan to restore an optimizer. `names` has those of all restored tensors, by their memory."""
     own_groups = optimizer.param_groups
     own_sizes = [len(group["params"]) for group in own_groups]
@@ -56,7 +58,7 @@ def of_optimizer(optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[
     _refuse_other_kind(optimizer, saved.groups)
 
     orders, is_identified = _match_parameters(optimizer, saved, names)
-    if is_a(optimizer, "LBFGS") and orders[0] != sorted(orders[0]):
+    if is_torch_instance(optimizer, "LBFGS") and orders[0] != sorted(orders[0]):
         raise LookupError("has its parameters in another order than its saved history")
 
     # For each group, the saved keys in the order of the parameters here.
@@ -85,11 +87,11 @@ def of_optimizer(optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[
     is_cast = not _has_custom_loading(optimizer)
     find_ranks = saved.find_ranks if is_identified else None
     likes = Template(
-        (key, Like(parameters[str(key)], moments, is_cast, find_ranks))
+        (key, ParameterTarget(parameters[str(key)], moments, is_cast, find_ranks))
         for key in saved.state_keys
         if str(key) in parameters
     )
-    return Way(Template(state=likes), _show(optimizer, flat_keys), load)
+    return ObjectPlan(Template(state=likes), _show(optimizer, flat_keys), load)
 
 
 def make_like(tensor: Any, dtype: Any) -> Any:
@@ -225,7 +227,7 @@ def _match_names(
 
 def _unwrap_name(name: str) -> str:
     """Leave out what DDP and `torch.compile` add to a parameter's name."""
-    return uncompiled(name).removeprefix("module.")
+    return strip_compile_prefix(name).removeprefix("module.")
 
 
 def _refuse_other_kind(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:

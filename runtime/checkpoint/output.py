@@ -9,7 +9,7 @@ from typing import IO
 
 
 @contextmanager
-def replacing(path: str) -> Iterator[IO[bytes]]:
+def replace_atomically(path: str) -> Iterator[IO[bytes]]:
     """Open a file that gets the name `path` only if the block ends well."""
     temporary = f"{path}.part"
     try:

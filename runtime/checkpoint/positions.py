@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from runtime.checkpoint.index import Path, decode_plain, opened, walk
+from runtime.checkpoint.index import Path, decode_plain, open_node, walk
 
 RANKS_DIFFERED = "ranks_differed"
 """The key that a restored position gains if they were not. It lists each rank's [epoch, position].
@@ -26,7 +26,7 @@ def is_position(node: dict[str, Any]) -> bool:
     # The length spares large dicts from being decoded.
     if "dict" not in node or len(node["dict"]) > 32:
         return False
-    _, entries = opened(node)
+    _, entries = open_node(node)
     return _KEYS.issubset(entries) and bool(entries["mode"] == "ordered")
 
 

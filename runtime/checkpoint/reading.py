@@ -12,10 +12,10 @@ import numpy as np
 
 from runtime.base.geometry import Box
 from runtime.checkpoint import blobs
-from runtime.checkpoint.blobs import Wanted
-from runtime.checkpoint.coverage import Piece, SavedTensor
+from runtime.checkpoint.blobs import BlobRange
+from runtime.checkpoint.coverage import SavedTensor, TensorChunk
 from runtime.checkpoint.saved import SavedStep
-from runtime.checkpoint.tensors import Shard
+from runtime.checkpoint.tensors import LocalShard
 
 Put = Callable[[Any, Any], object]
 """Takes a view of a shard and the saved values for it, which are valid only during the call."""
@@ -26,7 +26,7 @@ def read_whole(step: SavedStep, tensor: SavedTensor) -> Any:
     import torch
 
     whole = torch.empty(tensor.shape, dtype=getattr(torch, tensor.dtype), device="cpu")
-    step.blobs.fetch(want_shard(Shard.whole(whole), tensor.pieces, whole.dtype))
+    step.blobs.fetch(list_shard_ranges(LocalShard.whole(whole), tensor.pieces, whole.dtype))
     return whole
 
 
@@ -41,23 +41,25 @@ def copy_values(into: Any, values: Any) -> None:
         into.copy_(values)
 
 
-def want_shard(
-    shard: Shard, pieces: Iterable[Piece], dtype: Any, put: Put = copy_values
-) -> list[Wanted]:
+def list_shard_ranges(
+    shard: LocalShard, pieces: Iterable[TensorChunk], dtype: Any, put: Put = copy_values
+) -> list[BlobRange]:
     """List the ranges of blobs that fill a shard. `dtype` is the saved one, torch's or numpy's."""
     views = shard.list_views()
-    wanted: list[Wanted] = []
+    wanted: list[BlobRange] = []
     for piece in pieces:
         for box, view in views:
             common = piece.box.intersect(box)
             if common is None:
                 continue
             into = view if common == box else view[common.slices(within=box)]
-            wanted += want_rows(piece, common, into, dtype, put)
+            wanted += list_row_ranges(piece, common, into, dtype, put)
     return wanted
 
 
-def want_rows(piece: Piece, box: Box, into: Any, dtype: Any, put: Put) -> Iterator[Wanted]:
+def list_row_ranges(
+    piece: TensorChunk, box: Box, into: Any, dtype: Any, put: Put
+) -> Iterator[BlobRange]:
     """Yield the ranges that hold the rows of `piece` which reach into `box`."""
     if not box.shape:
         # A scalar is read as one row of one element.
@@ -83,9 +85,9 @@ def want_rows(piece: Piece, box: Box, into: Any, dtype: Any, put: Put) -> Iterat
         put(part, values[:, *columns] if columns else values)
 
     row_count = box.shape[0]
-    rows_at_once = max(1, blobs.SPAN // row_bytes)
+    rows_at_once = max(1, blobs.SPAN_BYTES // row_bytes)
     for first in range(0, row_count, rows_at_once):
         count = min(rows_at_once, row_count - first)
         part = into if count == row_count else into[first : first + count]
         start = piece.at + (rows.start + first) * row_bytes
-        yield Wanted(piece.blob, start, start + count * row_bytes, partial(take, part))
+        yield BlobRange(piece.blob, start, start + count * row_bytes, partial(take, part))

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 
 from runtime.checkpoint import objects, optimizers, positions
-from runtime.checkpoint.devices import LoadPlan, Shown
-from runtime.checkpoint.filling import Filling, Finish
+from runtime.checkpoint.devices import LiveValue, LoadPlan
+from runtime.checkpoint.filling import Finish, TensorFiller
 from runtime.checkpoint.index import (
     ARRAYS,
     DICTS,
@@ -28,22 +28,28 @@ from runtime.checkpoint.index import (
     NotPlainError,
     Path,
     decode_plain,
+    format_path,
     is_flat_list,
     make_dict,
-    opened,
-    where,
+    open_node,
 )
-from runtime.checkpoint.objects import Template, Way
-from runtime.checkpoint.optimizers import Like, SavedOptimizer
+from runtime.checkpoint.objects import ObjectPlan, Template
+from runtime.checkpoint.optimizers import ParameterTarget, SavedOptimizer
 from runtime.checkpoint.saved import SavedStep
-from runtime.checkpoint.snapshot import name_tensor, stateful
-from runtime.checkpoint.sources import Sources
-from runtime.checkpoint.tensors import Shard, identify_memory, is_a, is_tensor, list_parts
+from runtime.checkpoint.snapshot import find_stateful, name_tensor
+from runtime.checkpoint.sources import ChunkChooser
+from runtime.checkpoint.tensors import (
+    LocalShard,
+    identify_memory,
+    is_tensor,
+    is_torch_instance,
+    list_parts,
+)
 from runtime.errors import CheckpointError, listed
 from runtime.storage.store import Store
 
 
-class Restoring:
+class StateRestorer:
     """One step, as rank `rank` of `world` reads it.
 
     Raises `CheckpointError`, and `OSError` for what the store says.
@@ -54,7 +60,9 @@ class Restoring:
         self._world = world
         self._own = rank if rank < len(self._step.ranks) else 0
         self.tree = self._step.read_index(self._own)
-        self._filling = Filling(self._step, Sources(self._step, self._own, world, layers=set()))
+        self._filling = TensorFiller(
+            self._step, ChunkChooser(self._step, self._own, world, layers=set())
+        )
         self._targets: list[tuple[Path, Any]] = []
         """The tensors that are filled in place, among which optimizers find their parameters."""
         self._postponed: list[Callable[[], None]] = []
@@ -66,24 +74,24 @@ class Restoring:
             self._go_to_own_stage(target)
             positions.mark_differing(self.tree, self._step.list_positions)
 
-        kind, saved = opened(self.tree)
-        is_selection = isinstance(target, Mapping) and target and stateful(target) is None
+        kind, saved = open_node(self.tree)
+        is_selection = isinstance(target, Mapping) and target and find_stateful(target) is None
         with self._refusing():
             if kind in DICTS and is_selection:
                 _refuse_missing([key for key in target if key not in saved], saved, ())
                 selected = {key: saved[key] for key in target}
-                finish = self._plan_dict(self.tree, selected, target, (), Shown(target))
+                finish = self._plan_dict(self.tree, selected, target, (), LiveValue(target))
             else:
-                finish = self._plan(self.tree, target, (), Shown(target))
+                finish = self._plan(self.tree, target, (), LiveValue(target))
         self.fetch()
         return finish()
 
-    def plan_value(self, node: Any, path: Path, shown: Shown) -> Finish:
+    def plan_value(self, node: Any, path: Path, shown: LiveValue) -> Finish:
         """Plan to read one node into new memory. Its tensors go to the devices that are `shown`."""
         with self._refusing():
             return self._plan(node, None, path, shown)
 
-    def fill(self, shard: Shard, leaf: Leaf, path: Path) -> None:
+    def fill(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
         """Plan to fill one shard of a tensor."""
         with self._refusing():
             self._filling.fill_in_place(shard, leaf, path)
@@ -106,7 +114,9 @@ class Restoring:
             if ranks:
                 self._own = ranks[0]
                 self.tree = self._step.read_index(self._own)
-        self._filling = Filling(self._step, Sources(self._step, self._own, self._world, layers))
+        self._filling = TensorFiller(
+            self._step, ChunkChooser(self._step, self._own, self._world, layers)
+        )
 
     @contextmanager
     def _refusing(self) -> Iterator[None]:
@@ -117,20 +127,20 @@ class Restoring:
             message = f"step {step.number} in {step.path} does not fit: {error}"
             raise CheckpointError(message, step.number) from None
 
-    def _plan(self, node: Any, target: Any, path: Path, shown: Shown) -> Finish:
+    def _plan(self, node: Any, target: Any, path: Path, shown: LiveValue) -> Finish:
         """Note what is to be read for a node. It goes into `target` where that has a place."""
-        if target is None or isinstance(target, Like):
+        if target is None or isinstance(target, ParameterTarget):
             try:
                 value = decode_plain(node)
                 return lambda: value
             except NotPlainError:
                 pass
-        if (owner := stateful(target)) is not None:
+        if (owner := find_stateful(target)) is not None:
             return self._plan_object(node, owner, target, path)
         if isinstance(target, list) and is_flat_list(node) and not _holds_weights(target):
             return partial(_replace_items, target, node)
 
-        kind, content = opened(node)
+        kind, content = open_node(node)
         if kind == "tensor":
             if is_tensor(target):
                 _refuse_subclass(target, path)
@@ -154,14 +164,14 @@ class Restoring:
         return partial(decode_plain, node)
 
     def _plan_dict(
-        self, node: Any, saved: dict[Any, Any], target: Any, path: Path, shown: Shown
+        self, node: Any, saved: dict[Any, Any], target: Any, path: Path, shown: LiveValue
     ) -> Finish:
         if isinstance(target, Mapping):
             own = target
         else:
             # All entries of a parameter's state belong to that parameter.
-            own = dict.fromkeys(saved, target if isinstance(target, Like) else None)
-        parts = self._plan_children(objects.numbered_as(own, saved), own, path, shown)
+            own = dict.fromkeys(saved, target if isinstance(target, ParameterTarget) else None)
+        parts = self._plan_children(objects.restore_integer_keys(own, saved), own, path, shown)
         is_kept = isinstance(target, MutableMapping) and not isinstance(target, Template)
 
         def finish() -> Any:
@@ -174,9 +184,13 @@ class Restoring:
         return finish
 
     def _plan_list(
-        self, kind: str, saved: dict[int, Any], target: Any, path: Path, shown: Shown
+        self, kind: str, saved: dict[int, Any], target: Any, path: Path, shown: LiveValue
     ) -> Finish:
-        own = dict.fromkeys(saved, target) if isinstance(target, Like) else dict(enumerate(target))
+        own = (
+            dict.fromkeys(saved, target)
+            if isinstance(target, ParameterTarget)
+            else dict(enumerate(target))
+        )
         parts = self._plan_children(saved, own, path, shown)
 
         def finish() -> Any:
@@ -188,7 +202,7 @@ class Restoring:
         return finish
 
     def _plan_children(
-        self, saved: dict[Any, Any], own: Mapping[Any, Any], path: Path, shown: Shown
+        self, saved: dict[Any, Any], own: Mapping[Any, Any], path: Path, shown: LiveValue
     ) -> dict[Any, Finish]:
         missing = [key for key in own if key not in saved and _holds_weights(own[key])]
         _refuse_missing(missing, saved, path)
@@ -199,63 +213,63 @@ class Restoring:
 
     def _plan_subclass(self, node: Any, target: Any, path: Path) -> Finish:
         """Plan to fill the inner tensors of a subclass, such as a quantized weight."""
-        saved = opened(node)[1]
+        saved = open_node(node)[1]
         parts, context = list_parts(target) or ({}, "")
         if type(target).__name__ != node["subclass"] or parts.keys() != saved.keys():
             raise MisfitError(
-                f"{where(path)} was saved as a {node['subclass']} of {listed(list(saved))}, but is "
+                f"{format_path(path)} was saved as a {node['subclass']} of {listed(list(saved))}, but is "
                 f"a {type(target).__name__} here: convert the model in the same way first"
             )
         # The text of an object without __repr__ has its address, and so says nothing.
         if context != node["context"] and " at 0x" not in context:
             self._filling.warn_later(
                 "subclass",
-                f"{where(path)} was saved with {node['context']}, but has {context} here",
+                f"{format_path(path)} was saved with {node['context']}, but has {context} here",
             )
-        self._plan_children(saved, parts, path, Shown())
+        self._plan_children(saved, parts, path, LiveValue())
         return lambda: target
 
     def _plan_object(self, node: Any, owner: Any, target: Any, path: Path) -> Finish:
-        kind, saved = opened(node)
+        kind, saved = open_node(node)
         description = _describe(kind, saved)
         if kind not in DICTS and objects.needs_dict(owner):
             raise MisfitError(
-                f"{where(path)} was saved as {description}, but is a {type(owner).__name__} here: "
+                f"{format_path(path)} was saved as {description}, but is a {type(owner).__name__} here: "
                 "leave it out of the state that you restore"
             )
         pending: list[Callable[[], None]] = []
 
-        def plan(find_way: Callable[[], Way]) -> None:
+        def plan(find_way: Callable[[], ObjectPlan]) -> None:
             try:
                 way = find_way()
             except LookupError as error:
-                raise MisfitError(f"{where(path)} {error}") from error
+                raise MisfitError(f"{format_path(path)} {error}") from error
             loading = LoadPlan(self._filling.device_memory)
-            state = self._plan(node, way.template, path, Shown(way.shown, loading))
+            state = self._plan(node, way.template, path, LiveValue(way.shown, loading))
             pending.append(partial(loading.run, lambda: way.load(state())))
 
-        if is_a(owner, "Module") and kind in DICTS:
-            plan(lambda: objects.of_module(owner, saved, node.get("versions", {})))
-        elif is_a(owner, "Optimizer") and kind in DICTS and "param_groups" in saved:
+        if is_torch_instance(owner, "Module") and kind in DICTS:
+            plan(lambda: objects.plan_module(owner, saved, node.get("versions", {})))
+        elif is_torch_instance(owner, "Optimizer") and kind in DICTS and "param_groups" in saved:
             self._postponed.append(partial(plan, lambda: self._match_optimizer(node, owner, path)))
         else:
-            plan(lambda: objects.of_other(owner))
+            plan(lambda: objects.plan_other_object(owner))
 
         def finish() -> Any:
             # The call is dropped once it is made, since it holds the object's old tensors.
             if pending:
-                with _noting(f"{where(path)} was given the {description} that was saved"):
+                with _noting(f"{format_path(path)} was given the {description} that was saved"):
                     pending.pop()()
             return target
 
         return finish
 
-    def _match_optimizer(self, node: Any, optimizer: Any, path: Path) -> Way:
-        content = opened(node)[1]
+    def _match_optimizer(self, node: Any, optimizer: Any, path: Path) -> ObjectPlan:
+        content = open_node(node)[1]
         parameters = node.get("parameters", [])
         saved = SavedOptimizer(
-            groups=[opened(group)[1] for group in content["param_groups"]],
-            state_keys=list(opened(content.get("state", []))[1]),
+            groups=[open_node(group)[1] for group in content["param_groups"]],
+            state_keys=list(open_node(content.get("state", []))[1]),
             parameters=parameters,
             find_ranks=cache(lambda: self._step.find_optimizer_ranks(path, parameters)),
         )
@@ -265,7 +279,7 @@ class Restoring:
             for target_path, tensor in self._targets:
                 names[identify_memory(tensor)].add(name_tensor(target_path))
             names.pop(None, None)
-        return optimizers.of_optimizer(optimizer, saved, names)
+        return optimizers.plan_optimizer(optimizer, saved, names)
 
 
 @contextmanager
@@ -292,14 +306,14 @@ def _refuse_other_kind(kind: str, content: Any, target: Any, path: Path) -> None
     if not fits and kind != "deque" and _holds_weights(target):
         own_kind = "dict" if isinstance(target, Template) else type(target).__name__
         raise MisfitError(
-            f"{where(path)} was saved as {_describe(kind, content)}, but is a {own_kind} here"
+            f"{format_path(path)} was saved as {_describe(kind, content)}, but is a {own_kind} here"
         )
 
 
 def _refuse_subclass(target: Any, path: Path) -> None:
     if list_parts(target) is not None:
         raise MisfitError(
-            f"{where(path)} was saved as a plain tensor, but is a {type(target).__name__} here: "
+            f"{format_path(path)} was saved as a plain tensor, but is a {type(target).__name__} here: "
             "restore first, and convert it afterwards"
         )
 
@@ -307,7 +321,7 @@ def _refuse_subclass(target: Any, path: Path) -> None:
 def _refuse_missing(keys: list[Any], saved: Mapping[Any, Any], path: Path) -> None:
     if keys:
         raise MisfitError(
-            f"{where(path)} was saved without {listed(list(map(repr, keys)), 5)}; "
+            f"{format_path(path)} was saved without {listed(list(map(repr, keys)), 5)}; "
             f"it has {listed(list(map(repr, saved)), 8)}"
         )
 
@@ -316,9 +330,9 @@ def _holds_weights(value: Any) -> bool:
     """Tell whether the caller would be misled if this stayed as it is."""
     if isinstance(value, Mapping):
         return any(map(_holds_weights, value.values()))
-    if isinstance(value, list | tuple) and not isinstance(value, Like):
+    if isinstance(value, list | tuple) and not isinstance(value, ParameterTarget):
         return not SCALARS.issuperset(map(type, value)) and any(map(_holds_weights, value))
-    return is_tensor(value) or isinstance(value, np.ndarray) or stateful(value) is not None
+    return is_tensor(value) or isinstance(value, np.ndarray) or find_stateful(value) is not None
 
 
 def _replace_items(into: list[Any], items: list[Any]) -> list[Any]:

@@ -16,7 +16,7 @@ from typing import IO, Any, NamedTuple
 
 import torch
 
-from runtime.checkpoint.output import replacing
+from runtime.checkpoint.output import replace_atomically
 from runtime.errors import MisuseError
 
 _DTYPE_NAMES = {
@@ -83,7 +83,7 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
     with ExitStack() as written:
 
         def create(name: str) -> IO[bytes]:
-            return written.enter_context(replacing(os.path.join(folder, name)))
+            return written.enter_context(replace_atomically(os.path.join(folder, name)))
 
         if len(shards) > 1:
             with create(_INDEX) as file:

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from runtime.base.geometry import Box
 from runtime.base.serial import map_on_threads
 from runtime.checkpoint import blobs, coverage, positions
-from runtime.checkpoint.blobs import Blobs, Wanted
-from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
+from runtime.checkpoint.blobs import BlobRange, BlobReader
+from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
 from runtime.checkpoint.index import INDEX, Leaf, Path, walk
 from runtime.errors import CheckpointError
 from runtime.storage.store import Store
@@ -38,7 +38,7 @@ class SavedStep:
     def __init__(self, store: Store, manifest: Mapping[str, Any]) -> None:
         self.number: int = manifest["step"]
         self.path = store.path
-        self.blobs = Blobs(store, manifest)
+        self.blobs = BlobReader(store, manifest)
         self.ranks: list[Mapping[str, str]] = manifest["ranks"]
         """For each rank that saved, the ids of its blobs by name."""
         self._outlines: dict[str, _Outline] = {}
@@ -156,20 +156,20 @@ class SavedStep:
                     outline.positions[path] = node
             self._outlines[blob] = outline
 
-    def _digest(self, piece: Piece, dtype: str) -> bytes:
+    def _digest(self, piece: TensorChunk, dtype: str) -> bytes:
         end = piece.at + piece.box.size * _count_bytes(dtype)
         key = (piece.blob, piece.at, end)
         if key not in self._digests:
             digest = sha256()
             self.blobs.fetch(
-                Wanted(piece.blob, start, min(end, start + blobs.SPAN), digest.update)
-                for start in range(piece.at, end, blobs.SPAN)
+                BlobRange(piece.blob, start, min(end, start + blobs.SPAN_BYTES), digest.update)
+                for start in range(piece.at, end, blobs.SPAN_BYTES)
             )
             self._digests[key] = digest.digest()
         return self._digests[key]
 
 
-def select_pieces(pieces: Iterable[Piece], boxes: list[Box]) -> list[Piece]:
+def select_pieces(pieces: Iterable[TensorChunk], boxes: list[Box]) -> list[TensorChunk]:
     """Return the pieces that reach into any of `boxes`."""
     return [piece for piece in pieces if any(piece.box.intersect(box) for box in boxes)]
 

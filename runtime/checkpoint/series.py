@@ -19,24 +19,24 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from runtime.checkpoint import retention
-from runtime.checkpoint.compress import expand, pieces
+from runtime.checkpoint.compress import compress, decompress
 from runtime.checkpoint.layout import (
     DIGEST_SUFFIX,
-    Piece,
-    digest_text,
-    parse,
+    CheckpointFile,
+    format_digest_file,
+    parse_file_name,
     read_digests,
     read_generation,
 )
-from runtime.checkpoint.manifests import only_tidying
+from runtime.checkpoint.manifests import warn_if_cleanup_fails
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from runtime.storage.paths import role_folder
-from runtime.storage.store import Staged, Store, is_old, map_small_reads, put
+from runtime.storage.paths import open_role_folder
+from runtime.storage.store import StagedFile, Store, is_old, map_small_reads, put
 
 log = logging.getLogger(__name__)
 
 
-class Committed(NamedTuple):
+class CommitResult(NamedTuple):
     """What a commit did: bytes stored (0 where rank 0 had the same), steps that it let go."""
 
     stored_bytes: int
@@ -68,7 +68,7 @@ class Series:
 
     def store(self, *, claim: bool = False) -> Store:
         """Where this role's checkpoints are."""
-        if (found := role_folder(self._folder, self._writer, claim=claim)) is not self._folder:
+        if (found := open_role_folder(self._folder, self._writer, claim=claim)) is not self._folder:
             self._folder, self._writer = found, None
         return found
 
@@ -77,27 +77,27 @@ class Series:
         with self._telling("list", None):
             return sorted({piece.step for piece in self._pieces() if self._is_seen(piece)})
 
-    def commit(self, step: int, data: memoryview) -> Committed:
+    def commit(self, step: int, data: memoryview) -> CommitResult:
         """Make `data` the content of `step`. When this returns it is durable; when it raises, the
         steps before are as they were, and a new step is not there."""
-        piece = Piece(step, self._rank, self._compression)
+        piece = CheckpointFile(step, self._rank, self._compression)
         with self._telling("save", piece):
             self._folder.create()
             self.store(claim=True)
             if self._is_rank_zeros(piece, data):
-                with self._folder.locked():
+                with self._folder.lock():
                     self._remove_own(step)
-                    return Committed(0, self._tidy(step))
+                    return CommitResult(0, self._tidy(step))
             digest = hashlib.sha256()
-            parts = _hashed(pieces(data, self._compression), digest.update)
+            parts = _hashed(compress(data, self._compression), digest.update)
             generation = self._choose_generation(step)
-            with self._folder.staged(piece.name, parts, len(data)) as staged, self._folder.locked():
+            with self._folder.stage(piece.name, parts, len(data)) as staged, self._folder.lock():
                 stored = self._publish(piece, staged, digest.hexdigest(), generation)
-                return Committed(stored, self._tidy(step))
+                return CommitResult(stored, self._tidy(step))
 
     def fetch(self, step: int) -> bytes:
         """The bytes of `step`: this rank's own, else rank 0's."""
-        with self._telling("load", Piece(step, self._rank)):
+        with self._telling("load", CheckpointFile(step, self._rank)):
             piece = self._newest_piece(step)
         with self._telling("load", piece):
             try:
@@ -109,7 +109,7 @@ class Series:
     def verify(self, step: int) -> bool:
         """Read every file of `step`, of all ranks: True when each is what was written, False when
         one was put there by hand, so that there is nothing to compare it with."""
-        with self._telling("verify", Piece(step, self._rank)):
+        with self._telling("verify", CheckpointFile(step, self._rank)):
             found = self._pieces_of(step)
             if not found:
                 raise self._missing(step)
@@ -119,10 +119,10 @@ class Series:
 
     def delete(self, step: int) -> None:
         """Remove `step`: rank 0 for all ranks, another rank its own file."""
-        with self._telling("delete", Piece(step, self._rank)):
+        with self._telling("delete", CheckpointFile(step, self._rank)):
             if not self._pieces_of(step):
                 raise self._missing(step)
-            with self._folder.locked():
+            with self._folder.lock():
                 for piece in self._pieces_of(step):
                     if self._rank in (0, piece.rank):
                         self._remove(piece)
@@ -130,16 +130,20 @@ class Series:
 
     # What is there
 
-    def _pieces(self) -> list[Piece]:
-        return [piece for name in self._folder.names() if (piece := parse(name)) is not None]
+    def _pieces(self) -> list[CheckpointFile]:
+        return [
+            piece
+            for name in self._folder.list_files()
+            if (piece := parse_file_name(name)) is not None
+        ]
 
-    def _pieces_of(self, step: int) -> list[Piece]:
+    def _pieces_of(self, step: int) -> list[CheckpointFile]:
         return [piece for piece in self._pieces() if piece.step == step]
 
-    def _is_seen(self, piece: Piece) -> bool:
+    def _is_seen(self, piece: CheckpointFile) -> bool:
         return piece.rank in (0, self._rank)
 
-    def _newest_piece(self, step: int) -> Piece:
+    def _newest_piece(self, step: int) -> CheckpointFile:
         """Where a step was saved with several compressions, the last one counts."""
         found = [piece for piece in self._pieces_of(step) if self._is_seen(piece)]
         if not found:
@@ -149,23 +153,23 @@ class Series:
     def _missing(self, step: int) -> FileNotFoundError:
         return FileNotFoundError(f"no checkpoint of step {step} in {self._folder.path}")
 
-    def _committed_at(self, piece: Piece) -> float:
+    def _committed_at(self, piece: CheckpointFile) -> float:
         try:
             return self._folder.stat(piece.name).modified_s
         except FileNotFoundError:
             return 0  # deleted by another process since it was listed
 
-    def _digests(self, piece: Piece) -> tuple[str, ...]:
+    def _digests(self, piece: CheckpointFile) -> tuple[str, ...]:
         """The contents that count as right; none for a file that was put there by hand."""
         try:
             return read_digests(piece.name, self._folder.read(piece.digest_name))
         except FileNotFoundError:
             return ()
 
-    def _read_generations(self) -> dict[Piece, int | None]:
+    def _read_generations(self) -> dict[CheckpointFile, int | None]:
         """Return the generations of the files that this rank sees, but for those put there by hand."""
 
-        def read_digest_file(piece: Piece) -> bytes:
+        def read_digest_file(piece: CheckpointFile) -> bytes:
             try:
                 return self._folder.read(piece.digest_name)
             except OSError:
@@ -186,13 +190,13 @@ class Series:
         latest = max((generation or 0 for generation in seen.values()), default=0)
         return max(latest, retention.choose_generation(step, own))
 
-    def _checked(self, piece: Piece) -> bytes:
+    def _checked(self, piece: CheckpointFile) -> bytes:
         """The file's bytes, once they agree with its digest."""
         stored = self._folder.read(piece.name)
         if self._agrees(piece, stored):
             return stored
         # Another process may have replaced the file between our two reads: under the lock none can.
-        with self._folder.locked():
+        with self._folder.lock():
             stored = self._folder.read(piece.name)
             if self._agrees(piece, stored):
                 return stored
@@ -203,7 +207,7 @@ class Series:
             piece=piece.name,
         )
 
-    def _agrees(self, piece: Piece, stored: bytes) -> bool:
+    def _agrees(self, piece: CheckpointFile, stored: bytes) -> bool:
         try:
             digests = self._folder.read(piece.digest_name).lower()
         except FileNotFoundError:
@@ -212,14 +216,20 @@ class Series:
 
     # Changing it; the caller holds the folder's lock
 
-    def _publish(self, piece: Piece, staged: Staged, digest: str, generation: int) -> int:
+    def _publish(
+        self, piece: CheckpointFile, staged: StagedFile, digest: str, generation: int
+    ) -> int:
         """Return how many bytes were stored: none where rank 0 has committed the same meanwhile."""
         if self._equals_rank_zero(piece, digest):
             self._remove_own(piece.step)
             return 0
 
         def allow(*digests: str) -> None:
-            put(self._folder, piece.digest_name, [digest_text(piece.name, digests, generation)])
+            put(
+                self._folder,
+                piece.digest_name,
+                [format_digest_file(piece.name, digests, generation)],
+            )
 
         before = self._content_before(piece)
         allow(digest, *before)
@@ -231,7 +241,7 @@ class Series:
                 with suppress(OSError):
                     self._remove(piece)
             raise
-        with only_tidying(self._folder):
+        with warn_if_cleanup_fails(self._folder):
             # If this process was frozen, its successor may have saved the step meanwhile.
             was_overtaken = digest not in self._digests(piece)
             if was_overtaken and self._hash(piece) != digest:
@@ -241,17 +251,17 @@ class Series:
             self._collapse_into(piece, digest)
         return staged.size
 
-    def _hash(self, piece: Piece) -> str:
+    def _hash(self, piece: CheckpointFile) -> str:
         return hashlib.sha256(self._folder.read(piece.name)).hexdigest()
 
-    def _content_before(self, piece: Piece) -> tuple[str, ...]:
+    def _content_before(self, piece: CheckpointFile) -> tuple[str, ...]:
         """Digests of what the name holds now, so that a crash before the rename leaves it valid."""
         if piece not in self._pieces():
             return ()
         known = self._digests(piece)
         return known or (self._hash(piece),)
 
-    def _collapse_into(self, piece: Piece, digest: str) -> None:
+    def _collapse_into(self, piece: CheckpointFile, digest: str) -> None:
         """Remove what `piece` stands for now: the same rank and step in another compression, and, for
         rank 0, files of other ranks with the same bytes."""
         for other in self._pieces_of(piece.step):
@@ -260,16 +270,16 @@ class Series:
             if other.rank == piece.rank or (piece.rank == 0 and known == (digest,)):
                 self._remove(other)
 
-    def _is_rank_zeros(self, piece: Piece, data: memoryview) -> bool:
+    def _is_rank_zeros(self, piece: CheckpointFile, data: memoryview) -> bool:
         """Whether rank 0 has these bytes already: found out before anything is written."""
         if piece.rank == 0 or not self._digests(piece._replace(rank=0)):
             return False
         digest = hashlib.sha256()
-        for part in pieces(data, self._compression):
+        for part in compress(data, self._compression):
             digest.update(part)
         return self._equals_rank_zero(piece, digest.hexdigest())
 
-    def _equals_rank_zero(self, piece: Piece, digest: str) -> bool:
+    def _equals_rank_zero(self, piece: CheckpointFile, digest: str) -> bool:
         rank_zero = piece._replace(rank=0)
         return (
             piece.rank != 0
@@ -282,7 +292,7 @@ class Series:
             if piece.rank == self._rank:
                 self._remove(piece)
 
-    def _remove(self, piece: Piece) -> None:
+    def _remove(self, piece: CheckpointFile) -> None:
         """The checkpoint first: a digest alone is nothing, a checkpoint alone would go unchecked."""
         self._folder.remove(piece.name)
         self._folder.remove(piece.digest_name)
@@ -290,18 +300,18 @@ class Series:
     def _tidy(self, step: int) -> list[int]:
         """After a commit of `step`: expire old steps, clear away leftovers. Failing at that fails no save."""
         expired: list[int] = []
-        with only_tidying(self._folder):
+        with warn_if_cleanup_fails(self._folder):
             expired = self._expire(step)
-            names = set(self._folder.names())
+            names = set(self._folder.list_files())
             for name in names:
                 checkpoint = name.removesuffix(DIGEST_SUFFIX)
-                if checkpoint not in names and parse(checkpoint):
+                if checkpoint not in names and parse_file_name(checkpoint):
                     self._remove_lone_digest(checkpoint, step)
             self._folder.sweep(self._is_own)
         return expired
 
     def _is_own(self, name: str) -> bool:
-        return (piece := parse(name)) is not None and piece.rank == self._rank
+        return (piece := parse_file_name(name)) is not None and piece.rank == self._rank
 
     def _remove_lone_digest(self, checkpoint: str, committed_step: int) -> None:
         """Remove a digest, unless another rank may be just about to publish its checkpoint."""
@@ -333,7 +343,7 @@ class Series:
     # Errors
 
     @contextmanager
-    def _telling(self, verb: str, piece: Piece | None) -> Iterator[None]:
+    def _telling(self, verb: str, piece: CheckpointFile | None) -> Iterator[None]:
         """In the right folder; what the file system says is an error that names the step and the file."""
         try:
             self.store()
@@ -345,7 +355,7 @@ class Series:
         except OSError as error:
             raise self._failure(verb, piece, error) from error
 
-    def _failure(self, verb: str, piece: Piece | None, error: OSError) -> CheckpointError:
+    def _failure(self, verb: str, piece: CheckpointFile | None, error: OSError) -> CheckpointError:
         if piece is None:
             return CheckpointError(f"cannot {verb} checkpoints in {self._folder.path}: {error}")
         return CheckpointError(
@@ -356,9 +366,9 @@ class Series:
         )
 
 
-def _expanded(piece: Piece, stored: bytes) -> bytes:
+def _expanded(piece: CheckpointFile, stored: bytes) -> bytes:
     try:
-        return expand(stored, piece.compression)
+        return decompress(stored, piece.compression)
     except ConfigError:
         raise  # the package is missing: nothing is known about the bytes
     except ValueError as error:

@@ -20,22 +20,29 @@ from typing import Any
 import numpy as np
 
 from runtime.base import gpu
-from runtime.checkpoint.blobs import stored_size
-from runtime.checkpoint.index import INDEX, Path, where
-from runtime.checkpoint.tensors import Shard, identify_memory, is_a, is_tensor, list_parts, shard_of
+from runtime.checkpoint.blobs import compute_stored_size
+from runtime.checkpoint.index import INDEX, Path, format_path
+from runtime.checkpoint.tensors import (
+    LocalShard,
+    identify_memory,
+    is_tensor,
+    is_torch_instance,
+    list_parts,
+    shard_of,
+)
 from runtime.errors import MisuseError
 
-LARGE = 64 << 10
+LARGE_BYTES = 64 << 10
 _ALIGN = 64
 _GROUPS = 16
 """A state with more top-level keys is one group, or the manifest would grow with ranks × tensors."""
 
 
-def uncompiled(name: str) -> str:
+def strip_compile_prefix(name: str) -> str:
     return name.replace("_orig_mod.", "")
 
 
-def stateful(value: Any) -> Any:
+def find_stateful(value: Any) -> Any:
     """The object whose `state_dict` stands for `value`, or None. DDP and `torch.compile` are left out of the names."""
     if isinstance(value, type) or not (
         hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
@@ -53,7 +60,7 @@ def stateful(value: Any) -> Any:
 
 def name_tensor(path: Path) -> str:
     """Return the name by which an optimizer refers to the parameter at `path`."""
-    return uncompiled(where(path))
+    return strip_compile_prefix(format_path(path))
 
 
 class Snapshot:
@@ -87,8 +94,8 @@ class Snapshot:
         )
         self.blobs, self.size = dict[str, tuple[int, int]](), 0
         for name, size in self._sizes.items():
-            self.blobs[name] = self.size, stored_size(size)
-            self.size = _aligned(self.size + stored_size(size))
+            self.blobs[name] = self.size, compute_stored_size(size)
+            self.size = _aligned(self.size + compute_stored_size(size))
         devices = (source.device for _, _, source in self._sources if is_tensor(source))
         self.gpus = [device for device in dict.fromkeys(devices) if device.type == "cuda"]
         """The CUDA devices that hold a part of the state."""
@@ -109,7 +116,7 @@ class Snapshot:
                 if isinstance(source, np.ndarray):
                     place = np.frombuffer(memory[start:end], source.dtype)
                     np.copyto(place.reshape(source.shape), source)
-                elif new_file is not None and source.nbytes >= LARGE:
+                elif new_file is not None and source.nbytes >= LARGE_BYTES:
                     _write_tensor(source, new_file, start)
                 else:
                     _copy_tensor(source, memory[start:end], pinned)
@@ -142,13 +149,13 @@ class Snapshot:
             or (isinstance(value, float) and isfinite(value))
         ):
             return value
-        if is_tensor(value) or isinstance(value, Shard):
+        if is_tensor(value) or isinstance(value, LocalShard):
             return self._tensor(value, path)
         if isinstance(value, bytes | bytearray):
-            if len(value) < LARGE:
+            if len(value) < LARGE_BYTES:
                 return {"base64": base64.b64encode(value).decode()}
             return self._array(np.frombuffer(value, np.uint8), path, "bytes")
-        if (owner := stateful(value)) is not None:
+        if (owner := find_stateful(value)) is not None:
             return self._object(owner, path)
         if isinstance(value, Mapping):
             pairs = [
@@ -167,10 +174,10 @@ class Snapshot:
 
     def _object(self, owner: Any, path: Path) -> Any:
         own = owner.state_dict()
-        if is_a(owner, "Module"):
-            entries = OrderedDict((uncompiled(name), item) for name, item in own.items())
+        if is_torch_instance(owner, "Module"):
+            entries = OrderedDict((strip_compile_prefix(name), item) for name, item in own.items())
             return self._encode(entries, path) | _versions(own)
-        if not (is_a(owner, "Optimizer") and isinstance(own, Mapping)):
+        if not (is_torch_instance(owner, "Optimizer") and isinstance(own, Mapping)):
             return self._encode(own, path)
 
         known_count = len(self._tensors)
@@ -178,7 +185,7 @@ class Snapshot:
         for inner_path, tensor in self._tensors[known_count:]:
             if list_parts(tensor) is not None:
                 raise MisuseError(
-                    f"{where(inner_path)} is a {type(tensor).__name__}, which a new optimizer "
+                    f"{format_path(inner_path)} is a {type(tensor).__name__}, which a new optimizer "
                     "could not get back without pickle: save its dequantized form"
                 )
         del self._tensors[known_count:]
@@ -205,7 +212,7 @@ class Snapshot:
                 node["parameters"] = names
 
     def _tensor(self, value: Any, path: Path) -> dict[str, Any]:
-        if isinstance(value, Shard):
+        if isinstance(value, LocalShard):
             shard = value
         else:
             self._tensors.append((path, value))
@@ -221,19 +228,21 @@ class Snapshot:
             return key
         if isinstance(key, tuple):
             return {"tuple": [self._key(part, path) for part in key]}
-        if is_tensor(key) or stateful(key) is not None:
-            raise MisuseError(f"{where(path)} has a {type(key).__name__} as a key: use its name")
+        if is_tensor(key) or find_stateful(key) is not None:
+            raise MisuseError(
+                f"{format_path(path)} has a {type(key).__name__} as a key: use its name"
+            )
         return self._encode(key.item() if isinstance(key, np.generic) else key, path)
 
     def _array(self, value: Any, path: Path, kind: str) -> dict[str, Any]:
         if value.dtype.kind in "OVT" or hasattr(value, "mask"):
             raise MisuseError(
-                f"{where(path)} is an array of objects, records or masked values: save tolist(), or its fields"
+                f"{format_path(path)} is an array of objects, records or masked values: save tolist(), or its fields"
             )
         value = np.asarray(value)
-        return self._leaf(kind, value.dtype.str, Shard.whole(value), path)
+        return self._leaf(kind, value.dtype.str, LocalShard.whole(value), path)
 
-    def _leaf(self, kind: str, dtype: str, shard: Shard, path: Path) -> dict[str, Any]:
+    def _leaf(self, kind: str, dtype: str, shard: LocalShard, path: Path) -> dict[str, Any]:
         is_whole = list(shard.local.shape) == shard.shape
         if not is_whole and self.first_part is None and 0 not in shard.shape:
             self.first_part = path
@@ -254,10 +263,10 @@ class Snapshot:
             leaf |= {"mesh": shard.mesh, "split": list(shard.split)}
         return {kind: leaf}
 
-    def _choose_blob(self, shard: Shard, is_whole: bool, path: Path) -> str:
+    def _choose_blob(self, shard: LocalShard, is_whole: bool, path: Path) -> str:
         """Name a blob for the tensors that tend to be equal on the same ranks as this one."""
         if shard.mesh is None and is_whole:
-            sort = "large" if shard.local.nbytes >= LARGE else "small"
+            sort = "large" if shard.local.nbytes >= LARGE_BYTES else "small"
         else:
             replication = (shard.mesh, *(dim is None for dim in shard.split))
             number = self._replications.setdefault(replication, len(self._replications))
@@ -301,7 +310,7 @@ def _versions(state: Any) -> dict[str, Any]:
     """Of a module's state dict: by prefix, what its submodules need to convert an older state."""
     found = getattr(state, "_metadata", {}) if isinstance(state, OrderedDict) else {}
     return (
-        {"versions": {uncompiled(f"{name}."): about for name, about in found.items()}}
+        {"versions": {strip_compile_prefix(f"{name}."): about for name, about in found.items()}}
         if found
         else {}
     )
@@ -316,7 +325,7 @@ def _as_text(value: Any, path: Path) -> dict[str, str]:
     ):
         return {kind.__name__: str(value).removeprefix("torch.")}
     raise MisuseError(
-        f"{where(path)} is a {kind.__name__}, and checkpoints hold no pickle. Make it plain data (vars(), "
+        f"{format_path(path)} is a {kind.__name__}, and checkpoints hold no pickle. Make it plain data (vars(), "
         "dataclasses.asdict(), str()), or give its class state_dict() and load_state_dict()"
     )
 

@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from runtime.base.geometry import Box, find_flaws
-from runtime.checkpoint.coverage import Holding, Piece, SavedTensor
-from runtime.checkpoint.index import INDEX, Leaf, MisfitError, Path, where
+from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
+from runtime.checkpoint.index import INDEX, Leaf, MisfitError, Path, format_path
 from runtime.checkpoint.saved import SavedStep, select_pieces
-from runtime.checkpoint.tensors import Shard
+from runtime.checkpoint.tensors import LocalShard
 
 
-class Sources:
+class ChunkChooser:
     """The pieces of one step, for a rank that goes by the index of the saved rank `own`.
 
     `layers` are the paths of the tensors in this rank's modules, which tell its pipeline stage.
@@ -39,10 +39,10 @@ class Sources:
         self,
         leaf: Leaf,
         path: Path,
-        shard: Shard,
+        shard: LocalShard,
         find_ranks: Callable[[], set[int]] | None = None,
         is_new: bool = False,
-    ) -> Sequence[Piece]:
+    ) -> Sequence[TensorChunk]:
         """Return pieces that cover `shard` exactly once. Raises `MisfitError`.
 
         `find_ranks` tells which ranks can have saved this tensor. `is_new` says that
@@ -86,7 +86,7 @@ class Sources:
         if "split" in leaf:
             return sorted({dim for dim in leaf["split"] if dim is not None})
         # Format 2 and torch's writer show it only by the pieces, which may all be others'.
-        pieces: Sequence[Piece] = self._list_own_pieces(leaf)
+        pieces: Sequence[TensorChunk] = self._list_own_pieces(leaf)
         is_whole = len(pieces) == 1 and list(pieces[0].box.shape) == leaf["shape"]
         if not leaf["shape"] or (is_whole and 1 not in leaf["shape"]):
             return None
@@ -99,7 +99,7 @@ class Sources:
         }
         return sorted(dims) or None
 
-    def was_interleaved(self, leaf: Leaf, path: Path, shard: Shard) -> bool:
+    def was_interleaved(self, leaf: Leaf, path: Path, shard: LocalShard) -> bool:
         """Tell whether format 2 has stored this very shard as if it were one box.
 
         Such boxes leave a gap in the tensor, so they cannot be mistaken for real ones.
@@ -122,7 +122,7 @@ class Sources:
         """Refuse to choose between two copies, unless the rank seems to have kept its stage."""
         difference = (
             f"ranks {chosen.ranks[0]} and {other.ranks[0]} saved different values as "
-            f"{where(chosen.path)}"
+            f"{format_path(chosen.path)}"
         )
         if chosen.mesh is not None and chosen.mesh == other.mesh:
             difference += ", though they are replicas"
@@ -143,7 +143,7 @@ class Sources:
         if more and self._layers <= of_last_rank:
             self._warnings["entries"] = (
                 f"only rank {self._own}'s entries are read; "
-                f"others have also {min(map(where, more))}"
+                f"others have also {min(map(format_path, more))}"
             )
 
     def _note_sharding_by_hand(self) -> None:
@@ -152,11 +152,11 @@ class Sources:
         for name, path in self._plain_blobs.items():
             if name.endswith("large") and len({ids.get(name) for ids in saved_by}) > 1:
                 self._warnings[name] = (
-                    f"plain tensors in {where(path[:1])} differ between the {len(saved_by)} ranks "
+                    f"plain tensors in {format_path(path[:1])} differ between the {len(saved_by)} ranks "
                     f"that saved them. These are rank {self._own}'s: only DTensors are put together"
                 )
 
-    def _list_own_pieces(self, leaf: Leaf) -> tuple[Piece, ...]:
+    def _list_own_pieces(self, leaf: Leaf) -> tuple[TensorChunk, ...]:
         return Holding(self._own, leaf, self._step.ranks[self._own]).list_pieces()
 
     def _list_copies(self, leaf: Leaf, path: Path, ranks: set[int] | None) -> list[SavedTensor]:
@@ -204,7 +204,7 @@ def _have_stages_moved(copies: list[SavedTensor], world: int) -> bool:
     return len(remaining_counts) > 1
 
 
-def _is_covered(boxes: list[Box], pieces: Sequence[Piece]) -> bool:
+def _is_covered(boxes: list[Box], pieces: Sequence[TensorChunk]) -> bool:
     """Tell whether `pieces` cover each of `boxes` exactly once."""
     saved = [piece.box for piece in pieces]
     return saved == boxes or not any(any(find_flaws(box, saved)) for box in boxes)

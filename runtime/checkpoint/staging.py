@@ -25,8 +25,8 @@ from runtime.base import limits
 from runtime.base.aio import first_done
 from runtime.base.futures import SafeFuture, wait_for_any
 from runtime.calls import context
-from runtime.checkpoint import unseen
-from runtime.checkpoint.memory import Memory
+from runtime.checkpoint import background_saves
+from runtime.checkpoint.memory import StagingMemory
 from runtime.control.commits.state_machine import EVERY_RANK_ADVICE
 from runtime.errors import CheckpointError, MisuseError, Timeout
 from runtime.processes import descriptors
@@ -63,7 +63,7 @@ class Stage:
                 waited_s=timeout or 0.0,
             )
         if not self._reached.done():
-            unseen.forget(self._save)
+            background_saves.forget(self._save)
             self._save.result()
 
     def __await__(self) -> Generator[Any, None, None]:
@@ -83,7 +83,7 @@ class SaveHandle(NamedTuple):
     committed: Stage
 
 
-class Place(NamedTuple):
+class SaverIdentity(NamedTuple):
     """Who this process is among those that save together. `agent`: its socket; "" outside of a job."""
 
     name: str
@@ -93,15 +93,15 @@ class Place(NamedTuple):
     agent: str
 
 
-def own_place() -> Place:
+def identify_saver() -> SaverIdentity:
     spec = context.identity()
     if spec is None:
-        return Place("", "", config.own_rank(), config.own_world_size(), "")
+        return SaverIdentity("", "", config.own_rank(), config.own_world_size(), "")
     me = spec.info
     if me.role not in spec.job.roles:  # a program that drives the job, and may outlive it
-        return Place("", "", 0, 1, "")
+        return SaverIdentity("", "", 0, 1, "")
     job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
-    return Place(me.name, me.role, me.rank, me.world_size, saves_socket(job_dir))
+    return SaverIdentity(me.name, me.role, me.rank, me.world_size, saves_socket(job_dir))
 
 
 def _count_local_ranks() -> int:
@@ -115,7 +115,7 @@ def _count_local_ranks() -> int:
 
 def wait_for_earlier_saves(path: str) -> None:
     """Wait for saves that trainers began before they died: else ranks could go on from different steps."""
-    me = own_place()
+    me = identify_saver()
     if me.agent:
         has_answered = _ask_agent_to_settle(me, path)
         if not has_answered:
@@ -126,7 +126,7 @@ def wait_for_earlier_saves(path: str) -> None:
     _wait_while(lambda: has_orphan(path), path)  # of no job, or of torchrun's attempt before
 
 
-def _ask_agent_to_settle(me: Place, path: str) -> bool:
+def _ask_agent_to_settle(me: SaverIdentity, path: str) -> bool:
     """Wait for the saves that the agent knows of. Return False if it has not read the question."""
     with socket.socket(socket.AF_UNIX) as link:
         try:
@@ -159,26 +159,26 @@ def _wait_while(busy: Callable[[], bool], path: str) -> None:
         time.sleep(0.05)
 
 
-class Handing:
+class Stager:
     """The saves of this process to one path, one at a time. `of` gives it."""
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._memory: Memory | None = None
+        self._memory: StagingMemory | None = None
         """None while a writer may read it."""
         self._last: tuple[int, SafeFuture[None]] | None = None
         """The step of the last save, and the future that is done when that is over."""
         self._lock = threading.RLock()
 
     @staticmethod
-    def of(path: str) -> Handing:
-        return _by_path.setdefault((os.getpid(), path), Handing(path))
+    def of(path: str) -> Stager:
+        return _by_path.setdefault((os.getpid(), path), Stager(path))
 
     def wait(self) -> None:
         """Until the last save is over, well or not."""
         while self._last and not wait_for_any([self._last[1]], _SAY_EVERY_S):
             advice = ""
-            if own_place().world > 1:
+            if identify_saver().world > 1:
                 advice = f": the storage is slow, or a rank is missing ({EVERY_RANK_ADVICE})"
             log.warning(
                 "%s: still waiting for step %d to be saved%s", self._path, self._last[0], advice
@@ -193,7 +193,7 @@ class Handing:
         in_background: Callable[[Callable[[], tuple[int, int]]], Future[None]],
     ) -> SaveHandle:
         """`settings` go to the writer. `in_background` gets what waits for it, and gives bytes written and steps expired."""
-        me = own_place()._replace(rank=0, world=1) if alone else own_place()
+        me = identify_saver()._replace(rank=0, world=1) if alone else identify_saver()
         if me.world > 1 and not me.agent:
             raise MisuseError(
                 f"{me.world} ranks can save together only in a job: call runtime.init() first, or "
@@ -218,7 +218,7 @@ class Handing:
         durable = SafeFuture[None]()
         with self._lock, ExitStack() as held:
             self.wait()
-            request["under_way"] = under_way(self._path)
+            request["under_way"] = list_steps_in_progress(self._path)
             try:
                 memory = self._take_memory(snapshot.size)
                 memory.fill(snapshot)
@@ -246,16 +246,16 @@ class Handing:
                 memory.map_pages()
                 self._memory = memory
 
-    def _take_memory(self, size: int) -> Memory:
+    def _take_memory(self, size: int) -> StagingMemory:
         """That of the save before, if it is large enough. `_follow` gives it back."""
         memory, self._memory = self._memory, None
         if memory is not None and len(memory.view) >= size:
             return memory
         del memory  # or the old and the new would have to fit side by side
-        return Memory(size + _SLACK, _count_local_ranks())
+        return StagingMemory(size + _SLACK, _count_local_ranks())
 
     def _hand_over(
-        self, request: dict[str, Any], me: Place, memory: Memory, held: ExitStack
+        self, request: dict[str, Any], me: SaverIdentity, memory: StagingMemory, held: ExitStack
     ) -> Callable[[], dict[str, Any]]:
         """Gives what reads the writer's next message."""
         if me.agent:
@@ -295,7 +295,7 @@ class Handing:
         step: int,
         heard: Callable[[], dict[str, Any]],
         link: ExitStack,
-        memory: Memory,
+        memory: StagingMemory,
         durable: SafeFuture[None],
     ) -> tuple[int, int]:
         """Listen to the writer up to its last message, whose "error" is "" when the step counts."""
@@ -317,17 +317,17 @@ class Handing:
         return CheckpointError(f"cannot save step {step} in {self._path}: {why}", step)
 
 
-_by_path = weakref.WeakValueDictionary[tuple[int, str], Handing]()
+_by_path = weakref.WeakValueDictionary[tuple[int, str], Stager]()
 """By process id and path: the child of a fork must not use its parent's memory."""
 
 dcp_writers = weakref.WeakKeyDictionary[object, tuple[str, int]]()
 """Path and step of the writers that `torch.distributed.checkpoint` may be using."""
 
 
-def under_way(path: str) -> list[int]:
+def list_steps_in_progress(path: str) -> list[int]:
     """The steps that this process may be saving there."""
     steps = [step for at, step in dcp_writers.copy().values() if at == path]
-    if (last := Handing.of(path)._last) is not None and not last[1].done():
+    if (last := Stager.of(path)._last) is not None and not last[1].done():
         steps.append(last[0])
     return steps
 

@@ -9,13 +9,13 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from runtime.base.geometry import Box, Tile, locate_dtensor
-from runtime.checkpoint.index import Path, where
+from runtime.checkpoint.index import Path, format_path
 from runtime.errors import MisuseError
 
 _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
 
 
-class Shard(NamedTuple):
+class LocalShard(NamedTuple):
     """A plain tensor or an array, which is the whole or a part of one of `shape`."""
 
     local: Any
@@ -30,7 +30,7 @@ class Shard(NamedTuple):
     """For each dimension of that mesh, the dimension of the tensor that it shards."""
 
     @classmethod
-    def whole(cls, local: Any) -> Shard:
+    def whole(cls, local: Any) -> LocalShard:
         """Return the shard that is all of a plain tensor or an array."""
         return cls(local, [0] * local.ndim, list(local.shape))
 
@@ -49,7 +49,7 @@ def is_tensor(value: Any) -> bool:
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
-def is_a(value: Any, name: str) -> bool:
+def is_torch_instance(value: Any, name: str) -> bool:
     """Do `isinstance` for a class of torch, which need not be imported."""
     return any(
         base.__name__ == name and base.__module__.startswith("torch.")
@@ -68,17 +68,19 @@ def is_wrapper(value: Any) -> bool:
     return hasattr(type(value), "__tensor_flatten__") and is_tensor(value) and not value.is_nested
 
 
-def shard_of(tensor: Any, path: Path) -> Shard:
+def shard_of(tensor: Any, path: Path) -> LocalShard:
     """Return what this rank holds of a tensor. Raises `MisuseError` unless that is dense bytes."""
     if not is_sharded(tensor):
-        return Shard.whole(_get_plain(tensor, path))
+        return LocalShard.whole(_get_plain(tensor, path))
 
     if any(placement.is_partial() for placement in tensor.placements):
-        raise MisuseError(f"{where(path)} is a DTensor with a pending sum: redistribute() it first")
+        raise MisuseError(
+            f"{format_path(path)} is a DTensor with a pending sum: redistribute() it first"
+        )
     try:
         tiles = locate_dtensor(tensor)
     except ValueError as error:
-        raise MisuseError(f"{where(path)}: {error}: redistribute() it first") from None
+        raise MisuseError(f"{format_path(path)}: {error}: redistribute() it first") from None
 
     local = _get_plain(tensor._local_tensor, path)
     if tensor.device_mesh.get_coordinate() is None:
@@ -86,7 +88,7 @@ def shard_of(tensor: Any, path: Path) -> Shard:
         local = local.new_empty(0)
     elif len(tiles) != 1 and sum(tile.box.size for tile in tiles) != local.numel():
         raise MisuseError(
-            f"{where(path)} has a local shape of {list(local.shape)}, which its placements "
+            f"{format_path(path)} has a local shape of {list(local.shape)}, which its placements "
             f"{tensor.placements} do not give: pass shape= and stride= to DTensor.from_local()"
         )
 
@@ -94,7 +96,7 @@ def shard_of(tensor: Any, path: Path) -> Shard:
         None if placement.is_replicate() else placement.dim % tensor.ndim
         for placement in tensor.placements
     ]
-    return Shard(
+    return LocalShard(
         local,
         offset=list(tiles[0].box.offset) if tiles else [0] * tensor.ndim,
         shape=list(tensor.shape),
@@ -133,16 +135,16 @@ def _get_plain(tensor: Any, path: Path) -> Any:
     local = _unwrap(tensor)
     if is_wrapper(local) or hasattr(local, "local_shards"):
         raise MisuseError(
-            f"{where(path)} is a {type(local).__name__}, whose parts cannot be placed in a whole "
+            f"{format_path(path)} is a {type(local).__name__}, whose parts cannot be placed in a whole "
             "tensor: save its dequantized form, or its parts as plain tensors"
         )
     if local.is_meta:
         raise MisuseError(
-            f"{where(path)} is on the meta device: give it memory first, as with to_empty()"
+            f"{format_path(path)} is on the meta device: give it memory first, as with to_empty()"
         )
     if local.layout != sys.modules["torch"].strided or local.is_quantized or local.is_nested:
         raise MisuseError(
-            f"{where(path)} is sparse, nested or quantized: save its dense form or its parts"
+            f"{format_path(path)} is sparse, nested or quantized: save its dense form or its parts"
         )
     return local.detach()
 

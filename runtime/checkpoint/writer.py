@@ -27,20 +27,20 @@ from typing import Any
 
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal
-from runtime.checkpoint.layout import part_name, parts_folder
+from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.control.commits.state_machine import Commits
 from runtime.control.state_machine import CallId, Reply
 from runtime.errors import CheckpointError
 from runtime.processes import descriptors
-from runtime.storage.paths import role_folder, store_at
-from runtime.storage.store import Address, Store, put
+from runtime.storage.paths import open_role_folder, open_store
+from runtime.storage.store import Store, StoreAddress, put
 
 Ask = Callable[..., dict[str, Any]]
 
 
 def main() -> None:
-    link = _Link(socket.socket(fileno=0))
-    logging.getLogger("runtime").addHandler(_Warnings(link))
+    link = _ParentConnection(socket.socket(fileno=0))
+    logging.getLogger("runtime").addHandler(_LogForwarder(link))
     memory: int | None = int(sys.argv[1])
     while memory is not None and (request := link.hear()) is not None:
         outcome = _save(request, memory, link)
@@ -54,18 +54,18 @@ def main() -> None:
     os._exit(0)
 
 
-def _save(request: Mapping[str, Any], memory_fd: int, link: _Link) -> dict[str, Any]:
+def _save(request: Mapping[str, Any], memory_fd: int, link: _ParentConnection) -> dict[str, Any]:
     """Write one save and return its outcome. This closes `memory_fd`."""
     os.environ.clear()
     os.environ.update(request["env"])  # for boto3
     memory = memoryview(mmap.mmap(memory_fd, 0))
     os.close(memory_fd)
     ask = link.ask_agent if request["by_agent"] else by_itself(request["begin"])
-    store = store_at(Address(*request["address"]))
-    return Writing(request, memory, ask, store).run(link.say)
+    store = open_store(StoreAddress(*request["address"]))
+    return PartWriter(request, memory, ask, store).run(link.say)
 
 
-class _Link:
+class _ParentConnection:
     """The link to the agent, or to the trainer outside of a job. Either may die at any time."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -96,10 +96,10 @@ class _Link:
         return answer
 
 
-class _Warnings(logging.Handler):
+class _LogForwarder(logging.Handler):
     """Sends the log to the trainer."""
 
-    def __init__(self, link: _Link) -> None:
+    def __init__(self, link: _ParentConnection) -> None:
         super().__init__()
         self._link = link
 
@@ -120,7 +120,7 @@ def by_itself(begin: Mapping[str, Any]) -> Ask:
     return ask
 
 
-class Writing:
+class PartWriter:
     """One rank's way through a save (`control/commits/state_machine.py`)."""
 
     def __init__(
@@ -132,7 +132,7 @@ class Writing:
         self._store = store
         begin = request["begin"]
         self._rank = begin["rank"]
-        self._folder = parts_folder(begin["step"], begin["token"])
+        self._folder = name_parts_folder(begin["step"], begin["token"])
         self._has_written = False
 
     def run(self, say: Callable[..., None]) -> dict[str, Any]:
@@ -146,7 +146,7 @@ class Writing:
             outcome = self._fail(str(error), discard=True)
         if outcome.get("discard") and self._has_written:
             with suppress(OSError):  # the next save clears it away
-                self._store.below(self._folder).remove_all()
+                self._store.open_subfolder(self._folder).remove_all()
         return outcome
 
     def _fail(self, why: str, *, discard: bool) -> dict[str, Any]:
@@ -165,9 +165,9 @@ class Writing:
         share = [blobs[blob][start : start + length] for blob, start, length in answer["share"]]
         if share:
             self._has_written = True
-            parts = self._store.below(self._folder)
+            parts = self._store.open_subfolder(self._folder)
             parts.create()
-            put(parts, part_name(self._rank), share)
+            put(parts, name_part(self._rank), share)
         say(durable=sum(map(len, share)))
 
         # Only the last rank to finish gets the manifest.
@@ -179,11 +179,11 @@ class Writing:
     def _prepare_store(self) -> None:
         """Go to the role's folder, and clear away what a crash has left: it may fill the disk."""
         self._store.create()
-        self._store = role_folder(self._store, self._request["roles"], claim=True)
+        self._store = open_role_folder(self._store, self._request["roles"], claim=True)
         if self._rank == 0:
             # A store that does not answer is to fail the save now. Clearing away would only warn.
-            manifests.steps(self._store)
-            manifests.clear_away(self._store, self._is_over)
+            manifests.list_steps(self._store)
+            manifests.remove_orphaned_parts(self._store, self._is_over)
 
     def _offer_blobs(self) -> dict[str, memoryview]:
         """Hash this rank's blobs and tell the machine of them. Return their bytes by id."""
@@ -200,7 +200,7 @@ class Writing:
     def _commit(self, manifest: dict[str, Any]) -> dict[str, Any]:
         manifest |= {"folder": self._folder, "metadata": json.loads(manifest["metadata"])}
         expired = manifests.commit(self._store, manifest, self._request["keep_last_n"])
-        size = manifests.part_sizes(manifest).total()
+        size = manifests.compute_part_sizes(manifest).total()
         name = self._request["name"]
         outcome = self._ask("committed", path=self._store.path, size=size, name=name)
         return outcome | {"expired": expired}

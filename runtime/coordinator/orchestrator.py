@@ -12,7 +12,7 @@ from runtime import config
 from runtime.base.checks import as_json, whole
 from runtime.base.version import VERSION
 from runtime.calls import context
-from runtime.checkpoint.latest import RecoveryInfo, notice, recovery_info
+from runtime.checkpoint.latest import RecoveryInfo, make_notification, make_recovery_info
 from runtime.control.state_machine import Message
 from runtime.coordinator.links import CoordinatorLink, JobLink, share_link
 from runtime.errors import MisuseError
@@ -114,11 +114,13 @@ class TrainingOrchestrator:
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
         """Tell of a checkpoint that is durable."""
-        await self._ask("commits", notice(step, path, size, metadata) | {"name": self.worker_id})
+        await self._ask(
+            "commits", make_notification(step, path, size, metadata) | {"name": self.worker_id}
+        )
 
     async def latest_checkpoint(self) -> RecoveryInfo | None:
         """The one that was told last, also by an earlier run at this coordinator."""
-        return recovery_info(await self._ask("commits", {"op": "latest"}))
+        return make_recovery_info(await self._ask("commits", {"op": "latest"}))
 
     async def deregister(self) -> None:
         """Leave the coordinator, as the end of the process does."""

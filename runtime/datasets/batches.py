@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, default_collate, get_worker_info
 
-from runtime.datasets.cursors import Task
+from runtime.datasets.cursors import ReadTask
 from runtime.datasets.ring import stable_hash
-from runtime.datasets.source import Source
+from runtime.datasets.source import SampleSource
 from runtime.datasets.stages import Stage
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ class Batches(Dataset[Any]):
     """Gives a task's batch. It has no position, so any process can do any task."""
 
     def __init__(
-        self, source: Source, stages: Sequence[Stage], collate: Collate, seed: int
+        self, source: SampleSource, stages: Sequence[Stage], collate: Collate, seed: int
     ) -> None:
         self._source = source
         self._stages = stages
@@ -34,7 +34,7 @@ class Batches(Dataset[Any]):
         # Two datasets must not draw the same numbers at the same step.
         self._seed = stable_hash(json.dumps([seed, source.name, source.describe()]))
 
-    def __getitem__(self, task: Task) -> tuple[Task, Any]:
+    def __getitem__(self, task: ReadTask) -> tuple[ReadTask, Any]:
         if get_worker_info() is not None:
             self._seed_generators(task)
 
@@ -56,7 +56,7 @@ class Batches(Dataset[Any]):
             _warn_of_transposing(items[0])
         return task, self._collate(items[0] if is_batched else items)
 
-    def _seed_generators(self, task: Task) -> None:
+    def _seed_generators(self, task: ReadTask) -> None:
         """Make what is drawn by chance depend on the step, so that a resume draws it again."""
         seed = stable_hash(f"{self._seed} {task.epoch} {task.start}") % 2**32
         torch.default_generator.manual_seed(seed)

@@ -20,7 +20,7 @@ from runtime.datasets.blend_order import WHOLE, BlendOrder
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.registry import announce
-from runtime.datasets.source import Source
+from runtime.datasets.source import SampleSource
 from runtime.errors import MisuseError, listed
 
 
@@ -59,11 +59,11 @@ def blend(
     return blended
 
 
-class Blend(Source):
+class Blend(SampleSource):
     """Reads `sources` in the proportions of `weights`. See `blend`."""
 
     def __init__(
-        self, sources: Sequence[Source], weights: Sequence[float], epoch_size: int | str
+        self, sources: Sequence[SampleSource], weights: Sequence[float], epoch_size: int | str
     ) -> None:
         self.name = f"blend of {listed([source.name for source in sources], 4)}"
         self._sources = sources
@@ -148,10 +148,10 @@ class Blend(Source):
         return whole("epoch_size", epoch_size, 1)
 
 
-class _Mapped(Source):
+class _Mapped(SampleSource):
     """Applies the `map` stages of one dataset in a blend."""
 
-    def __init__(self, source: Source, functions: Sequence[Callable[[Any], Any]]) -> None:
+    def __init__(self, source: SampleSource, functions: Sequence[Callable[[Any], Any]]) -> None:
         self.name = source.name
         self._source = source
         self._functions = functions
@@ -189,7 +189,7 @@ def _check_weights(weights: Any, count: int) -> list[float]:
     return [float(value) for value in values]
 
 
-def _open_member(dataset: Any, seed: int | None) -> Source:
+def _open_member(dataset: Any, seed: int | None) -> SampleSource:
     """Return the source of one dataset of a blend. With a `seed` it must come out shuffled."""
     if isinstance(dataset, ShardedDataset):
         source = _unwrap(dataset)
@@ -204,7 +204,7 @@ def _open_member(dataset: Any, seed: int | None) -> Source:
     return source
 
 
-def _unwrap(dataset: ShardedDataset) -> Source:
+def _unwrap(dataset: ShardedDataset) -> SampleSource:
     """Return the samples of a `ShardedDataset`. The blend does not use its position."""
     source = dataset._source
     extras = [f".{kind}()" for kind, _ in dataset._stages if kind != "map"]

@@ -22,12 +22,12 @@ WHOLE = 10**12
 """Shares are counted in so many parts, so that 70 : 30 and 0.7 : 0.3 are the same."""
 
 
-class _Node(NamedTuple):
+class _BlendNode(NamedTuple):
     """A source, or a fork with two `sides`. Nodes are ordered by weight, then by number."""
 
     parts: int
     number: int
-    sides: tuple[_Node, _Node] | None = None
+    sides: tuple[_BlendNode, _BlendNode] | None = None
 
     def count_left(self, dealt: int) -> int:
         """Count how many of the first `dealt` positions of this fork go to its left side."""
@@ -42,11 +42,11 @@ class BlendOrder:
     def __init__(self, weights: Sequence[float]) -> None:
         total = sum(map(Fraction, weights))
         self.parts = [max(1, round(Fraction(weight) / total * WHOLE)) for weight in weights]
-        nodes = sorted(_Node(parts, source) for source, parts in enumerate(self.parts))
+        nodes = sorted(_BlendNode(parts, source) for source, parts in enumerate(self.parts))
         for number in range(len(weights), 2 * len(weights) - 1):
             lighter = heapq.heappop(nodes)
             heavier = heapq.heappop(nodes)
-            fork = _Node(lighter.parts + heavier.parts, number, (lighter, heavier))
+            fork = _BlendNode(lighter.parts + heavier.parts, number, (lighter, heavier))
             heapq.heappush(nodes, fork)
         self._root = nodes[0]
 

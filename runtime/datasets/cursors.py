@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from runtime.checkpoint.positions import RANKS_DIFFERED
-from runtime.datasets.source import Source
+from runtime.datasets.source import SampleSource
 from runtime.errors import MisuseError, listed
 
 log = logging.getLogger(__name__)
@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 _FORMAT = 1
 
 
-class Task(NamedTuple):
+class ReadTask(NamedTuple):
     """The positions from `start` to `end`, for one rank.
 
     They lie between `first` and `last`, which enclose a step's global batch or a leased shard.
@@ -32,7 +32,7 @@ class Task(NamedTuple):
     last: int
 
 
-class Group(NamedTuple):
+class ReaderGroup(NamedTuple):
     """The ranks that share a dataset, and this rank's number among them."""
 
     rank: int
@@ -46,7 +46,7 @@ class Cursor:
 
     mode = ""
 
-    def __init__(self, source: Source, epoch: int) -> None:
+    def __init__(self, source: SampleSource, epoch: int) -> None:
         self.source = source
         self.epoch = epoch
         self.rank = 0
@@ -58,10 +58,10 @@ class Cursor:
         """How often the cursor was set. Tasks from before a jump are void."""
         self.resumed: int | None = None
         """The epoch of the state that was loaded last."""
-        self.mark: tuple[Task, int] | None = None
+        self.mark: tuple[ReadTask, int] | None = None
         """All before this position of this task is consumed."""
 
-    def tasks(self, size: int | None) -> Iterator[Task]:
+    def tasks(self, size: int | None) -> Iterator[ReadTask]:
         """Yield the rest of the epoch in batches of `size`, as far as it can be had now."""
         raise NotImplementedError
 
@@ -118,12 +118,14 @@ class Cursor:
             )
 
 
-class Ordered(Cursor):
+class OrderedCursor(Cursor):
     """Each step takes the next `size` positions, and each rank a slice of them. Nobody is asked."""
 
     mode = "ordered"
 
-    def __init__(self, source: Source, epoch: int, group: Group, drop_last: bool) -> None:
+    def __init__(
+        self, source: SampleSource, epoch: int, group: ReaderGroup, drop_last: bool
+    ) -> None:
         super().__init__(source, epoch)
         self.rank, self.world, self.is_group_given = group
         self.drop_last = drop_last
@@ -166,15 +168,15 @@ class Ordered(Cursor):
             return range(position, total - rest, size), total
         return range(position, total, size), total
 
-    def task(self, epoch: int, first: int, last: int) -> Task:
+    def task(self, epoch: int, first: int, last: int) -> ReadTask:
         """Return this rank's slice of a step. The first ranks get the larger slices."""
 
         def find_start(rank: int) -> int:
             return first + ((last - first) * rank + self.world - 1) // self.world
 
-        return Task(epoch, find_start(self.rank), find_start(self.rank + 1), first, last)
+        return ReadTask(epoch, find_start(self.rank), find_start(self.rank + 1), first, last)
 
-    def tasks(self, size: int | None) -> Iterator[Task]:
+    def tasks(self, size: int | None) -> Iterator[ReadTask]:
         size = size or self.world
         if size != self.size and not self._is_between_steps():
             raise MisuseError(

@@ -9,12 +9,12 @@ from typing import Any
 from torch.utils.data import IterableDataset, get_worker_info
 
 from runtime.base.checks import whole
-from runtime.datasets.cursors import Cursor, Task
+from runtime.datasets.cursors import Cursor, ReadTask
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.opening import choose_seed, make_cursor, open_files, open_source
-from runtime.datasets.progress import Progress
+from runtime.datasets.progress import ReadProgress
 from runtime.datasets.registry import DatasetRegistry, look_up
-from runtime.datasets.source import Source
+from runtime.datasets.source import SampleSource
 from runtime.datasets.stages import Marked, Stage, read_items
 
 
@@ -42,7 +42,7 @@ class ShardedDataset(IterableDataset[Any]):
     ) -> None:
         seed = choose_seed(dataset_id, options.pop("shuffle", False), options.pop("seed", None))
         files = look_up(dataset_id, registry) if isinstance(dataset_id, str) else None
-        self._source: Source
+        self._source: SampleSource
         if files is None:
             self._source = open_source(dataset_id, seed=seed)
         elif mode == "ordered":
@@ -53,7 +53,7 @@ class ShardedDataset(IterableDataset[Any]):
 
         self._size = None if batch_size is None else whole("batch_size", batch_size, 1)
         self._stages: tuple[Stage, ...] = ()
-        self._progress = Progress(make_cursor(self._source, files, mode, epoch, options))
+        self._progress = ReadProgress(make_cursor(self._source, files, mode, epoch, options))
         self._source.prepare()
 
     def map(self, function: Callable[[Any], Any]) -> ShardedDataset:
@@ -102,7 +102,7 @@ class ShardedDataset(IterableDataset[Any]):
         self._progress.move()
 
     def __iter__(self) -> Iterator[Any]:
-        def read_tasks(tasks: Iterator[Task]) -> Marked:
+        def read_tasks(tasks: Iterator[ReadTask]) -> Marked:
             return read_items(self._source, tasks, self._stages)
 
         def read_rest(cursor: Cursor) -> Marked:

@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from runtime.datasets.index import Index
-from runtime.datasets.order import Order, Window
+from runtime.datasets.order import EpochOrder, Window
 from runtime.datasets.samples import SampleReader
-from runtime.datasets.source import Source
+from runtime.datasets.source import SampleSource
 
 log = logging.getLogger(__name__)
 
 
-class FileSource(Source):
+class FileSource(SampleSource):
     """Reads registered files.
 
     The samples of `mix` shards, a *window*, are shuffled together. From S3, `ahead` more shards
@@ -28,7 +28,7 @@ class FileSource(Source):
         self._ahead = ahead
         self._reader: SampleReader | None = None
         self._is_prepared = False
-        self._order: Order | None = None
+        self._order: EpochOrder | None = None
         self._window: Window | None = None
 
     def __getstate__(self) -> dict[str, Any]:

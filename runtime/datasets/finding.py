@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from runtime.datasets import storage
-from runtime.datasets.splits import Split, find_splits
+from runtime.datasets.splits import DatasetSplit, find_splits
 from runtime.datasets.storage import Listing
 from runtime.errors import DatasetError, MisuseError, listed, nearest
 
@@ -45,7 +45,7 @@ _SHOWN = 4
 
 
 @dataclass
-class Found:
+class DatasetFiles:
     """The files of a dataset with their sizes, in their order."""
 
     files: dict[str, int] = field(default_factory=dict)
@@ -69,14 +69,14 @@ def find_files(
     split: str | Sequence[str] | None = None,
     *,
     needed: bool = True,
-) -> Found:
+) -> DatasetFiles:
     """Find the files of a format that `paths` stand for: files, folders and patterns.
 
     Raises `DatasetError` for a path that has none, unless they are not `needed` yet.
     """
     wanted = _check_split(split)
     needed = needed or wanted is not None
-    found = Found()
+    found = DatasetFiles()
     listings = [listing for path in paths for listing in _list_members(path)]
     candidates = [_find_candidates(listing, format, found) for listing in listings]
     for listing, files in zip(listings, candidates, strict=True):
@@ -124,7 +124,7 @@ def _list_members(path: str) -> list[Listing]:
     return listings
 
 
-def _find_candidates(listing: Listing, format: str, found: Found) -> list[str]:
+def _find_candidates(listing: Listing, format: str, found: DatasetFiles) -> list[str]:
     """Find the files that may be data, in natural order. Those of a pattern all count."""
     files = sorted(listing.sizes, key=_pad_numbers)
     if not listing.is_folder:
@@ -187,7 +187,7 @@ def _read_saved_files(listing: Listing) -> dict[str, set[str]]:
     return saved
 
 
-def _prefer_usual_endings(files: list[str], format: str, found: Found) -> list[str]:
+def _prefer_usual_endings(files: list[str], format: str, found: DatasetFiles) -> list[str]:
     ending = _compile_ending(format, fallbacks=False)
     usual = [file for file in files if ending.search(file)]
     if not usual:
@@ -213,7 +213,7 @@ def _explain_absence(listing: Listing, format: str) -> str:
     return f"{message}, but {others}; a pattern such as '*.data' takes files with any ending"
 
 
-def _forget_taken(found: Found) -> None:
+def _forget_taken(found: DatasetFiles) -> None:
     """Keep as left out only what no other path has brought in."""
     for reason, files in list(found.left_out.items()):
         found.left_out[reason] = [file for file in dict.fromkeys(files) if file not in found.files]
@@ -238,7 +238,9 @@ def _check_split(split: object) -> list[str] | None:
     return names
 
 
-def _find_all_splits(listings: list[Listing], candidates: list[list[str]]) -> dict[str, Split]:
+def _find_all_splits(
+    listings: list[Listing], candidates: list[list[str]]
+) -> dict[str, DatasetSplit]:
     """Find the split of each file that has one.
 
     Folders above a path count only where the path's own names tell nothing, and only as far as
@@ -250,7 +252,7 @@ def _find_all_splits(listings: list[Listing], candidates: list[list[str]]) -> di
         files_by_root[listing.root] += files
         beside_by_root[listing.root].update(_below(listing.root, file) for file in listing.sizes)
 
-    def find_below(root: str, files: list[str]) -> dict[str, Split]:
+    def find_below(root: str, files: list[str]) -> dict[str, DatasetSplit]:
         by_name = {_below(root, file): file for file in files}
         named = find_splits(list(by_name), beside_by_root[root])
         return {by_name[name]: split for name, split in named.items()}
@@ -267,7 +269,7 @@ def _find_all_splits(listings: list[Listing], candidates: list[list[str]]) -> di
 
 
 def _refuse_missing_splits(
-    wanted: list[str], splits: dict[str, Split], paths: Sequence[str]
+    wanted: list[str], splits: dict[str, DatasetSplit], paths: Sequence[str]
 ) -> None:
     # As on the hub, files without any splits are all for training.
     present = sorted({split.name for split in splits.values()}) or ["train"]
@@ -282,7 +284,7 @@ def _refuse_missing_splits(
 
 
 def _keep_splits(
-    files: list[str], splits: dict[str, Split], wanted: list[str], found: Found
+    files: list[str], splits: dict[str, DatasetSplit], wanted: list[str], found: DatasetFiles
 ) -> list[str]:
     kept = []
     for file in files:
@@ -298,7 +300,7 @@ def _keep_splits(
 # -- warnings ---------------------------------------------------------------------------------
 
 
-def _warn_of_mixed_splits(splits: dict[str, Split], found: Found) -> None:
+def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], found: DatasetFiles) -> None:
     files_by_split = defaultdict[str, list[str]](list)
     for file in found.files:
         files_by_split[splits[file].name if file in splits else "no split"].append(file)
@@ -314,7 +316,7 @@ def _warn_of_mixed_splits(splits: dict[str, Split], found: Found) -> None:
 
 
 def _warn_of_configs(
-    listing: Listing, files: list[str], splits: dict[str, Split], found: Found
+    listing: Listing, files: list[str], splits: dict[str, DatasetSplit], found: DatasetFiles
 ) -> None:
     configs = sorted({splits[file].config or "." for file in files if file in splits})
     if len(configs) > 1:
@@ -324,7 +326,7 @@ def _warn_of_configs(
         )
 
 
-def _warn_of_files_left_out(format: str, found: Found) -> None:
+def _warn_of_files_left_out(format: str, found: DatasetFiles) -> None:
     endings = _ENDINGS[format] + "|" + _FALLBACK_ENDINGS.get(format, _ENDINGS[format])
     near_ending = re.compile(rf"\.({endings})(?![a-z])", re.IGNORECASE)
     near = [
@@ -345,7 +347,7 @@ def _warn_of_files_left_out(format: str, found: Found) -> None:
         )
 
 
-def _warn_of_doubtful_files(times_listed: Counter[str], found: Found) -> None:
+def _warn_of_doubtful_files(times_listed: Counter[str], found: DatasetFiles) -> None:
     repeated = [file for file, times in times_listed.items() if times > 1]
     if repeated:
         found.warnings.append(

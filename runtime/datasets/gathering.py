@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from runtime.datasets.cursors import Ordered
+from runtime.datasets.cursors import OrderedCursor
 from runtime.datasets.prepared import PreparedLoader
 
 
@@ -34,7 +34,7 @@ def _may_be_uneven(loader: Any) -> bool:
     if not isinstance(loader, PreparedLoader):
         return False
     cursor = loader._progress.cursor
-    if not isinstance(cursor, Ordered) or cursor.world == 1:
+    if not isinstance(cursor, OrderedCursor) or cursor.world == 1:
         return False
     has_filter = "filter" in dict(loader.dataset._stages)
     has_unequal_slices = loader.total_batch_size % cursor.world != 0

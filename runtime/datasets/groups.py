@@ -14,7 +14,7 @@ from runtime import config
 from runtime.base.checks import whole
 from runtime.calls import context
 from runtime.coordinator.links import ControlLink, InProcessLink, get_link
-from runtime.datasets.cursors import Group, Ordered
+from runtime.datasets.cursors import OrderedCursor, ReaderGroup
 from runtime.datasets.ring import stable_hash
 from runtime.errors import MisuseError
 
@@ -24,7 +24,7 @@ _MOST_COMPARED = 100
 """Each comparison is remembered, and a program may make a new loader in every step."""
 
 
-def find_group(link: ControlLink, options: Mapping[str, Any]) -> Group:
+def find_group(link: ControlLink, options: Mapping[str, Any]) -> ReaderGroup:
     """Return the group that the options `rank` and `world_size` name, or else all ranks."""
     rank = whole("rank", options.get("rank", link.rank), 0)
     world = whole("world_size", options.get("world_size", link.world_size), 1)
@@ -35,10 +35,10 @@ def find_group(link: ControlLink, options: Mapping[str, Any]) -> Group:
         )
     if rank >= world:
         raise MisuseError(f"rank={rank} must be below world_size={world}")
-    return Group(rank, world, is_given="rank" in options or "world_size" in options)
+    return ReaderGroup(rank, world, is_given="rank" in options or "world_size" in options)
 
 
-def find_torch_group() -> Group | None:
+def find_torch_group() -> ReaderGroup | None:
     """Return torch's default process group, if nothing else has told this process its rank.
 
     Lightning and `torch.multiprocessing.spawn` start ranks without setting `RANK`.
@@ -48,7 +48,7 @@ def find_torch_group() -> Group | None:
         return None
     if "RANK" in os.environ or not isinstance(get_link(None), InProcessLink):
         return None
-    return Group(distributed.get_rank(), distributed.get_world_size())
+    return ReaderGroup(distributed.get_rank(), distributed.get_world_size())
 
 
 def count_all_ranks() -> int:
@@ -57,7 +57,7 @@ def count_all_ranks() -> int:
     return group.world if group else config.own_world_size()
 
 
-def check_agreement(cursor: Ordered, number: int) -> None:
+def check_agreement(cursor: OrderedCursor, number: int) -> None:
     """Refuse a source whose facts are not those that another rank has for it.
 
     Such sources have no name by which the ranks could match them. They are matched by `number`,

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from runtime.datasets import formats, storage
 from runtime.datasets.cache.fetching import close_files, load_parts
 from runtime.datasets.cache.folders import Cache
-from runtime.datasets.cache.parts import File, WholeFile, read_ends
+from runtime.datasets.cache.parts import FileVersion, WholeFile, read_ends
 from runtime.datasets.formats import json, parquet
-from runtime.datasets.order import Order
+from runtime.datasets.order import EpochOrder
 from runtime.datasets.shares import MOST_SHARDS
 from runtime.errors import DatasetError
 
@@ -21,7 +21,7 @@ _LEAST_PARQUET_ROWS = 1000
 """Smaller row groups share a block, so that the cache gets no flood of small files."""
 
 
-class _Scan(NamedTuple):
+class _ScanResult(NamedTuple):
     """What a scan has found out about a file. `ends` is a digest of its first and last bytes."""
 
     samples: int
@@ -66,8 +66,8 @@ class Index:
         """Return the number of the file that holds a sample."""
         return bisect(self.firsts, sample) - 1
 
-    def order(self, epoch: int) -> Order:
-        return Order(self.total, self.shard_size, self.seed, epoch)
+    def order(self, epoch: int) -> EpochOrder:
+        return EpochOrder(self.total, self.shard_size, self.seed, epoch)
 
     def find_samples(self, shard: int) -> range:
         """Return the numbers of a shard's samples."""
@@ -85,12 +85,12 @@ class Index:
         """Return the samples of each file, or its bytes if they were not counted."""
         return [end - first for first, end in pairwise(self.firsts)] or self.sizes
 
-    def find_file(self, number: int) -> File:
+    def find_file(self, number: int) -> FileVersion:
         """Return the present version of a file. Raises `DatasetError` if its size has changed."""
         options = self.options
         if self.hows and self.hows[number].get("lines"):  # The other files may have settled that.
             options = options | {"lines": True}
-        return File.find(self.format, self.files[number], self.sizes[number], options)
+        return FileVersion.find(self.format, self.files[number], self.sizes[number], options)
 
     def scanned(self) -> Index:
         """Return the index with its samples counted. Raises `DatasetError`.
@@ -127,18 +127,18 @@ class Index:
         return index
 
 
-def _scan_whole(files: list[File]) -> list[_Scan]:
+def _scan_whole(files: list[FileVersion]) -> list[_ScanResult]:
     parts = [WholeFile(file) for file in files]
     scans = {}
     try:
         for part, loaded in load_parts(Cache(), parts):
-            scans[part] = _Scan(loaded.entry.count, **loaded.entry.notes)
+            scans[part] = _ScanResult(loaded.entry.count, **loaded.entry.notes)
     finally:
         close_files()
     return [scans[part] for part in parts]
 
 
-def _scan_as_one_sample(file: File) -> _Scan:
+def _scan_as_one_sample(file: FileVersion) -> _ScanResult:
     (scan,) = _scan_whole([replace(file, options=file.options | {"lines": True})])
     doubt = (
         f"{file.path}: is one JSON array, and is taken for one sample, since other files have "
@@ -147,7 +147,7 @@ def _scan_as_one_sample(file: File) -> _Scan:
     return scan._replace(how=scan.how | {"warnings": [doubt]})
 
 
-def _scan_parquet(file: File) -> _Scan:
+def _scan_parquet(file: FileVersion) -> _ScanResult:
     how = dict(file.options)
     with file.open() as source:
         samples = parquet.count_rows(source, file.path, how)
@@ -159,7 +159,7 @@ def _scan_parquet(file: File) -> _Scan:
             bounds.append(row)
     if bounds[-1] != samples:
         bounds.append(samples)
-    return _Scan(samples, how, [[row, row] for row in bounds], ends)
+    return _ScanResult(samples, how, [[row, row] for row in bounds], ends)
 
 
 def _digest(facts: list[str]) -> str:

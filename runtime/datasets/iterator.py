@@ -8,9 +8,9 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple, Self
 
 from runtime.base.checks import whole
-from runtime.datasets.cursors import Ordered, Task
+from runtime.datasets.cursors import OrderedCursor, ReadTask
 from runtime.datasets.file_source import FileSource
-from runtime.datasets.leases import Dynamic
+from runtime.datasets.leases import DynamicCursor
 from runtime.datasets.opening import make_cursor
 from runtime.datasets.registry import DatasetRegistry, ShardAssignment, look_up
 from runtime.datasets.samples import SampleReader
@@ -61,7 +61,7 @@ class ShardIterator:
             )
         self._size = 1 if batch_size is None else whole("batch_size", batch_size, 1)
         self._slices: Iterator[Shard] | None = None
-        self._last: Task | None = None
+        self._last: ReadTask | None = None
         self._leasing: Future[Any] | None = None
         """Outlives an `async for` that is cancelled, or its shard would be lost."""
         self._reader: SampleReader | None = None
@@ -80,7 +80,7 @@ class ShardIterator:
         return self
 
     def __next__(self) -> Shard:
-        if isinstance(self._cursor, Ordered):
+        if isinstance(self._cursor, OrderedCursor):
             self._slices = self._slices or self._slice_steps()
             if shard := next(self._slices, None):
                 return shard
@@ -96,7 +96,7 @@ class ShardIterator:
         raise StopIteration
 
     async def __anext__(self) -> Shard:
-        if isinstance(self._cursor, Ordered):
+        if isinstance(self._cursor, OrderedCursor):
             if shard := next(self, None):
                 return shard
             raise StopAsyncIteration
@@ -132,7 +132,7 @@ class ShardIterator:
         Raises `LeaseLost` if the dataset was set back meanwhile.
         """
         cursor = self._cursor
-        if not isinstance(cursor, Dynamic):
+        if not isinstance(cursor, DynamicCursor):
             raise MisuseError(
                 "in ordered mode, whole steps are acknowledged: "
                 "by step_committed(), or by a checkpoint"
@@ -151,7 +151,7 @@ class ShardIterator:
         New iterators begin after what all ranks have committed.
         """
         cursor = self._cursor
-        if not isinstance(cursor, Ordered):
+        if not isinstance(cursor, OrderedCursor):
             raise MisuseError("dynamic mode has no steps: ack() each shard")
         step = whole("step", step, 0)
         last = self._last
@@ -192,17 +192,17 @@ class ShardIterator:
         self._cursor.release()
 
     def _skip_committed(self) -> None:
-        if isinstance(self._cursor, Ordered):
+        if isinstance(self._cursor, OrderedCursor):
             self._cursor.begin = self._dataset.ask("reached", epoch=self.epoch), 0
 
     def _make_request(self) -> dict[str, Any]:
-        assert isinstance(self._cursor, Dynamic)
+        assert isinstance(self._cursor, DynamicCursor)
         return self._cursor.request()
 
     def _rewind(self) -> None:
         self._slices = None
         self._leasing = None
-        if isinstance(self._cursor, Ordered):
+        if isinstance(self._cursor, OrderedCursor):
             self._dataset.ask("rewind")
 
     def _slice_steps(self) -> Iterator[Shard]:
@@ -214,11 +214,11 @@ class ShardIterator:
                 yield self._make_shard(order.shards[place], start, end, task.first // self._size)
 
     def _note_lease(self, answer: list[int]) -> Shard:
-        assert isinstance(self._cursor, Dynamic)
+        assert isinstance(self._cursor, DynamicCursor)
         self._last = self._cursor.leased(answer)
         return self._make_leased_shard(self._last)
 
-    def _make_leased_shard(self, task: Task) -> Shard:
+    def _make_leased_shard(self, task: ReadTask) -> Shard:
         order = self._index.order(task.epoch)
         ((place, start, end),) = order.runs(task.start, task.end)
         return self._make_shard(order.shards[place], start, end, place)

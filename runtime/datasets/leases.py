@@ -1,4 +1,4 @@
-"""`Dynamic`: the cursor of dynamic mode, in which ranks lease shards as they need them."""
+"""`DynamicCursor`: the cursor of dynamic mode, in which ranks lease shards as they need them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from runtime.datasets.cursors import Cursor, Task
-from runtime.datasets.registry import Registered
-from runtime.datasets.source import Source
+from runtime.datasets.cursors import Cursor, ReadTask
+from runtime.datasets.registry import RegisteredDataset
+from runtime.datasets.source import SampleSource
 from runtime.errors import BarrierBroken, LeaseLost
 
 log = logging.getLogger(__name__)
@@ -18,19 +18,21 @@ _TOGETHER_S = 300.0
 _DEFAULT_TASK_SIZE = 64
 
 
-class Dynamic(Cursor):
+class DynamicCursor(Cursor):
     """Whole shards are leased from the master, whose ledger is the state of all ranks."""
 
     mode = "dynamic"
 
-    def __init__(self, source: Source, dataset: Registered, epoch: int, alone: bool) -> None:
+    def __init__(
+        self, source: SampleSource, dataset: RegisteredDataset, epoch: int, alone: bool
+    ) -> None:
         super().__init__(source, epoch)
         self.dataset = dataset
         self.rank = dataset.link.rank
         self._alone = alone or dataset.link.world_size == 1
         self.generation: int | None = None
         """The ledger's generation at the last lease."""
-        self.leases: dict[Task, dict[str, int]] = {}
+        self.leases: dict[ReadTask, dict[str, int]] = {}
         """In the order in which they were taken."""
 
     def __getstate__(self) -> dict[str, Any]:
@@ -41,18 +43,18 @@ class Dynamic(Cursor):
         """Return the message that asks for the next lease."""
         return self.dataset.message("lease", epoch=self.epoch, generation=self.generation)
 
-    def leased(self, answer: list[int]) -> Task:
+    def leased(self, answer: list[int]) -> ReadTask:
         """Note a lease. The epoch goes back if another process has set the dataset back."""
         self.epoch, place, consumed, self.generation = answer
         order = self.dataset.index.order(self.epoch)
         first = order.start(place)
         last = order.start(place + 1)
-        task = Task(self.epoch, first + consumed, last, first, last)
+        task = ReadTask(self.epoch, first + consumed, last, first, last)
         self.leases.pop(task, None)  # one that is leased again goes to the end
         self.leases[task] = {"epoch": self.epoch, "place": place, "generation": self.generation}
         return task
 
-    def tasks(self, size: int | None) -> Iterator[Task]:
+    def tasks(self, size: int | None) -> Iterator[ReadTask]:
         step = size or _DEFAULT_TASK_SIZE
         while answer := self.dataset.link.ask("shard_leases", self.request()):
             task = self.leased(answer)

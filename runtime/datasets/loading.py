@@ -13,10 +13,10 @@ from torch.utils.data import DataLoader, Sampler
 from runtime.base.checks import whole
 from runtime.datasets import groups, trainer
 from runtime.datasets.batches import Batches, Collate, collate_as_torch, keep
-from runtime.datasets.cursors import Cursor, Ordered, Task
+from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.offload import DataLoaderIter, is_dataloader_patched
-from runtime.datasets.progress import Progress
+from runtime.datasets.progress import ReadProgress
 from runtime.datasets.stages import Marked
 from runtime.errors import MisuseError
 
@@ -30,7 +30,7 @@ def loader(
     global_batch_size: int | None = None,
     collate_fn: Collate | None = None,
     **options: Any,
-) -> Loader:
+) -> ShardedLoader:
     """Return a `DataLoader` that gives each rank one batch for each step, and whose `state_dict`
     is exact for any number of ranks and workers.
 
@@ -78,7 +78,7 @@ def loader(
         )
 
     sizes = BatchSize(min(rank_sizes, default=1), min(global_sizes, default=None))
-    return Loader(dataset, sizes, collate_fn, options)
+    return ShardedLoader(dataset, sizes, collate_fn, options)
 
 
 class BatchSize:
@@ -93,7 +93,7 @@ class BatchSize:
         return self._of_all or self._of_rank * cursor.world
 
 
-class Loader(DataLoader[Any]):
+class ShardedLoader(DataLoader[Any]):
     """See `loader`. It is a `DataLoader` for the libraries that ask; an inner one does the work."""
 
     dataset: ShardedDataset
@@ -107,7 +107,7 @@ class Loader(DataLoader[Any]):
         self._collate = collate
         self._options = options
         self._process_seed = torch.initial_seed()
-        self._inner: Iterable[tuple[Task, Any]] | None = None
+        self._inner: Iterable[tuple[ReadTask, Any]] | None = None
         self._skipped: int | None = None
         # `DataLoader` forbids setting this attribute, and takes no sampler for such a dataset.
         vars(self)["sampler"] = _EpochSampler(self._progress, size)
@@ -126,7 +126,7 @@ class Loader(DataLoader[Any]):
 
     def __len__(self) -> int:
         cursor = self._progress.cursor
-        if not isinstance(cursor, Ordered):
+        if not isinstance(cursor, OrderedCursor):
             raise TypeError("in dynamic mode nobody knows how many batches a rank gets")
         firsts, _ = cursor.steps(0, self._size.for_all(cursor))
         return len(firsts[self._skipped :])
@@ -148,13 +148,13 @@ class Loader(DataLoader[Any]):
         """Go on from there, also in a loop that is under way."""
         self._progress.load(state)
 
-    def skip(self, steps: int) -> Loader:
+    def skip(self, steps: int) -> ShardedLoader:
         """Return a loader with the same position whose loops begin at this step of their epoch."""
         skipping = copy(self)
         skipping._skipped = (self._skipped or 0) + whole("num_batches", steps, 0)
         return skipping
 
-    def _make_inner(self, cursor: Cursor) -> Iterable[tuple[Task, Any]]:
+    def _make_inner(self, cursor: Cursor) -> Iterable[tuple[ReadTask, Any]]:
         seed = self._choose_seed(cursor)
         batches = Batches(cursor.source, self.dataset._stages, self._collate, seed)
         # With a generator of its own, a resumed loop draws nothing from torch's, which the
@@ -177,13 +177,13 @@ class Loader(DataLoader[Any]):
         if self.generator is not None:
             return int(self.generator.initial_seed())
         # Tensor-parallel ranks must augment their common batch alike, however each was seeded.
-        if isinstance(cursor, Ordered) and cursor.world < groups.count_all_ranks():
+        if isinstance(cursor, OrderedCursor) and cursor.world < groups.count_all_ranks():
             return 0
         return self._process_seed
 
 
 def _refuse_rebuilt(sample: Any) -> Any:
-    """Stand as a `Loader`'s `collate_fn`, which only a loader made of its attributes would call."""
+    """Stand as a `ShardedLoader`'s `collate_fn`, which only a loader made of its attributes would call."""
     raise MisuseError(
         "a library has made a DataLoader of its own from the parts of runtime.data.loader(), which "
         "would give other batches. Give it the dataset instead, with rank=0, world_size=1. "
@@ -198,7 +198,7 @@ class _Tasks:
         self._cursor = cursor
         self._size = size
 
-    def __iter__(self) -> Iterator[Task]:
+    def __iter__(self) -> Iterator[ReadTask]:
         return self._cursor.tasks(self._size.for_all(self._cursor))
 
 
@@ -209,7 +209,7 @@ class _MadeHere:
         self._batches = batches
         self._tasks = tasks
 
-    def __iter__(self) -> Iterator[tuple[Task, Any]]:
+    def __iter__(self) -> Iterator[tuple[ReadTask, Any]]:
         for task in self._tasks:
             yield self._batches[task]
 
@@ -217,7 +217,7 @@ class _MadeHere:
 class _EpochSampler(Sampler[None]):
     """Takes the `set_epoch` that Lightning calls before each epoch and each validation."""
 
-    def __init__(self, progress: Progress, size: BatchSize) -> None:
+    def __init__(self, progress: ReadProgress, size: BatchSize) -> None:
         self._progress = progress
         self._size = size
 
@@ -227,7 +227,7 @@ class _EpochSampler(Sampler[None]):
     def set_epoch(self, epoch: int) -> None:
         """Follow the caller's count of epochs, as far as no sample is lost or repeated by that."""
         cursor = self._progress.cursor
-        if not isinstance(cursor, Ordered):
+        if not isinstance(cursor, OrderedCursor):
             return
 
         # A validation starts at the beginning, though the sanity check has left it early.

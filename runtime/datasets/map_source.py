@@ -7,11 +7,11 @@ from typing import Any
 
 from runtime.datasets.fingerprint import compute_fingerprint
 from runtime.datasets.permutation import Permutation
-from runtime.datasets.source import Source
+from runtime.datasets.source import SampleSource
 from runtime.errors import MisuseError
 
 
-class MapSource(Source):
+class MapSource(SampleSource):
     """Reads `dataset[number]`. With a `seed`, each epoch has another order of all samples."""
 
     def __init__(self, dataset: Any, seed: int | None) -> None:

@@ -9,25 +9,25 @@ from typing import Any
 from runtime import config
 from runtime.base.checks import whole
 from runtime.coordinator.links import get_link
-from runtime.datasets.cursors import Cursor, Ordered
+from runtime.datasets.cursors import Cursor, OrderedCursor
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.groups import find_group
-from runtime.datasets.leases import Dynamic
+from runtime.datasets.leases import DynamicCursor
 from runtime.datasets.map_source import MapSource
-from runtime.datasets.registry import Registered, look_up
-from runtime.datasets.source import Source
+from runtime.datasets.registry import RegisteredDataset, look_up
+from runtime.datasets.source import SampleSource
 from runtime.errors import MisuseError
 
 _OPTIONS = {"ordered": ("rank", "world_size", "drop_last"), "dynamic": ("alone",)}
 
 
-def open_source(dataset: Any, *, seed: int | None = None, mix: int = 16) -> Source:
+def open_source(dataset: Any, *, seed: int | None = None, mix: int = 16) -> SampleSource:
     """Return the source for the id of a registered dataset, or for a map-style dataset.
 
     `seed` shuffles a map-style dataset; registered files have theirs from `register`.
-    A `Source` is returned as it is.
+    A `SampleSource` is returned as it is.
     """
-    if isinstance(dataset, Source):
+    if isinstance(dataset, SampleSource):
         return dataset
     if isinstance(dataset, str):
         return open_files(look_up(dataset, None), mix)
@@ -36,7 +36,7 @@ def open_source(dataset: Any, *, seed: int | None = None, mix: int = 16) -> Sour
     return MapSource(dataset, seed)
 
 
-def open_files(dataset: Registered, mix: int) -> FileSource:
+def open_files(dataset: RegisteredDataset, mix: int) -> FileSource:
     """Return the source that reads registered files in ordered mode."""
     is_shuffled = dataset.index.seed is not None
     shards_together = whole("mix", mix, 1) if is_shuffled else 1
@@ -50,7 +50,7 @@ def choose_seed(dataset: Any, shuffle: bool, seed: int | None) -> int | None:
         return None
     if isinstance(dataset, str):
         raise MisuseError("for registered files, shuffle and seed go to register()")
-    if isinstance(dataset, Source):
+    if isinstance(dataset, SampleSource):
         raise MisuseError(f"{dataset.name!r} has its order: give shuffle and seed where it is made")
     if not shuffle:
         raise MisuseError(f"seed={seed!r} has no effect without shuffle=True")
@@ -58,8 +58,8 @@ def choose_seed(dataset: Any, shuffle: bool, seed: int | None) -> int | None:
 
 
 def make_cursor(
-    source: Source,
-    files: Registered | None,
+    source: SampleSource,
+    files: RegisteredDataset | None,
     mode: str,
     epoch: int | None,
     options: Mapping[str, Any],
@@ -81,9 +81,11 @@ def make_cursor(
 
     if mode == "ordered":
         link = files.link if files else get_link(None)
-        return Ordered(source, epoch, find_group(link, options), bool(options.get("drop_last")))
+        return OrderedCursor(
+            source, epoch, find_group(link, options), bool(options.get("drop_last"))
+        )
     if files is None:
         raise MisuseError(
             f"dynamic mode leases the shards of registered files, and {source.name!r} has none"
         )
-    return Dynamic(source, files, epoch, bool(options.get("alone")))
+    return DynamicCursor(source, files, epoch, bool(options.get("alone")))

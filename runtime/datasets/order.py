@@ -50,7 +50,7 @@ class Window:
         return [self.numbers.item(position - start) for position in positions]
 
 
-class Order:
+class EpochOrder:
     """The shards of an epoch, one after the other. Where a shard stands there is its *place*."""
 
     def __init__(self, total: int, shard_size: int, seed: int | None, epoch: int) -> None:

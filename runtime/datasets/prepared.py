@@ -14,9 +14,9 @@ from typing import Any
 from torch.utils.data import ChainDataset, DataLoader, Dataset
 
 from runtime.datasets.callers import list_callers
-from runtime.datasets.cursors import Group, Ordered
+from runtime.datasets.cursors import OrderedCursor, ReaderGroup
 from runtime.datasets.dataset import ShardedDataset
-from runtime.datasets.loading import BatchSize, Loader
+from runtime.datasets.loading import BatchSize, ShardedLoader
 from runtime.errors import MisuseError
 
 _WORKER_OPTIONS = (
@@ -32,7 +32,7 @@ _WORKER_OPTIONS = (
 _EVALUATING = {"Trainer.get_eval_dataloader", "Trainer.get_test_dataloader"}
 
 
-class PreparedLoader(Loader):
+class PreparedLoader(ShardedLoader):
     """A loader that does what accelerate expects of a prepared one."""
 
     use_stateful_dataloader = True
@@ -82,7 +82,7 @@ class PreparedLoader(Loader):
 
 def skip(original: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
     """Stand in for `skip_first_batches`."""
-    if isinstance(dataloader, Loader):
+    if isinstance(dataloader, ShardedLoader):
         return dataloader.skip(num_batches)
     return original(dataloader, num_batches)
 
@@ -97,7 +97,7 @@ def prepare(original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs:
     del settings["dataloader"]
     group, device = _ask_placement(original, settings)
 
-    if isinstance(dataloader, Loader):
+    if isinstance(dataloader, ShardedLoader):
         prepared = PreparedLoader(
             dataset, dataloader._size, dataloader._collate, dataloader._options
         )
@@ -116,17 +116,19 @@ def prepare(original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs:
     return prepared
 
 
-def _ask_placement(original: Callable[..., Any], settings: dict[str, Any]) -> tuple[Group, Any]:
+def _ask_placement(
+    original: Callable[..., Any], settings: dict[str, Any]
+) -> tuple[ReaderGroup, Any]:
     """Return accelerate's data-parallel group and device, as it finds them for an empty dataset."""
     plain = {"dispatch_batches": False, "split_batches": False, "use_stateful_dataloader": False}
     probe = original(DataLoader(ChainDataset([])), **(settings | plain))
     rank = getattr(probe.dataset, "process_index", 0)
     world = getattr(probe.dataset, "num_processes", 1)
-    return Group(rank, world), probe.device
+    return ReaderGroup(rank, world), probe.device
 
 
 def _is_left_to_accelerate(
-    dataloader: DataLoader[Any], group: Group, settings: dict[str, Any]
+    dataloader: DataLoader[Any], group: ReaderGroup, settings: dict[str, Any]
 ) -> bool:
     """Tell whether accelerate is to treat a plain `DataLoader` like any other.
 
@@ -135,7 +137,7 @@ def _is_left_to_accelerate(
     dataset = dataloader.dataset
     assert isinstance(dataset, ShardedDataset)
     cursor = dataset._progress.cursor
-    if not isinstance(cursor, Ordered) or type(dataloader) is not DataLoader:
+    if not isinstance(cursor, OrderedCursor) or type(dataloader) is not DataLoader:
         return True
 
     # Our loader makes one batch in each step, so the batches must be formed in just one place.
@@ -169,10 +171,13 @@ def _convert(dataloader: Any, split_batches: bool) -> PreparedLoader:
     return PreparedLoader(dataset, batch_size, dataloader.collate_fn, options)
 
 
-def _join(dataset: ShardedDataset, group: Group) -> None:
+def _join(dataset: ShardedDataset, group: ReaderGroup) -> None:
     """Share the dataset among accelerate's data-parallel ranks."""
     cursor = dataset._progress.cursor
-    if not isinstance(cursor, Ordered) or (cursor.rank, cursor.world) == (group.rank, group.world):
+    if not isinstance(cursor, OrderedCursor) or (cursor.rank, cursor.world) == (
+        group.rank,
+        group.world,
+    ):
         return
     if not cursor.is_group_given:
         dataset._progress.regroup(group.rank, group.world)

@@ -1,4 +1,4 @@
-"""`Progress`: the position that a dataset shares with all that is derived from it."""
+"""`ReadProgress`: the position that a dataset shares with all that is derived from it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch.utils.data import get_worker_info
 
 from runtime.base.checks import whole
 from runtime.datasets import callers, groups
-from runtime.datasets.cursors import Cursor, Ordered, Task
+from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.stages import Marked
 from runtime.errors import MisuseError
@@ -33,7 +33,7 @@ _UNUSED, _READING, _READ = range(3)
 _source_numbers = count()
 
 
-class Progress:
+class ReadProgress:
     """A cursor, and the one loop that reads from it.
 
     The workers of a plain `DataLoader` have copies. For them the cursor is mirrored in shared
@@ -105,7 +105,7 @@ class Progress:
 
     def regroup(self, rank: int, world: int) -> None:
         """Share the samples among these ranks from now on. For ordered mode only."""
-        assert isinstance(self._cursor, Ordered)
+        assert isinstance(self._cursor, OrderedCursor)
         self.move(lambda cursor: cursor.regroup(rank, world))
         self._cursor.is_group_given = True
 
@@ -143,7 +143,7 @@ class Progress:
         """Begin the next epoch if the loaded position has no step left, unless the program has
         chosen the epoch itself."""
         cursor = self.cursor
-        if not isinstance(cursor, Ordered) or self._is_epoch_followed:
+        if not isinstance(cursor, OrderedCursor) or self._is_epoch_followed:
             return
         if cursor.is_at_loaded_position and not cursor.has_steps(size):
             self.move(lambda cursor: cursor.next_epoch())
@@ -153,7 +153,7 @@ class Progress:
         if steps == 0:
             self.leave_loaded_end(size)
         cursor = self.cursor
-        if not isinstance(cursor, Ordered):
+        if not isinstance(cursor, OrderedCursor):
             if steps and cursor.resumed is None:
                 raise MisuseError(
                     "dynamic mode has no steps to skip: load its state_dict() instead"
@@ -197,11 +197,15 @@ class Progress:
                 return
 
     def read_in_worker(
-        self, read: Callable[[Iterator[Task]], Marked], size: int | None, worker: int, workers: int
+        self,
+        read: Callable[[Iterator[ReadTask]], Marked],
+        size: int | None,
+        worker: int,
+        workers: int,
     ) -> Iterator[Any]:
         """Yield the share of a worker of a plain `DataLoader`. The workers take turns by step."""
         cursor = self._cursor
-        if not isinstance(cursor, Ordered) or workers > _MOST_WORKERS:
+        if not isinstance(cursor, OrderedCursor) or workers > _MOST_WORKERS:
             raise MisuseError(
                 "the workers of a plain DataLoader cannot lease shards: "
                 "use runtime.data.loader(dataset, num_workers=...)"
@@ -243,7 +247,7 @@ class Progress:
     def _follow_torch_group(self) -> None:
         """Take over the ranks of a process group, which may be younger than the dataset."""
         cursor = self._cursor
-        if isinstance(cursor, Ordered) and not cursor.is_group_given and not self._reading:
+        if isinstance(cursor, OrderedCursor) and not cursor.is_group_given and not self._reading:
             group = groups.find_torch_group()
             if group is not None:
                 cursor.regroup(group.rank, group.world)
@@ -251,7 +255,11 @@ class Progress:
     def _check_agreement(self) -> None:
         """Compare the source with the other ranks', at the first loop. By then they are known."""
         cursor = self.cursor
-        if self._unchecked_number is not None and isinstance(cursor, Ordered) and cursor.world > 1:
+        if (
+            self._unchecked_number is not None
+            and isinstance(cursor, OrderedCursor)
+            and cursor.world > 1
+        ):
             groups.check_agreement(cursor, self._unchecked_number)
             self._unchecked_number = None
 
@@ -262,7 +270,7 @@ class Progress:
         two look alike.
         """
         cursor = self._cursor
-        is_empty = isinstance(cursor, Ordered) and cursor.is_at_loaded_position
+        is_empty = isinstance(cursor, OrderedCursor) and cursor.is_at_loaded_position
         if is_empty and not self._is_epoch_followed:
             log.warning(
                 "the position in %r was saved in the last step of epoch %d, so this loop is empty. "
@@ -282,7 +290,7 @@ class Progress:
 
     def _publish(self) -> None:
         """Mirror the cursor in the shared memory, and forget what workers have noted there."""
-        where = self._cursor.where() if isinstance(self._cursor, Ordered) else (0, 0)
+        where = self._cursor.where() if isinstance(self._cursor, OrderedCursor) else (0, 0)
         shared = self._shared.numpy()
         shared[:_USE] = (self._cursor.epoch, *where)
         shared[_USE:] = 0
@@ -290,6 +298,6 @@ class Progress:
 
 def _needs_agreement(cursor: Cursor) -> bool:
     """Tell whether other ranks may share the source, and `register` has not compared it."""
-    if not isinstance(cursor, Ordered) or isinstance(cursor.source, FileSource):
+    if not isinstance(cursor, OrderedCursor) or isinstance(cursor.source, FileSource):
         return False
     return not (cursor.is_group_given and cursor.world == 1)

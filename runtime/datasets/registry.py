@@ -18,7 +18,7 @@ from runtime.base.checks import as_json, whole
 from runtime.coordinator.links import ControlLink, JobLink, get_link
 from runtime.datasets import storage
 from runtime.datasets.cache.parts import read_ends
-from runtime.datasets.finding import Found, find_files
+from runtime.datasets.finding import DatasetFiles, find_files
 from runtime.datasets.formats import check_options
 from runtime.datasets.index import Index, content_of, refuse_many
 from runtime.datasets.order import shuffled
@@ -61,7 +61,7 @@ class DatasetStatistics(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Registered:
+class RegisteredDataset:
     """One version of a dataset, at one control plane."""
 
     name: str
@@ -77,7 +77,7 @@ class Registered:
         return self.link.ask("shard_leases", self.message(op, **values))
 
 
-def look_up(dataset_id: str, registry: DatasetRegistry | None) -> Registered:
+def look_up(dataset_id: str, registry: DatasetRegistry | None) -> RegisteredDataset:
     """Return a dataset's current version; by default where this process has registered it."""
     registry = registry or DatasetRegistry(_urls.get(dataset_id))
     return registry._look_up(dataset_id)
@@ -153,7 +153,7 @@ class DatasetRegistry:
         self._enter(dataset_id, index, found)
         _urls[dataset_id] = self._url
 
-    def _enter(self, name: str, index: Index, found: Found) -> None:
+    def _enter(self, name: str, index: Index, found: DatasetFiles) -> None:
         """Enter a dataset in the ledger, unless another rank does, and report what was found."""
         facts = _digest_facts(index)
         is_our_turn = self._await_turn(name, facts)
@@ -257,12 +257,12 @@ class DatasetRegistry:
             return {}
         return {"rank": link.rank, "round": f"{config.own_role()} {_said[name][1]}"}
 
-    def _look_up(self, name: str) -> Registered:
+    def _look_up(self, name: str) -> RegisteredDataset:
         found = self._ask("describe", dataset=name, has=self._indexes.get(name, ("",))[0])
         if found["index"] is not None:
             index = Index(**json.loads(zlib.decompress(found["index"])))
             self._indexes[name] = found["facts"], index
-        return Registered(
+        return RegisteredDataset(
             name, self._link, found["version"], found["epoch"], self._indexes[name][1]
         )
 

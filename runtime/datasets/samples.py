@@ -16,13 +16,13 @@ from runtime.base.serial import SerialExecutor, map_on_threads
 from runtime.datasets import formats
 from runtime.datasets.cache import fetching, folders
 from runtime.datasets.cache.entries import DamagedEntry
-from runtime.datasets.cache.fetching import S3_THREADS, Loaded
-from runtime.datasets.cache.folders import Busy, Cache, Unwritable
+from runtime.datasets.cache.fetching import S3_THREADS, LoadedEntry
+from runtime.datasets.cache.folders import Cache, CacheUnwritable, EntryBusy
 from runtime.datasets.cache.parts import (
-    Block,
-    File,
+    FilePart,
+    FileVersion,
     ParquetRows,
-    Part,
+    SampleBlock,
     WholeFile,
 )
 from runtime.datasets.index import Index
@@ -35,37 +35,37 @@ _PREPARED_BYTES = 2 << 30
 _MOST_RETRIES = 3
 
 
-class _Span(NamedTuple):
+class _PartSpan(NamedTuple):
     """A part, and the numbers that its samples have in the dataset."""
 
-    part: Part
+    part: FilePart
     numbers: range
 
 
-class _Ready(NamedTuple):
+class _ReadyPart(NamedTuple):
     """A part whose samples can be read. They have the numbers from `first` up to `stop`."""
 
     first: int
     stop: int
-    loaded: Loaded
+    loaded: LoadedEntry
     decode: Callable[[bytes], Any]
 
 
-class _Outdated(Exception):
+class _OutdatedPart(Exception):
     """A part's entry is damaged, or its file was edited."""
 
-    def __init__(self, ready: _Ready) -> None:
+    def __init__(self, ready: _ReadyPart) -> None:
         self.ready = ready
 
 
-class _Layout:
+class _FileLayout:
     """The parts of one version of a file: its blocks, or else the whole of it."""
 
     def __init__(self, index: Index, number: int, store: Cache) -> None:
         self.file = index.find_file(number)
         self.how = index.hows[number]
         self._numbers = range(index.firsts[number], index.firsts[number + 1])
-        self._spans: dict[int, _Span] = {}
+        self._spans: dict[int, _PartSpan] = {}
 
         # Byte offsets hold only for the version that was scanned, not for an edit or a copy.
         is_as_scanned = list(self.file.stamp) == index.stamps[number]
@@ -80,7 +80,7 @@ class _Layout:
         has_one_block = len(self._bounds) <= 2
         return has_one_block or store.find(self._whole.key) is not None
 
-    def find_span(self, number: int) -> _Span:
+    def find_span(self, number: int) -> _PartSpan:
         """Return the span of the sample with this number in the dataset."""
         block = 0
         if self._bounds:
@@ -90,7 +90,7 @@ class _Layout:
             span = self._spans[block] = self._make_span(block)
         return span
 
-    def list_parts(self, numbers: range) -> Iterator[Part]:
+    def list_parts(self, numbers: range) -> Iterator[FilePart]:
         """Yield the parts that hold any of these samples."""
         number = max(numbers.start, self._numbers.start)
         while number < min(numbers.stop, self._numbers.stop):
@@ -98,17 +98,17 @@ class _Layout:
             yield span.part
             number = span.numbers.stop
 
-    def _make_span(self, block: int) -> _Span:
+    def _make_span(self, block: int) -> _PartSpan:
         if not self._bounds:
-            return _Span(self._whole, self._numbers)
+            return _PartSpan(self._whole, self._numbers)
         first, start = self._bounds[block]
         stop, end = self._bounds[block + 1]
-        part: Part
+        part: FilePart
         if self.file.format == "parquet":
             part = ParquetRows(self.file, self.how, range(first, stop))
         else:
-            part = Block(self.file, self.how, range(start, end), stop - first)
-        return _Span(part, self._numbers[first:stop])
+            part = SampleBlock(self.file, self.how, range(start, end), stop - first)
+        return _PartSpan(part, self._numbers[first:stop])
 
 
 class SampleReader:
@@ -121,12 +121,12 @@ class SampleReader:
         self._index = index
         self._is_remote = index.files[0].startswith("s3://")
         self._store = Cache()
-        self._layouts: dict[int, _Layout] = {}
-        self._ready: list[_Ready] = []
+        self._layouts: dict[int, _FileLayout] = {}
+        self._ready: list[_ReadyPart] = []
         """The parts that were read since `expect`, sorted by their samples."""
         self._firsts: list[int] = []
         """The `first` of each of these, for a quick search."""
-        self._earlier: dict[str, _Ready] = {}
+        self._earlier: dict[str, _ReadyPart] = {}
         """Parts from before `expect` by their keys. They serve again if their file is unchanged."""
         self._versions: dict[str, tuple[int | str, ...]] = {}
         """By path, the version of each file that samples were read from last."""
@@ -163,7 +163,7 @@ class SampleReader:
             parts = self._find_ready(numbers)
             try:
                 return self._read_samples(parts, numbers)
-            except _Outdated as outdated:
+            except _OutdatedPart as outdated:
                 ready = outdated.ready
                 failures[ready.first] += 1
                 if failures[ready.first] > _MOST_RETRIES:
@@ -178,7 +178,7 @@ class SampleReader:
         self._ready.clear()
         self._firsts.clear()
 
-    def _find_ready(self, numbers: Sequence[int]) -> list[_Ready]:
+    def _find_ready(self, numbers: Sequence[int]) -> list[_ReadyPart]:
         """Return the part of each sample, after loading those that are missing."""
         parts = []
         missing = []
@@ -198,15 +198,15 @@ class SampleReader:
                 ready.loaded.touch()
         return parts
 
-    def _read_samples(self, parts: Sequence[_Ready], numbers: Sequence[int]) -> list[Any]:
-        """Read and decode each sample from its part. Raises `_Outdated`."""
+    def _read_samples(self, parts: Sequence[_ReadyPart], numbers: Sequence[int]) -> list[Any]:
+        """Read and decode each sample from its part. Raises `_OutdatedPart`."""
         samples = []
         for ready, number in zip(parts, numbers, strict=True):
             try:
                 samples.append(ready.decode(ready.loaded.read_sample(number - ready.first)))
             except DamagedEntry:
                 ready.loaded.discard()
-                raise _Outdated(ready) from None
+                raise _OutdatedPart(ready) from None
             except DatasetError:
                 raise
             except ValueError as error:
@@ -219,21 +219,21 @@ class SampleReader:
         self._check_versions(parts)
         return samples
 
-    def _check_versions(self, parts: Sequence[_Ready]) -> None:
-        """Raise `_Outdated` if a local file was edited. S3 is asked only after `expect`."""
+    def _check_versions(self, parts: Sequence[_ReadyPart]) -> None:
+        """Raise `_OutdatedPart` if a local file was edited. S3 is asked only after `expect`."""
         if self._is_remote:
             return
         for ready in {ready.loaded.path: ready for ready in parts}.values():
             if ready.loaded.part.file.has_changed():
-                raise _Outdated(ready)
+                raise _OutdatedPart(ready)
 
-    def _make_layouts(self, files: Sequence[int]) -> Iterator[_Layout]:
+    def _make_layouts(self, files: Sequence[int]) -> Iterator[_FileLayout]:
         if self._is_remote and len(files) > 1:
             return map_on_threads(self._make_layout, files, S3_THREADS)
         return map(self._make_layout, files)
 
-    def _make_layout(self, file: int) -> _Layout:
-        return _Layout(self._index, file, self._store)
+    def _make_layout(self, file: int) -> _FileLayout:
+        return _FileLayout(self._index, file, self._store)
 
     def _load(self, numbers: Sequence[int]) -> None:
         """Make the parts of these samples ready."""
@@ -262,9 +262,11 @@ class SampleReader:
                     part.file.path,
                 )
             self._warn_of_edit(part.file)
-            self._add(_Ready(samples.start, samples.stop, loaded, self._make_decoder(file, loaded)))
+            self._add(
+                _ReadyPart(samples.start, samples.stop, loaded, self._make_decoder(file, loaded))
+            )
 
-    def _warn_of_edit(self, file: File) -> None:
+    def _warn_of_edit(self, file: FileVersion) -> None:
         """Warn if a file was written since it was read last. Shuffling its rows keeps its size."""
         # The rest of a local file's stamp also changes with its permissions and its links.
         version = file.stamp[:2]
@@ -276,17 +278,17 @@ class SampleReader:
             )
         self._versions[file.path] = version
 
-    def _add(self, ready: _Ready) -> None:
+    def _add(self, ready: _ReadyPart) -> None:
         place = bisect(self._firsts, ready.first)
         self._firsts.insert(place, ready.first)
         self._ready.insert(place, ready)
 
-    def _make_decoder(self, file: int, loaded: Loaded) -> Callable[[bytes], Any]:
+    def _make_decoder(self, file: int, loaded: LoadedEntry) -> Callable[[bytes], Any]:
         # If the file was edited, the entry knows better than the index how to decode it.
         how = self._index.hows[file] | loaded.entry.notes.get("how", {})
         return formats.make_decoder(self._index.format, how)
 
-    def _list_parts(self, wanted: Sequence[range]) -> list[Part]:
+    def _list_parts(self, wanted: Sequence[range]) -> list[FilePart]:
         parts = {}
         for numbers in wanted:
             first_file = self._index.locate(numbers[0])
@@ -300,12 +302,12 @@ class SampleReader:
             # The interpreter's exit waits for this thread.
             return wanted is self._wanted and threading.main_thread().is_alive()
 
-        def fetch(part: Part) -> None:
-            with suppress(Busy):
+        def fetch(part: FilePart) -> None:
+            with suppress(EntryBusy):
                 self._store.make(part.key, lambda writer: part.build(writer, _ignore), wait=False)
 
         # The read that needs a part meets the same error again, and raises it to the user.
-        with suppress(DatasetError, Unwritable):
+        with suppress(DatasetError, CacheUnwritable):
             parts = self._list_parts(wanted) if is_still_wanted() else []
             missing = (
                 part for part in parts if is_still_wanted() and not self._store.find(part.key)

@@ -1,4 +1,4 @@
-"""`Source`: the samples that a loader reads, in the order of an epoch.
+"""`SampleSource`: the samples that a loader reads, in the order of an epoch.
 
 A *position* is a sample's place in that order. Cursors deal the positions out to ranks and
 steps, and know nothing else of the samples.
@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 
-class Source(ABC):
+class SampleSource(ABC):
     """Registered files, a map-style dataset, or a blend of sources.
 
     The sample at a position follows from the epoch and the facts of `describe` alone. It is the

@@ -28,26 +28,26 @@ _BETWEEN_WORDS = re.compile(r"[-._ 0-9]")
 _SHARD = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*\..*")
 
 
-class Split(NamedTuple):
+class DatasetSplit(NamedTuple):
     """A split. Its `config` is the folder in which it lies beside the other splits."""
 
     name: str
     config: str
 
 
-_Layout = Callable[[str], Split | None]
+_Layout = Callable[[str], DatasetSplit | None]
 
 
-def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str, Split]:
+def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str, DatasetSplit]:
     """Find the splits of data files, leaving out the files whose names tell of none.
 
     All names are relative to one folder. `beside` are the folder's other files.
     """
 
-    def by_dataset_dict(name: str) -> Split | None:
+    def by_dataset_dict(name: str) -> DatasetSplit | None:
         config, folder = posixpath.split(dirname(name))
         if folder and join(config, "dataset_dict.json") in beside:
-            return Split(folder, config)
+            return DatasetSplit(folder, config)
         return None
 
     def count_splits(layout: _Layout) -> int:
@@ -69,13 +69,13 @@ def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str,
     return splits
 
 
-def _by_any_shard(name: str) -> Split | None:
+def _by_any_shard(name: str) -> DatasetSplit | None:
     """Read the split from a name such as `math-00000-of-00004.parquet`."""
     shard = _SHARD.fullmatch(basename(name))
-    return Split(shard[1], dirname(name)) if shard else None
+    return DatasetSplit(shard[1], dirname(name)) if shard else None
 
 
-def _by_hub_shard(name: str) -> Split | None:
+def _by_hub_shard(name: str) -> DatasetSplit | None:
     """Do the same, but only where it is surely a split: `part-00000-of-00004.jsonl` has none."""
     split = _by_any_shard(name)
     if split and (split.config == "data" or _find_word(split.name)):
@@ -83,20 +83,20 @@ def _by_hub_shard(name: str) -> Split | None:
     return None
 
 
-def _by_folder(name: str) -> Split | None:
+def _by_folder(name: str) -> DatasetSplit | None:
     """Read the split from the innermost folder that names one, as in `en/train/0.jsonl`."""
     folders = name.split("/")[:-1]
     for depth in reversed(range(len(folders))):
         split = _find_word(folders[depth])
         if split:
-            return Split(split, "/".join(folders[:depth]))
+            return DatasetSplit(split, "/".join(folders[:depth]))
     return None
 
 
-def _by_file(name: str) -> Split | None:
+def _by_file(name: str) -> DatasetSplit | None:
     """Read the split from a name such as `gsm8k_test.jsonl`."""
     split = _find_word(basename(name))
-    return Split(split, dirname(name)) if split else None
+    return DatasetSplit(split, dirname(name)) if split else None
 
 
 def _find_word(text: str) -> str | None:

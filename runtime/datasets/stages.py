@@ -13,15 +13,15 @@ from queue import SimpleQueue
 from typing import Any
 
 from runtime.base import gpu
-from runtime.datasets.cursors import Task
-from runtime.datasets.source import Source
+from runtime.datasets.cursors import ReadTask
+from runtime.datasets.source import SampleSource
 
-Marked = Generator[tuple[tuple[Task, int], Any], None, None]
+Marked = Generator[tuple[tuple[ReadTask, int], Any], None, None]
 Stage = tuple[str, Any]
 """The name of a method of `ShardedDataset`, and its argument."""
 
 
-def read_items(source: Source, tasks: Iterable[Task], stages: Sequence[Stage]) -> Marked:
+def read_items(source: SampleSource, tasks: Iterable[ReadTask], stages: Sequence[Stage]) -> Marked:
     """Yield what the last stage makes of the samples of `tasks`."""
     if not stages:
         for task in tasks:

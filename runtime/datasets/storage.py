@@ -15,9 +15,9 @@ from typing import IO, Any, NamedTuple
 from runtime import config
 from runtime.datasets.braces import expand_braces
 from runtime.errors import DatasetError
-from runtime.storage.paths import address_of
-from runtime.storage.s3 import Bucket
-from runtime.storage.store import Address
+from runtime.storage.paths import resolve_address
+from runtime.storage.s3 import S3Store
+from runtime.storage.store import StoreAddress
 
 _FEW_REQUESTS = 8
 """More members of a brace pattern than this are looked up in one listing of their bucket."""
@@ -48,7 +48,7 @@ def list_files(path: str) -> list[Listing]:
         shared = _before_wildcards(path.partition("{")[0])
         if len(members) > _FEW_REQUESTS and re.match(r"\w+:/+[^/]+/", shared):
             bucket, prefix = _split(shared)
-            keys = bucket.sizes(prefix)
+            keys = bucket.list_sizes(prefix)
         return [_list_bucket(member, keys) for member in members]
 
 
@@ -94,7 +94,7 @@ def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
     bucket, key = _split(url)
     fixed = _before_wildcards(key)
     if keys is None:
-        keys = bucket.sizes(fixed)
+        keys = bucket.list_sizes(fixed)
 
     folder = f"{key.rstrip('/')}/".lstrip("/")
     is_folder = False
@@ -120,14 +120,16 @@ def _matches(parts: list[str], pattern: list[str]) -> bool:
     return fnmatchcase(parts[0], pattern[0]) and _matches(parts[1:], pattern[1:])
 
 
-def _split(url: str) -> tuple[Bucket, str]:
+def _split(url: str) -> tuple[S3Store, str]:
     name, _, key = url.partition(":")[2].lstrip("/").partition("/")
-    return _bucket(address_of(f"s3://{name}", "s3", config.read_config().storage, None, None)), key
+    return _bucket(
+        resolve_address(f"s3://{name}", "s3", config.read_config().storage, None, None)
+    ), key
 
 
 @cache
-def _bucket(address: Address) -> Bucket:
-    return Bucket(address)
+def _bucket(address: StoreAddress) -> S3Store:
+    return S3Store(address)
 
 
 class _Object(io.RawIOBase):

@@ -12,7 +12,7 @@ import logging
 import sys
 from typing import Any
 
-from runtime.datasets.cursors import Cursor, Ordered
+from runtime.datasets.cursors import Cursor, OrderedCursor
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +22,7 @@ def warn_of_shifted_resume(cursor: Cursor, size: int) -> None:
 
     `size` is the number of samples in a batch of all ranks.
     """
-    if not isinstance(cursor, Ordered) or cursor.is_at_loaded_position:
+    if not isinstance(cursor, OrderedCursor) or cursor.is_at_loaded_position:
         return
     trainer = _find_trainer(cursor)
     if trainer is None or not trainer.state.epoch or trainer.args.ignore_data_skip:

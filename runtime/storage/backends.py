@@ -13,8 +13,8 @@ from runtime.base.checks import whole
 from runtime.calls import context
 from runtime.errors import CheckpointError, MisuseError
 from runtime.processes import lease
-from runtime.storage.paths import address_of, folder_at, store_at
-from runtime.storage.store import TEMPORARY, Address, Stat, Store, put
+from runtime.storage.paths import open_store, resolve_address, resolve_folder
+from runtime.storage.store import TEMPORARY, Stat, Store, StoreAddress, put
 
 T = TypeVar("T")
 
@@ -26,9 +26,9 @@ class StorageBackend:
     leads outside, and `CheckpointError` for what the storage says.
     """
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: StoreAddress) -> None:
         self.address = address
-        self._store = store_at(with_own_lease(address))
+        self._store = open_store(attach_own_lease(address))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.address.path!r})"
@@ -64,7 +64,7 @@ class StorageBackend:
 
     async def list(self, prefix: str = "") -> list[str]:
         """The names that begin with `prefix`, sorted."""
-        return await self._run(prefix, partial(self._store.all_names, prefix))
+        return await self._run(prefix, partial(self._store.list_files_recursively, prefix))
 
     async def _at(self, name: str, work: Callable[[Store, str], T]) -> T:
         folder, _, last = name.rpartition("/")
@@ -74,7 +74,7 @@ class StorageBackend:
                 "'run-1/checkpoint-5.ckpt', without '.' and '..'"
             )
         return await self._run(
-            name, partial(work, self._store.below(folder) if folder else self._store, last)
+            name, partial(work, self._store.open_subfolder(folder) if folder else self._store, last)
         )
 
     async def _run(self, name: str, work: Callable[[], T]) -> T:
@@ -94,7 +94,7 @@ class LocalBackend(StorageBackend):
     """Files below a directory, local or mounted."""
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
-        super().__init__(Address(folder_at(directory)))
+        super().__init__(StoreAddress(resolve_folder(directory)))
 
 
 class S3Backend(StorageBackend):
@@ -104,10 +104,12 @@ class S3Backend(StorageBackend):
         self, bucket: str, region: str | None = None, endpoint_url: str | None = None
     ) -> None:
         url = bucket if ":/" in bucket else f"s3://{bucket}"
-        super().__init__(address_of(url, "s3", config.read_config().storage, region, endpoint_url))
+        super().__init__(
+            resolve_address(url, "s3", config.read_config().storage, region, endpoint_url)
+        )
 
 
-def with_own_lease(address: Address) -> Address:
+def attach_own_lease(address: StoreAddress) -> StoreAddress:
     """Tie an address to the lease of this worker's host."""
     spec = context.identity()
     # A program that drives a job may outlive it, and has no successor.

@@ -17,7 +17,7 @@ _NO_DIRECTORY_SYNC = {errno.EINVAL, errno.ENOTSUP}
 """What file systems answer that have no such thing as syncing a directory."""
 
 
-class Files:
+class FileSystem:
     """All raise `OSError`. Large reads and writes leave the interpreter to other threads."""
 
     def create(self, path: str) -> int:

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 
 log = logging.getLogger(__name__)
 
-PATIENCE_S = 5.0
+LOCK_TIMEOUT_S = 5.0
 """How long another process's commit is waited for. It takes milliseconds unless that is stopped."""
 
 _POLL_S = 0.005
@@ -50,7 +50,7 @@ def try_lock(fd: int) -> bool | None:
 
 
 def _wait_for_lock(fd: int, path: str) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
     while try_lock(fd) is False:
         if path in _stuck_folders:
             return
@@ -59,7 +59,7 @@ def _wait_for_lock(fd: int, path: str) -> None:
                 "%s: going on without the folder's lock, which has been taken for %g s; "
                 "its holder may be stopped, or on a host that is lost",
                 path,
-                PATIENCE_S,
+                LOCK_TIMEOUT_S,
             )
             _stuck_folders.add(path)
             return

@@ -10,9 +10,9 @@ from contextlib import suppress
 
 from runtime.config import Storage
 from runtime.errors import MisuseError
-from runtime.storage.files import Files
-from runtime.storage.s3 import Bucket
-from runtime.storage.store import Address, Folder, Store, put
+from runtime.storage.files import FileSystem
+from runtime.storage.s3 import S3Store
+from runtime.storage.store import FolderStore, Store, StoreAddress, put
 
 _ADDRESS = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/")
 """One slash is enough: `Path("gs://bucket")` has lost the other."""
@@ -31,13 +31,13 @@ def is_series_name(name: str) -> bool:
     return _SERIES.fullmatch(name) is not None
 
 
-def address_of(
+def resolve_address(
     path: str | os.PathLike[str] | None,
     backend: str | None,
     settings: Storage,
     region: str | None,
     endpoint_url: str | None,
-) -> Address:
+) -> StoreAddress:
     """What is None comes from the settings. Nothing is asked or made. Raises `MisuseError`."""
     text, backend = settings.path if path is None else os.fspath(path), backend or settings.backend
     if backend.lower() not in ("local", "s3"):
@@ -46,7 +46,7 @@ def address_of(
     if not url and (backend.lower() == "local" or _ADDRESS.match(text)):
         if path is None and not text:
             raise MisuseError("give a storage_path, or set path in [storage] of runtime.toml")
-        return Address(folder_at(text))
+        return StoreAddress(resolve_folder(text))
     if not url and not settings.bucket:
         raise MisuseError(
             f"backend='s3' needs a bucket for {text!r}: write 's3://bucket/prefix', or set bucket in [storage] of "
@@ -68,12 +68,12 @@ def address_of(
     endpoint_url = endpoint_url or settings.endpoint_url
     if endpoint_url and "://" not in endpoint_url:
         raise MisuseError(f"endpoint_url={endpoint_url!r}: begin it with https:// or http://")
-    return Address(
+    return StoreAddress(
         "s3://" + "/".join(parts), region or settings.region, endpoint_url, settings.timeout_s
     )
 
 
-def series_at(address: Address, name: str | None) -> Address:
+def locate_series(address: StoreAddress, name: str | None) -> StoreAddress:
     """Of the series `name`, which has a folder of its own."""
     if name is None:
         return address
@@ -82,17 +82,19 @@ def series_at(address: Address, name: str | None) -> Address:
             f"name={name!r}: allowed are letters, digits, '.', '_' and '-', up to 100, the first a letter or a digit"
         )
     return address._replace(
-        path=f"{address.path}/{name}" if _S3.match(address.path) else folder_at(address.path, name)
+        path=f"{address.path}/{name}"
+        if _S3.match(address.path)
+        else resolve_folder(address.path, name)
     )
 
 
-def store_at(address: Address, files: Files | None = None) -> Store:
+def open_store(address: StoreAddress, files: FileSystem | None = None) -> Store:
     if _S3.match(address.path):
-        return Bucket(address)
-    return Folder(address.path, files, address.lease_path)
+        return S3Store(address)
+    return FolderStore(address.path, files, address.lease_path)
 
 
-def role_folder(
+def open_role_folder(
     store: Store, roles: tuple[str, Sequence[str]] | None, *, claim: bool = False
 ) -> Store:
     """Where a role's checkpoints are. `roles`: that role, and all of its job.
@@ -100,12 +102,12 @@ def role_folder(
     Each role has a rank 0, so two must not mix: the second that comes to `claim` a folder gets one of its own below."""
     if roles is None:
         return store
-    (role, everyone), own = roles, store.below(f"role={roles[0]}")
+    (role, everyone), own = roles, store.open_subfolder(f"role={roles[0]}")
     if own.exists():
         return own
     if not claim or _owner(store) == role:
         return store
-    with store.locked():
+    with store.lock():
         if not _owner(store):
             with suppress(OSError):  # another role was quicker, or this store cannot tell
                 put(store, _ROLE, [f"{role}\n".encode()], replace=False)
@@ -127,7 +129,7 @@ def _owner(store: Store) -> str:
     return ""
 
 
-def folder_at(path: str | os.PathLike[str], below: str = "") -> str:
+def resolve_folder(path: str | os.PathLike[str], below: str = "") -> str:
     """The absolute path of `below` in the folder that `path` means. Nothing is made.
 
     `~` is the home, and variables are replaced. `MisuseError` where no folder can be, and where one would get a

@@ -16,8 +16,8 @@ from itertools import chain, islice
 from typing import Any
 
 from runtime.base.serial import map_on_threads
-from runtime.storage.s3_client import Client
-from runtime.storage.store import Address, Staged, Stat
+from runtime.storage.s3_client import S3Client
+from runtime.storage.store import StagedFile, Stat, StoreAddress
 
 PART_BYTES = 16 << 20
 _PLANNED_PARTS = 9000
@@ -37,29 +37,29 @@ class _Upload:
     is_finished: bool = False
 
 
-class Bucket:
+class S3Store:
     """See `Store`. `address.path` is "s3://bucket" or "s3://bucket/prefix"."""
 
-    def __init__(self, address: Address, client: Client | None = None) -> None:
+    def __init__(self, address: StoreAddress, client: S3Client | None = None) -> None:
         self.path = address.path
         self._address = address
         bucket, _, self._prefix = f"{self.path}/".removeprefix("s3://").partition("/")
-        self._client = client or Client(address, bucket)
+        self._client = client or S3Client(address, bucket)
 
-    def below(self, name: str) -> Bucket:
-        return Bucket(self._address._replace(path=f"{self.path}/{name}"), self._client)
+    def open_subfolder(self, name: str) -> S3Store:
+        return S3Store(self._address._replace(path=f"{self.path}/{name}"), self._client)
 
     def exists(self) -> bool:
         page = self._client.request("list_objects_v2", Prefix=self._prefix, MaxKeys=1)
         return bool(page.get("Contents"))
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         return sorted(self._listed("Contents", "Key", "", Delimiter="/"))
 
-    def all_names(self, prefix: str) -> list[str]:
-        return sorted(self.sizes(prefix))
+    def list_files_recursively(self, prefix: str) -> list[str]:
+        return sorted(self.list_sizes(prefix))
 
-    def sizes(self, prefix: str) -> dict[str, int]:
+    def list_sizes(self, prefix: str) -> dict[str, int]:
         try:
             found = self._listed("Contents", "Key", prefix)
         except OSError as error:
@@ -74,7 +74,7 @@ class Bucket:
             if name.startswith(prefix) and not name.endswith("/")
         }
 
-    def folders(self) -> list[str]:
+    def list_folders(self) -> list[str]:
         inside = chain(
             self._listed("CommonPrefixes", "Prefix", "", Delimiter="/"), self._uploads().values()
         )
@@ -126,9 +126,9 @@ class Bucket:
         )
 
     @contextmanager
-    def staged(
+    def stage(
         self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
-    ) -> Iterator[Staged]:
+    ) -> Iterator[StagedFile]:
         if isinstance(parts, Sequence):
             size_hint = sum(map(len, parts))
         bodies = cut_into_parts(parts, choose_part_size(size_hint))
@@ -139,7 +139,7 @@ class Bucket:
         if len(first_bodies) < 2:
             body = b"".join(first_bodies)
             put_object = partial(self._client.upload, "put_object", body, Metadata=metadata)
-            yield Staged(_Upload(mark, put_object), len(body))
+            yield StagedFile(_Upload(mark, put_object), len(body))
             return
 
         key = self._prefix + name
@@ -160,7 +160,7 @@ class Bucket:
             for part, part_size in map_on_threads(send, numbered, _AT_ONCE):
                 sent.append(part)
                 size += part_size
-            yield Staged(upload, size)
+            yield StagedFile(upload, size)
         finally:
             if not upload.is_finished:
                 with suppress(OSError):  # It is left to a later sweep then.
@@ -175,7 +175,7 @@ class Bucket:
         )
         return {"PartNumber": number, "ETag": answer["ETag"]}, len(body)
 
-    def publish(self, staged: Staged, name: str, *, replace: bool = True) -> None:
+    def publish(self, staged: StagedFile, name: str, *, replace: bool = True) -> None:
         upload: _Upload = staged.handle
         key = self._prefix + name
         condition = {} if replace else {"IfNoneMatch": "*"}
@@ -194,7 +194,7 @@ class Bucket:
 
     def remove_all(self) -> None:
         self.sweep(lambda name: True)
-        list(map_on_threads(self.remove, self.all_names(""), _AT_ONCE))
+        list(map_on_threads(self.remove, self.list_files_recursively(""), _AT_ONCE))
 
     def sweep(self, is_own: Callable[[str], bool]) -> None:
         for upload, name in self._uploads().items():
@@ -210,7 +210,7 @@ class Bucket:
     def sync(self) -> None:
         """What S3 has answered is durable."""
 
-    def locked(self) -> AbstractContextManager[None]:
+    def lock(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def _listed(self, kind: str, field: str, prefix: str, **more: str) -> dict[str, int]:

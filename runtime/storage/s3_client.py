@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from runtime.processes import lease
-from runtime.storage.store import Address
+from runtime.storage.store import StoreAddress
 
 log = logging.getLogger(__name__)
 
@@ -44,10 +44,10 @@ _jitter = random.SystemRandom()
 """Ranks that seed `random` alike must not all come back at once, and their draws must not change."""
 
 
-class Client:
+class S3Client:
     """Turn what boto3 raises into an `OSError`. Threads may share a client, and so may forks."""
 
-    def __init__(self, address: Address, bucket: str) -> None:
+    def __init__(self, address: StoreAddress, bucket: str) -> None:
         self._address = address
         self._bucket = bucket
         self._by_process: dict[int, Any] = {}
@@ -148,7 +148,7 @@ class Client:
         return client
 
 
-def _make_boto_client(address: Address) -> Any:
+def _make_boto_client(address: StoreAddress) -> Any:
     import boto3
     import botocore.session
     from botocore.config import Config

@@ -1,4 +1,4 @@
-"""Files that appear whole or not at all: the `Store` interface, and `Folder` for a local or mounted file system.
+"""Files that appear whole or not at all: the `Store` interface, and `FolderStore` for a local or mounted file system.
 
 A file is written under a temporary name beside its place, synced, renamed, and the folder synced, so that whatever dies
 there is the old file or the new one. A writer holds a lock (flock) on its temporary file, which tells it from a dead
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from runtime.base.serial import map_on_threads
 from runtime.processes import lease
-from runtime.storage.files import Files
+from runtime.storage.files import FileSystem
 from runtime.storage.locks import lock_folder, try_lock
 
 log = logging.getLogger(__name__)
@@ -34,11 +34,11 @@ _SMALL_READS_AT_ONCE = 16
 
 T = TypeVar("T")
 
-PIECE_BYTES = 8 << 20
+WRITE_BYTES = 8 << 20
 """Bytes handed on at a time: large enough for a disk, small enough to start writing at once."""
 
 
-class Address(NamedTuple):
+class StoreAddress(NamedTuple):
     """Where a store is, as plain data.
 
     `path` is absolute, or "s3://bucket/prefix", for which the next three fields are.
@@ -51,7 +51,7 @@ class Address(NamedTuple):
     lease_path: str = ""
 
 
-class Staged(NamedTuple):
+class StagedFile(NamedTuple):
     """Bytes that are ready to get their name. `handle` is the store's own."""
 
     handle: Any
@@ -73,19 +73,19 @@ class Store(Protocol):
 
     path: str
 
-    def below(self, name: str) -> Store: ...
+    def open_subfolder(self, name: str) -> Store: ...
 
     def exists(self) -> bool: ...
 
     def create(self) -> None: ...
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         """Its files, sorted; none where there is no such folder."""
 
-    def all_names(self, prefix: str) -> list[str]:
+    def list_files_recursively(self, prefix: str) -> list[str]:
         """The files at any depth whose path begins so."""
 
-    def folders(self) -> list[str]: ...
+    def list_folders(self) -> list[str]: ...
 
     def stat(self, name: str) -> Stat: ...
 
@@ -94,15 +94,15 @@ class Store(Protocol):
     def read_into(self, name: str, start: int, into: memoryview) -> int:
         """Fill `into` from byte `start` on. Return the count, which is less only at the end."""
 
-    def staged(
+    def stage(
         self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
-    ) -> AbstractContextManager[Staged]:
+    ) -> AbstractContextManager[StagedFile]:
         """Write bytes that nobody sees yet. They are gone at the end unless they were published.
 
         `size_hint` is about the size of all `parts`, which S3 must know if they come one by one.
         """
 
-    def publish(self, staged: Staged, name: str, *, replace: bool = True) -> None:
+    def publish(self, staged: StagedFile, name: str, *, replace: bool = True) -> None:
         """Give them their name, durably. Without `replace`, a name that is taken is a `FileExistsError`."""
 
     def remove(self, name: str) -> None:
@@ -113,7 +113,7 @@ class Store(Protocol):
     def sync(self) -> None:
         """Make removals durable."""
 
-    def locked(self) -> AbstractContextManager[None]:
+    def lock(self) -> AbstractContextManager[None]:
         """Keeps other processes out, where the store can. Ranks and hosts must be right without it."""
 
     def sweep(self, is_own: Callable[[str], bool]) -> object:
@@ -125,14 +125,14 @@ def put(
     store: Store, name: str, parts: Iterable[bytes | memoryview], *, replace: bool = True
 ) -> None:
     """Write and publish a file."""
-    with store.staged(name, parts) as staged:
+    with store.stage(name, parts) as staged:
         store.publish(staged, name, replace=replace)
 
 
 def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]) -> Iterator[T]:
     """Call `read`, which reads a few bytes from `store`, for each item."""
     # Starting a thread takes longer than reading a small file, but not than a request to S3.
-    if isinstance(store, Folder):
+    if isinstance(store, FolderStore):
         return map(read, items)
     return map_on_threads(read, items, _SMALL_READS_AT_ONCE)
 
@@ -142,17 +142,17 @@ def is_old(modified_s: float, now_s: float) -> bool:
     return now_s - modified_s > ABANDONED_S
 
 
-class Folder:
+class FolderStore:
     """See `Store`. `path` is absolute."""
 
     def __init__(
-        self, path: str | os.PathLike[str], files: Files | None = None, lease_path: str = ""
+        self, path: str | os.PathLike[str], files: FileSystem | None = None, lease_path: str = ""
     ) -> None:
         self.path = os.fspath(path)
         self._lease_path = lease_path
-        self._files = files or Files()
+        self._files = files or FileSystem()
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         """Every file in the folder but our temporary ones; empty when there is no such folder."""
         try:
             with os.scandir(self.path) as entries:
@@ -161,7 +161,7 @@ class Folder:
             return []
         return sorted(name for name in files if not TEMPORARY.fullmatch(name))
 
-    def all_names(self, prefix: str) -> list[str]:
+    def list_files_recursively(self, prefix: str) -> list[str]:
         paths = (
             os.path.join(path, name)
             for path, _, names in os.walk(self.path)
@@ -172,7 +172,7 @@ class Folder:
             name for path in paths if (name := os.path.relpath(path, self.path)).startswith(prefix)
         )
 
-    def folders(self) -> list[str]:
+    def list_folders(self) -> list[str]:
         with suppress(FileNotFoundError), os.scandir(self.path) as entries:
             return sorted(entry.name for entry in entries if entry.is_dir())
         return []
@@ -195,9 +195,9 @@ class Folder:
                 return Stat(found.st_size, found.st_mtime)
         raise FileNotFoundError(errno.ENOENT, "no such file", self._at(name))
 
-    def below(self, name: str) -> Folder:
+    def open_subfolder(self, name: str) -> FolderStore:
         """A folder in this one."""
-        return Folder(self._at(name), self._files, self._lease_path)
+        return FolderStore(self._at(name), self._files, self._lease_path)
 
     def exists(self) -> bool:
         return os.path.isdir(self.path)
@@ -214,13 +214,13 @@ class Folder:
             self._files.sync_directory(os.path.dirname(path))
 
     @contextmanager
-    def staged(
+    def stage(
         self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
-    ) -> Iterator[Staged]:
+    ) -> Iterator[StagedFile]:
         """Write `parts` durably under a temporary name; gone at the end unless it was published."""
         fd, path = self._create_temporary(name)
         try:
-            yield Staged(path, self._write(fd, parts))
+            yield StagedFile(path, self._write(fd, parts))
         finally:
             try:
                 self._files.unlink(path)
@@ -230,7 +230,7 @@ class Folder:
             finally:
                 os.close(fd)
 
-    def publish(self, staged: Staged, name: str, *, replace: bool = True) -> None:
+    def publish(self, staged: StagedFile, name: str, *, replace: bool = True) -> None:
         lease.wait_until_held(self._lease_path)
         if replace:
             self._files.rename(staged.handle, self._at(name))
@@ -255,7 +255,7 @@ class Folder:
     def sync(self) -> None:
         self._files.sync_directory(self.path)
 
-    def locked(self) -> AbstractContextManager[None]:
+    def lock(self) -> AbstractContextManager[None]:
         return lock_folder(self.path)
 
     def sweep(self, is_own: object = None) -> list[str]:
@@ -273,7 +273,7 @@ class Folder:
 
     def _create_temporary(self, name: str) -> tuple[int, str]:
         for _ in range(_CREATE_ATTEMPTS):
-            path = self._at(f".{name}.{host_mark()}{secrets.token_hex(3)}.tmp")
+            path = self._at(f".{name}.{compute_host_mark()}{secrets.token_hex(3)}.tmp")
             fd = self._files.create(path)
             # Until the lock is ours a sweeper may take the file for abandoned: then it has no name now.
             if try_lock(fd) is not False and os.fstat(fd).st_nlink > 0:
@@ -287,11 +287,11 @@ class Folder:
         for part in parts:
             left = memoryview(part)
             while left:
-                written = self._files.pwrite(fd, left[:PIECE_BYTES], offset)
+                written = self._files.pwrite(fd, left[:WRITE_BYTES], offset)
                 offset += written
                 left = left[written:]
                 # The disk works while the rest is copied, and leaves little for fsync to wait for.
-                if offset - flushed >= PIECE_BYTES:
+                if offset - flushed >= WRITE_BYTES:
                     self._files.start_writeback(fd, flushed, offset - flushed)
                     flushed = offset
         self._files.fsync(fd)
@@ -307,7 +307,7 @@ class Folder:
             if is_free is False:
                 return False
             # Another host's lock may not be seen here, so only its age tells that it is left over.
-            is_of_this_host = path.split(".")[-2].startswith(host_mark())
+            is_of_this_host = path.split(".")[-2].startswith(compute_host_mark())
             has_dead_writer = is_free and is_of_this_host
             if not has_dead_writer and not is_old(os.fstat(fd).st_mtime, now_s):
                 return False
@@ -322,6 +322,6 @@ class Folder:
             os.close(fd)
 
 
-def host_mark() -> str:
+def compute_host_mark() -> str:
     """The first six digits in the names of this host's temporary files."""
     return hashlib.sha256(os.fsencode(os.uname().nodename)).hexdigest()[:6]

@@ -452,7 +452,7 @@ class _Run:
 def _failed_save() -> Exception | None:
     """What went wrong with a checkpoint in the background, if the program has not asked. They are all
     written by now: the end of a program waits for their threads."""
-    unseen = sys.modules.get("runtime.checkpoint.unseen")
+    unseen = sys.modules.get("runtime.checkpoint.background_saves")
     failure: Exception | None = None if unseen is None else unseen.unseen_failure()
     return failure
 

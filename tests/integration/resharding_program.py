@@ -34,10 +34,10 @@ from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 
 from runtime import CheckpointError, CheckpointManager, MisuseError
 from runtime.checkpoint import manifests, tensors
-from runtime.checkpoint.restoring import Restoring
+from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.storage.store import Folder
+from runtime.storage.store import FolderStore
 from tests.unit.checkpoint.test_writer import bits, plain, save
 
 THREADS = 6
@@ -186,10 +186,10 @@ class Case:
         del lacking[self.forgetful_rank]["w1"]
         if error := save(folder, *lacking):
             assert "state['w1']" in error
-            assert not manifests.steps(Folder(folder))
+            assert not manifests.list_steps(FolderStore(folder))
             outcomes[0]["not committed"] += 1
         else:
-            SavedStep(Folder(folder), manifests.read(Folder(folder), 1)).list_tensors()
+            SavedStep(FolderStore(folder), manifests.read(FolderStore(folder), 1)).list_tensors()
 
     def restore(self, folder, rank, stage, mesh):
         """Restore each tensor by itself, and return for each what came of it."""
@@ -238,8 +238,8 @@ def save_together(folder, rank, world, state):
 
 
 def restore(folder, rank, world, target):
-    store = Folder(folder)
-    return Restoring(store, manifests.read(store, 1), rank, world).into(target)
+    store = FolderStore(folder)
+    return StateRestorer(store, manifests.read(store, 1), rank, world).into(target)
 
 
 def gather(value):
@@ -382,7 +382,7 @@ def check_interleaved_shards_of_format_2(folder, rank):
     _, mesh = join_mesh(Layout(1, (6,), False), rank)
     whole = torch.arange(24.0)
     weight = distribute(whole, mesh, [_StridedShard(0, split_factor=2)])
-    as_one_box = tensors.Shard(weight.to_local(), [2 * rank], [24])
+    as_one_box = tensors.LocalShard(weight.to_local(), [2 * rank], [24])
     states[rank] = as_one_box
     barrier.wait()
     if rank == 0:

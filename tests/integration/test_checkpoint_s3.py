@@ -19,7 +19,7 @@ from runtime import (
 from runtime.processes import lease
 from runtime.storage import s3 as module
 from runtime.storage import s3_client
-from runtime.storage.store import Address, put
+from runtime.storage.store import StoreAddress, put
 
 DATA = random.Random(0).randbytes(3500)
 
@@ -124,14 +124,14 @@ def test_states_are_saved_and_expire_in_a_directory_bucket(s3):
 def test_a_large_upload_has_few_parts_of_one_size(s3, monkeypatch, kind):
     monkeypatch.setattr(module, "_PLANNED_PARTS", 2)
     sizes = {}
-    upload = s3_client.Client.upload
+    upload = s3_client.S3Client.upload
 
     def record_and_upload(client, operation, body, **arguments):
         if operation == "upload_part":
             sizes[arguments["PartNumber"]] = len(body)
         return upload(client, operation, body, **arguments)
 
-    monkeypatch.setattr(s3_client.Client, "upload", record_and_upload)
+    monkeypatch.setattr(s3_client.S3Client, "upload", record_and_upload)
     if kind == "list":
         asyncio.run(S3Backend(s3.bucket).write("checkpoint-1.ckpt", DATA))
     else:
@@ -199,7 +199,7 @@ def test_a_missing_bucket_is_not_a_first_run(s3):
 
 def test_a_bucket_is_not_changed_while_the_lease_of_the_host_has_run_out(s3, tmp_path):
     path = lease.locate(str(tmp_path))
-    store = module.Bucket(Address(s3.url, lease_path=path))
+    store = module.S3Store(StoreAddress(s3.url, lease_path=path))
     for name in ("replaced", "removed"):
         put(store, name, [b"old"])
 
@@ -211,7 +211,10 @@ def test_a_bucket_is_not_changed_while_the_lease_of_the_host_has_run_out(s3, tmp
             threads.submit(store.remove, "removed"),
         ]
         wait(changes, timeout=0.5)
-        meanwhile = {name: store.read(name) for name in store.names()}
+        meanwhile = {name: store.read(name) for name in store.list_files()}
         lease.renew(path, lease.read_clock() + 600)
     assert meanwhile == {"removed": b"old", "replaced": b"old"}
-    assert {name: store.read(name) for name in store.names()} == {"large": DATA, "replaced": b"new"}
+    assert {name: store.read(name) for name in store.list_files()} == {
+        "large": DATA,
+        "replaced": b"new",
+    }

@@ -9,7 +9,7 @@ import pytest
 
 from runtime import DatasetRegistry, ShardedDataset, ShardIterator
 from runtime.datasets.cache import parts
-from runtime.storage.s3 import Bucket
+from runtime.storage.s3 import S3Store
 
 ROWS = [{"id": number, "text": "x" * 200} for number in range(1000)]
 LINES = "".join(json.dumps(row) + "\n" for row in ROWS).encode()
@@ -86,14 +86,14 @@ def downloads(s3, monkeypatch):
     """Provide the list of the sizes of all downloads, with small blocks."""
     monkeypatch.setattr(parts, "BLOCK_BYTES", 50_000)
     sizes = []
-    read = Bucket.read
+    read = S3Store.read
 
     def read_and_count(*arguments):
         data = read(*arguments)
         sizes.append(len(data))
         return data
 
-    monkeypatch.setattr(Bucket, "read", read_and_count)
+    monkeypatch.setattr(S3Store, "read", read_and_count)
     return sizes
 
 

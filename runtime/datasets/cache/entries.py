@@ -36,7 +36,7 @@ class DamagedEntry(Exception):
 
 
 @dataclass(frozen=True)
-class Entry:
+class CacheEntry:
     """The summary of an entry. `table` is the offset of its table."""
 
     count: int
@@ -64,7 +64,7 @@ class Entry:
         return data
 
 
-def read_entry(read: ReadAt, size: int) -> Entry:
+def read_entry(read: ReadAt, size: int) -> CacheEntry:
     """Read the summary of an entry of `size` bytes. Raises `DamagedEntry`."""
     trailer_start = size - _TRAILER.size
     if trailer_start < 0:
@@ -75,7 +75,7 @@ def read_entry(read: ReadAt, size: int) -> Entry:
     summary = read(summary_size, trailer_start - summary_size)
     if xxh3_64_intdigest(summary) != checksum:
         raise DamagedEntry
-    return Entry(**json.loads(summary))
+    return CacheEntry(**json.loads(summary))
 
 
 class EntryWriter:
@@ -123,7 +123,7 @@ class EntryWriter:
                 rows.clear()
         self._append(rows)
 
-        summary = json.dumps(vars(Entry(count, table, self.has_copy, self.notes))).encode()
+        summary = json.dumps(vars(CacheEntry(count, table, self.has_copy, self.notes))).encode()
         self._append(summary + _TRAILER.pack(len(summary), xxh3_64_intdigest(summary)))
         self._file.flush()
 

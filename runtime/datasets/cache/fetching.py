@@ -12,9 +12,9 @@ from functools import lru_cache, partial
 from runtime.base.serial import map_on_threads
 from runtime.datasets import storage
 from runtime.datasets.cache import folders
-from runtime.datasets.cache.entries import DamagedEntry, Entry, read_entry
-from runtime.datasets.cache.folders import Build, Busy, Cache, Unwritable
-from runtime.datasets.cache.parts import Part
+from runtime.datasets.cache.entries import CacheEntry, DamagedEntry, read_entry
+from runtime.datasets.cache.folders import Build, Cache, CacheUnwritable, EntryBusy
+from runtime.datasets.cache.parts import FilePart
 from runtime.datasets.cache.progress_bar import ProgressBar
 from runtime.errors import DatasetError
 
@@ -45,10 +45,10 @@ def close_files() -> None:
     _open.cache_clear()
 
 
-class Loaded:
+class LoadedEntry:
     """The entry of a part, in the file at a path or in memory. Raises `DamagedEntry`."""
 
-    def __init__(self, part: Part, place: str | bytes) -> None:
+    def __init__(self, part: FilePart, place: str | bytes) -> None:
         self.part = part
         self.path = part.file.path
         """The path of the dataset's file, not that of the entry."""
@@ -58,7 +58,7 @@ class Loaded:
             size = len(place) if isinstance(place, bytes) else os.path.getsize(place)
         except OSError:
             raise DamagedEntry from None
-        self.entry: Entry = read_entry(self._read_entry, size)
+        self.entry: CacheEntry = read_entry(self._read_entry, size)
         self.touch()
 
     def read_sample(self, number: int) -> bytes:
@@ -91,7 +91,7 @@ class Loaded:
             raise storage.explain(error, self.path) from error
 
 
-def load_parts(cache: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Loaded]]:
+def load_parts(cache: Cache, parts: Sequence[FilePart]) -> Iterator[tuple[FilePart, LoadedEntry]]:
     """Yield each part with its entry, in any order.
 
     Processes that need the same parts share the work: each passes over those that another is
@@ -109,8 +109,8 @@ def load_parts(cache: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Load
 
     with _show_progress(missing) as bar:
 
-        def load(part: Part) -> Loaded | None:
-            with suppress(Busy):
+        def load(part: FilePart) -> LoadedEntry | None:
+            with suppress(EntryBusy):
                 return _make(cache, part, bar, wait=False)
             return None
 
@@ -127,55 +127,55 @@ def load_parts(cache: Cache, parts: Sequence[Part]) -> Iterator[tuple[Part, Load
             yield part, _make(cache, part, bar, wait=True)
 
 
-def fill_cache(cache: Cache, parts: Sequence[Part]) -> None:
+def fill_cache(cache: Cache, parts: Sequence[FilePart]) -> None:
     """Make the entries that are missing and that nobody else is making, while there is room."""
     missing = [part for part in parts if cache.find(part.key) is None]
     if not missing:
         return
-    with _show_progress(missing) as bar, suppress(Unwritable):
+    with _show_progress(missing) as bar, suppress(CacheUnwritable):
         for part in missing:
-            with suppress(Busy):
+            with suppress(EntryBusy):
                 _store(cache, part, bar, wait=False)
 
 
-def _show_progress(parts: Sequence[Part]) -> ProgressBar:
+def _show_progress(parts: Sequence[FilePart]) -> ProgressBar:
     paths = {part.file.path for part in parts}
     subject = os.path.basename(paths.pop()) if len(paths) == 1 else f"{len(paths)} files"
     return ProgressBar(f"indexing {subject}", sum(part.size for part in parts))
 
 
-def _find(cache: Cache, part: Part) -> Loaded | None:
+def _find(cache: Cache, part: FilePart) -> LoadedEntry | None:
     path = cache.find(part.key)
     if path is None:
         return None
     try:
-        return Loaded(part, path)
+        return LoadedEntry(part, path)
     except DamagedEntry:
         folders.remove(path)
         return None
 
 
-def _store(cache: Cache, part: Part, bar: ProgressBar, *, wait: bool) -> str:
+def _store(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> str:
     path = cache.make(part.key, _bind(part, bar), wait=wait)
     bar.report(part, part.size)  # Another process may have made it.
     return path
 
 
-def _bind(part: Part, bar: ProgressBar) -> Build:
+def _bind(part: FilePart, bar: ProgressBar) -> Build:
     return partial(part.build, report=partial(bar.report, part))
 
 
-def _make(cache: Cache, part: Part, bar: ProgressBar, *, wait: bool) -> Loaded:
+def _make(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> LoadedEntry:
     try:
-        return Loaded(part, _store(cache, part, bar, wait=wait))
-    except Unwritable as error:
+        return LoadedEntry(part, _store(cache, part, bar, wait=wait))
+    except CacheUnwritable as error:
         reason = str(error)
     except DamagedEntry:
         reason = "has lost the entry"
 
     try:
-        return Loaded(part, folders.build_in_memory(_bind(part, bar), part.memory_limit))
-    except Unwritable:
+        return LoadedEntry(part, folders.build_in_memory(_bind(part, bar), part.memory_limit))
+    except CacheUnwritable:
         raise DatasetError(
             f"{part.file.path} has to be converted, and is too large to do that in memory. The "
             f"cache of datasets {reason}: {folders.ADVICE}",

@@ -43,11 +43,11 @@ _OUR_FILE = re.compile(r"[0-9a-f]{32}\.(entry|lock|.+\.part)")
 """The folder may be the user's choice, and hold other files."""
 
 
-class Unwritable(Exception):
+class CacheUnwritable(Exception):
     """A folder takes no entry. It is no `OSError`, which would be blamed on the dataset's file."""
 
 
-class Busy(Exception):
+class EntryBusy(Exception):
     """Another process or thread is making the entry."""
 
 
@@ -79,22 +79,22 @@ class Cache:
     def make(self, key: str, build: Build, *, wait: bool) -> str:
         """Make an entry, unless another process has meanwhile, and return its path.
 
-        Raises `Unwritable`, and `Busy` unless it may `wait`.
+        Raises `CacheUnwritable`, and `EntryBusy` unless it may `wait`.
         """
         usual, spare = self._folders
         try:
             return usual.make(key, build, wait=wait)
-        except Unwritable as error:
+        except CacheUnwritable as error:
             _warn_once(f"the cache of datasets {error}. Trying {spare.path}; {ADVICE}")
         try:
             return spare.make(key, build, wait=wait)
-        except Unwritable as error:
+        except CacheUnwritable as error:
             _warn_once(f"the cache of datasets {error}. Each process now indexes in its memory")
             raise
 
 
 def build_in_memory(build: Build, limit: int | None) -> bytes:
-    """Return an entry that no folder takes. Raises `Unwritable` if its copy exceeds `limit`."""
+    """Return an entry that no folder takes. Raises `CacheUnwritable` if its copy exceeds `limit`."""
     file = _LimitedBuffer(limit)
     writer = EntryWriter(file, io.BytesIO())
     build(writer)
@@ -109,7 +109,7 @@ class _LimitedBuffer(io.BytesIO):
 
     def write(self, data: Any) -> int:
         if self.limit is not None and self.tell() > self.limit:
-            raise Unwritable
+            raise CacheUnwritable
         return super().write(data)
 
 
@@ -118,7 +118,7 @@ def _warn_once(message: str) -> None:
     log.warning("%s", message)
 
 
-class _Folder:
+class _CacheFolder:
     """One folder of entries. `is_public`: it lies where other users can put files, too."""
 
     def __init__(self, path: str, limit: int, is_public: bool) -> None:
@@ -157,7 +157,7 @@ class _Folder:
         return path
 
     def make_room(self, size: int) -> None:
-        """Prepare for a write of `size` bytes. Raises `Unwritable` rather than fill the disk."""
+        """Prepare for a write of `size` bytes. Raises `CacheUnwritable` rather than fill the disk."""
         self._bytes_until_sweep -= size
         if self._bytes_until_sweep > 0:
             return
@@ -172,11 +172,11 @@ class _Folder:
 
     @contextmanager
     def blaming(self) -> Iterator[None]:
-        """Turn an `OSError` of the block into `Unwritable`."""
+        """Turn an `OSError` of the block into `CacheUnwritable`."""
         try:
             yield
         except OSError as error:
-            raise Unwritable(f"cannot write to {self.path} ({error.strerror})") from error
+            raise CacheUnwritable(f"cannot write to {self.path} ({error.strerror})") from error
 
     def _is_trusted(self) -> bool:
         # A stranger could have put false samples there.
@@ -237,14 +237,14 @@ class _Folder:
                 used -= size
 
 
-_get_folder = cache(_Folder)
+_get_folder = cache(_CacheFolder)
 """A process has one object for each folder, which counts all that it writes there."""
 
 
 class _GuardedFile(io.FileIO):
-    """A file that asks its folder for room, and whose errors are `Unwritable`."""
+    """A file that asks its folder for room, and whose errors are `CacheUnwritable`."""
 
-    def __init__(self, folder: _Folder, descriptor: int) -> None:
+    def __init__(self, folder: _CacheFolder, descriptor: int) -> None:
         super().__init__(descriptor, "r+")
         self._folder = folder
 
@@ -263,7 +263,7 @@ def _take_lock(descriptor: int, *, wait: bool) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise Busy from None
+        raise EntryBusy from None
     except OSError:
         return False
     return True

@@ -37,7 +37,7 @@ _SECOND_NS = 10**9
 
 
 @dataclass(frozen=True)
-class File:
+class FileVersion:
     """One version of a dataset's file: any write gives it another `stamp`."""
 
     format: str
@@ -47,7 +47,7 @@ class File:
     stamp: tuple[int | str, ...]
 
     @classmethod
-    def find(cls, format: str, path: str, size: int, options: dict[str, Any]) -> File:
+    def find(cls, format: str, path: str, size: int, options: dict[str, Any]) -> FileVersion:
         """Return the version that is there now. Raises `DatasetError` if its size is another."""
         stamp = storage.read_stamp(path)
         if stamp[0] != size:
@@ -76,13 +76,13 @@ class File:
             time.sleep(0.001)
 
 
-class Part(ABC):
+class FilePart(ABC):
     """A run of samples of one file. About `size` bytes are read to make its entry."""
 
     memory_limit: int | None = None
     """The most bytes that may be converted in memory, if the cache has no room."""
 
-    def __init__(self, file: File, size: int, *identity: object) -> None:
+    def __init__(self, file: FileVersion, size: int, *identity: object) -> None:
         self.file = file
         self.size = size
         self._identity = identity
@@ -105,7 +105,7 @@ class Part(ABC):
         """Give the writer the marks of the samples, or the samples themselves."""
 
 
-class WholeFile(Part):
+class WholeFile(FilePart):
     """A file that is indexed, or converted if it has no byte ranges.
 
     Its entry notes `how` it is decoded, the bounds of its `blocks`, and the digest of its `ends`.
@@ -114,7 +114,7 @@ class WholeFile(Part):
 
     memory_limit = 512 << 20
 
-    def __init__(self, file: File, *, download: bool = False) -> None:
+    def __init__(self, file: FileVersion, *, download: bool = False) -> None:
         super().__init__(file, file.size, "whole", download)
         self._download = download
 
@@ -140,10 +140,10 @@ class WholeFile(Part):
                 shutil.copyfileobj(stream, writer.create_copy())
 
 
-class Block(Part):
+class SampleBlock(FilePart):
     """`count` samples between two marks of a file. From S3, the entry holds their bytes, too."""
 
-    def __init__(self, file: File, how: dict[str, Any], marks: range, count: int) -> None:
+    def __init__(self, file: FileVersion, how: dict[str, Any], marks: range, count: int) -> None:
         super().__init__(file, len(marks), "block", how, marks.start, marks.stop, count)
         self._how = how
         self._start = marks.start
@@ -172,10 +172,10 @@ class Block(Part):
             writer.add_mark(offset + mark)
 
 
-class ParquetRows(Part):
+class ParquetRows(FilePart):
     """Whole row groups of a parquet file. The entry holds each row by itself."""
 
-    def __init__(self, file: File, how: dict[str, Any], rows: range) -> None:
+    def __init__(self, file: FileVersion, how: dict[str, Any], rows: range) -> None:
         size = file.size * len(rows) // how["ends"][-1]
         super().__init__(file, size, "rows", how["columns"], how.get("hidden"), str(rows))
         self._how = how

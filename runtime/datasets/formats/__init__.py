@@ -15,7 +15,7 @@ from io import BytesIO
 from typing import IO, Any, NamedTuple
 
 from runtime.datasets.formats import arrow, compression, csv, json, tables, text, tfrecord
-from runtime.datasets.formats.scanning import Decoder, How, Scan
+from runtime.datasets.formats.scanning import Decoder, FileScan, How
 from runtime.errors import DatasetError, MisuseError, nearest
 
 log = logging.getLogger(__name__)
@@ -33,8 +33,8 @@ class Format(NamedTuple):
     Parquet has no `scan` either: see `parquet.count_rows` and `parquet.read_rows`.
     """
 
-    scan: Callable[[Scan], Iterator[int]] | None
-    rescan: Callable[[Scan, int], Iterator[int]] | None
+    scan: Callable[[FileScan], Iterator[int]] | None
+    rescan: Callable[[FileScan, int], Iterator[int]] | None
     make_decoder: Callable[[How], Decoder]
     options: tuple[str, ...] = ()
 
@@ -121,7 +121,7 @@ def scan(
     decoder needs. If the file must be converted, `create_copy` is called once, before the first
     mark, for an empty file to write and read. The marks are then offsets in that copy.
     """
-    current = Scan(file, path, how, create_copy)
+    current = FileScan(file, path, how, create_copy)
     current.refuse_other_content(format)
     codec = compression.detect(current.read_head())
     if codec and format != "arrow":
@@ -140,7 +140,7 @@ def rescan(format: str, file: IO[bytes], path: str, how: How, start: int) -> Ite
     find_marks = _FORMATS[format].rescan
     assert find_marks is not None
     try:
-        yield from find_marks(Scan(file, path, how | {"warnings": []}, BytesIO), start)
+        yield from find_marks(FileScan(file, path, how | {"warnings": []}, BytesIO), start)
     except DatasetError as error:
         # Its row is counted from `start`, and would mislead.
         problem = f"is damaged after byte {start}, or has changed since it was registered"

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from runtime.datasets.formats import compression, tables
-from runtime.datasets.formats.scanning import Scan, import_package
+from runtime.datasets.formats.scanning import FileScan, import_package
 
 _FILE_BEGINNING = b"ARROW1"
 
 
-def scan(current: Scan) -> Iterator[int]:
+def scan(current: FileScan) -> Iterator[int]:
     """Convert the file to a copy, and yield the marks of its rows."""
     ipc = import_package("pyarrow.ipc")
     size = current.file.seek(0, os.SEEK_END)
@@ -30,7 +30,7 @@ def scan(current: Scan) -> Iterator[int]:
     yield from tables.write_copy(current, tables.read_rows(current, checked))
 
 
-def _read_stream(current: Scan, reader: Any, size: int) -> Iterator[Any]:
+def _read_stream(current: FileScan, reader: Any, size: int) -> Iterator[Any]:
     """Yield the record batches, and check the stream's end, which pyarrow does not."""
     end_of_batches = current.file.tell()
     for batch in reader:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import IO, Any
 
-from runtime.datasets.formats.scanning import Scan, import_package, is_system_error
+from runtime.datasets.formats.scanning import FileScan, import_package, is_system_error
 
 _BEGINNINGS = {
     "gzip": rb"\x1f\x8b\x08",
@@ -32,14 +32,14 @@ def detect(head: bytes) -> str | None:
     return None
 
 
-def refuse(scan: Scan) -> None:
+def refuse(scan: FileScan) -> None:
     """Refuse a compressed table. Tables have compression of their own, within the file."""
     codec = detect(scan.read_head())
     if codec:
         raise scan.error(f"is compressed with {codec} as a whole: unpack it")
 
 
-def unpack(scan: Scan, codec: str) -> None:
+def unpack(scan: FileScan, codec: str) -> None:
     """Unpack all members or frames of the file, and let the scan go on in the copy."""
     copy = scan.open_copy()
     for piece in _read_pieces(scan, codec):
@@ -53,7 +53,7 @@ def unpack(scan: Scan, codec: str) -> None:
         raise scan.error("is compressed twice: unpack it once")
 
 
-def _read_pieces(scan: Scan, codec: str) -> Iterator[bytes]:
+def _read_pieces(scan: FileScan, codec: str) -> Iterator[bytes]:
     # bz2 and lzma are imported late, since some builds of Python lack them.
     damage: type[Exception]
     if codec == "gzip":

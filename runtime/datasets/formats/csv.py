@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 
-from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, Lines
-from runtime.datasets.formats.scanning import Decoder, How, Scan
+from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, LineReader
+from runtime.datasets.formats.scanning import Decoder, FileScan, How
 from runtime.errors import DatasetError
 
 _HEAD_LINES = 200
@@ -30,7 +30,7 @@ class _QuoteError(Exception):
         self.row = row
 
 
-def scan(current: Scan) -> Iterator[int]:
+def scan(current: FileScan) -> Iterator[int]:
     """Yield the marks of the rows, and note delimiter, quoting and columns."""
     quoting = current.how.get("quoting")
     table = _Table(current, quoting=quoting is not False)
@@ -60,9 +60,9 @@ def scan(current: Scan) -> Iterator[int]:
     current.how.update(delimiter=table.delimiter, quoting=table.quoting, columns=table.columns)
 
 
-def rescan(current: Scan, start: int) -> Iterator[int]:
+def rescan(current: FileScan, start: int) -> Iterator[int]:
     """Yield the marks after the mark `start`."""
-    lines = Lines(current, start)
+    lines = LineReader(current, start)
     try:
         for _ in _split_rows(lines, current.how["delimiter"], current.how["quoting"]):
             yield lines.end
@@ -128,14 +128,14 @@ def _detect_delimiter(head: list[str], candidates: str, quoting: bool) -> tuple[
 class _Table:
     """One reading of a file, with or without quoting."""
 
-    def __init__(self, current: Scan, *, quoting: bool) -> None:
+    def __init__(self, current: FileScan, *, quoting: bool) -> None:
         self._scan = current
         self.quoting = quoting
         self.columns: list[str] = list(current.how.get("columns") or ())
         self._has_given_columns = bool(self.columns)
 
         # Excel reads a first line such as "sep=;" as the delimiter.
-        head = list(islice(Lines(current), _HEAD_LINES))
+        head = list(islice(LineReader(current), _HEAD_LINES))
         announced = re.fullmatch(r'"?sep=(.)"?[\r\n]*', "".join(head[:1]), re.IGNORECASE)
         self._skipped_lines = 1 if announced else 0
         self._head = head[self._skipped_lines :]
@@ -148,7 +148,7 @@ class _Table:
             candidates = "\t" if current.has_ending(".tsv") else ",;\t|"
         self.delimiter, self._width = _detect_delimiter(self._head, candidates, quoting)
 
-        self._lines = Lines(current)
+        self._lines = LineReader(current)
         self._row_lines: list[str] = []  # The lines of the row that is being read,
         self._first_row = 1  # and the number of the first of them.
         self._previous_row = 0

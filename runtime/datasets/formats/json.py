@@ -9,7 +9,7 @@ from typing import Any
 
 from runtime.datasets.formats.json_stream import JsonStream
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW
-from runtime.datasets.formats.scanning import Decoder, How, Scan, import_package
+from runtime.datasets.formats.scanning import Decoder, FileScan, How, import_package
 from runtime.errors import listed
 
 ORIENTS = ("columns", "index", "split")
@@ -21,7 +21,7 @@ _KEYS_OF_MESSAGES = {"role", "from"}
 _ONE_VALUE_ADVICE = "If each whole value is a sample, register with lines=True"
 
 
-def scan(current: Scan) -> Iterator[int]:
+def scan(current: FileScan) -> Iterator[int]:
     """Yield the marks of the samples, in whichever layout the file has."""
     how = current.how
     first = JsonStream(current).peek()
@@ -42,7 +42,7 @@ def scan(current: Scan) -> Iterator[int]:
         yield from _scan_values(current)
 
 
-def rescan(current: Scan, start: int) -> Iterator[int]:
+def rescan(current: FileScan, start: int) -> Iterator[int]:
     """Yield the marks after the mark `start`, in jsonl or within an array."""
     stream = JsonStream(current, start)
     for _ in stream.read_remaining_values():
@@ -80,7 +80,7 @@ def find_misjudged_arrays(hows: Sequence[How]) -> list[int]:
     return [number for number, how in enumerate(hows) if how.get("is_guessed_array")]
 
 
-def _scan_values(current: Scan) -> Iterator[int]:
+def _scan_values(current: FileScan) -> Iterator[int]:
     """Take each value at the top for a sample, as in jsonl. A value may have several lines."""
     stream = JsonStream(current)
     yield stream.tell()
@@ -105,7 +105,7 @@ def _expect_end(stream: JsonStream, advice: str) -> None:
         raise stream.error(f"has text after the end of the JSON document. {advice}")
 
 
-def _is_array_of_rows(current: Scan) -> bool:
+def _is_array_of_rows(current: FileScan) -> bool:
     """Tell an array of rows from jsonl whose samples are lists."""
     if current.how.get("lines") is False:
         return True
@@ -139,7 +139,7 @@ def _is_array_of_rows(current: Scan) -> bool:
     return has_only_records
 
 
-def _scan_field(current: Scan, field: str) -> Iterator[int]:
+def _scan_field(current: FileScan, field: str) -> Iterator[int]:
     stream = JsonStream(current)
     if stream.peek() != "{":
         raise stream.error(f"is no JSON object, so it has no field {field!r}: leave field= out")
@@ -169,7 +169,7 @@ def _skip(stream: JsonStream) -> None:
         raise stream.error("has JSON that is nested too deeply") from None
 
 
-def _scan_objects(current: Scan) -> Iterator[int]:
+def _scan_objects(current: FileScan) -> Iterator[int]:
     """Scan a file that begins with an object: jsonl, a DataFrame, or a single sample."""
     _refuse_large_wrapper(current)
     stream = JsonStream(current)
@@ -192,7 +192,7 @@ def _scan_objects(current: Scan) -> Iterator[int]:
         yield from _scan_values(current)
 
 
-def _refuse_large_wrapper(current: Scan) -> None:
+def _refuse_large_wrapper(current: FileScan) -> None:
     """Name the key of the rows if they make the first object too large, without holding them."""
     stream = JsonStream(current)
     for key in stream.read_keys():
@@ -235,7 +235,7 @@ def _is_by_column(document: dict[str, Any]) -> bool:
     return all(isinstance(column, list) and len(column) == len(columns[0]) for column in columns)
 
 
-def _extract_rows(current: Scan, document: dict[str, Any], orient: str) -> Iterator[Any]:
+def _extract_rows(current: FileScan, document: dict[str, Any], orient: str) -> Iterator[Any]:
     if orient == "index" and all(isinstance(row, dict) for row in document.values()):
         return iter(document.values())
     if orient == "split" and _is_split(document):
@@ -248,7 +248,7 @@ def _extract_rows(current: Scan, document: dict[str, Any], orient: str) -> Itera
     raise current.error(f"is not laid out as DataFrame.to_json(orient={orient!r}) writes it")
 
 
-def _warn_of_document(current: Scan, document: dict[str, Any]) -> None:
+def _warn_of_document(current: FileScan, document: dict[str, Any]) -> None:
     arrays = [key for key, value in document.items() if isinstance(value, list)]
     if arrays:
         longest = max(arrays, key=lambda key: len(document[key]))

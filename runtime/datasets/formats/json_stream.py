@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, make_encoding_error, open_text
-from runtime.datasets.formats.scanning import Scan
+from runtime.datasets.formats.scanning import FileScan
 from runtime.errors import DatasetError
 
 _CHUNK_CHARACTERS = 1 << 18
@@ -27,7 +27,7 @@ _parse = json.JSONDecoder().raw_decode
 class JsonStream:
     """Goes forward through a JSON file, from its start or from a mark."""
 
-    def __init__(self, scan: Scan, start: int | None = None) -> None:
+    def __init__(self, scan: FileScan, start: int | None = None) -> None:
         self._scan = scan
         self._file, self._offset = open_text(scan, start)
         self._encoding: str = scan.how["encoding"]

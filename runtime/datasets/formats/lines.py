@@ -8,7 +8,7 @@ import json
 import re
 from collections.abc import Iterator
 
-from runtime.datasets.formats.scanning import Scan
+from runtime.datasets.formats.scanning import FileScan
 from runtime.errors import DatasetError
 
 LONGEST_ROW = 64 << 20
@@ -27,7 +27,7 @@ class _BorrowedText(io.TextIOWrapper):
         """Leave the file open."""
 
 
-def open_text(scan: Scan, start: int | None) -> tuple[io.TextIOWrapper, int]:
+def open_text(scan: FileScan, start: int | None) -> tuple[io.TextIOWrapper, int]:
     """Return the text from a mark on, or else all text, and the offset at which it begins.
 
     Wrong bytes become surrogates, so they fail when their row is encoded again to measure it.
@@ -38,7 +38,7 @@ def open_text(scan: Scan, start: int | None) -> tuple[io.TextIOWrapper, int]:
     return _BorrowedText(scan.file, scan.how["encoding"], "surrogateescape", newline=""), start
 
 
-def _detect_encoding(scan: Scan) -> tuple[str, int]:
+def _detect_encoding(scan: FileScan) -> tuple[str, int]:
     """Return the file's encoding, and the length of its byte order mark."""
     head = scan.read_head(4)
     for encoding in _MARKED_ENCODINGS:
@@ -52,7 +52,7 @@ def _detect_encoding(scan: Scan) -> tuple[str, int]:
     return given, 0
 
 
-def _detect_cr_ends(scan: Scan) -> bool:
+def _detect_cr_ends(scan: FileScan) -> bool:
     """Tell whether most lines at the file's beginning end with a CR alone."""
     encoding, _ = _detect_encoding(scan)
     head = scan.read_head(_HEAD_BYTES).decode(encoding, "replace")
@@ -60,7 +60,7 @@ def _detect_cr_ends(scan: Scan) -> bool:
     return lone_returns > head.count("\n")
 
 
-def make_encoding_error(scan: Scan, row: int) -> DatasetError:
+def make_encoding_error(scan: FileScan, row: int) -> DatasetError:
     """Return the error for a row that is not in the file's encoding."""
     if scan.how["encoding"].startswith(("utf-16", "utf-32")):
         advice = "if it is text at all, save it as UTF-8"
@@ -69,14 +69,14 @@ def make_encoding_error(scan: Scan, row: int) -> DatasetError:
     return scan.error(f"is not {scan.how['encoding']}; {advice}", row)
 
 
-class Lines:
+class LineReader:
     """The lines of a file with their ends, split at LF, CRLF and CR.
 
     `row` is the number of the line that was given last, and `end` the offset after it. In a file
     whose lines end with LF, the parts around a stray CR have the same `row`, as in an editor.
     """
 
-    def __init__(self, scan: Scan, start: int | None = None) -> None:
+    def __init__(self, scan: FileScan, start: int | None = None) -> None:
         if start is None:
             scan.how["ends_with_cr"] = scan.how.get("split_at_cr", _detect_cr_ends(scan))
         self.ends_with_cr: bool = scan.how["ends_with_cr"]

@@ -13,7 +13,7 @@ from itertools import accumulate, islice
 from typing import IO, Any
 
 from runtime.datasets.formats import compression, tables
-from runtime.datasets.formats.scanning import How, Scan, import_package
+from runtime.datasets.formats.scanning import FileScan, How, import_package
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ def count_rows(file: IO[bytes], path: str, how: How) -> int:
 
     This reads only the footer.
     """
-    current = Scan(file, path, how, BytesIO)
+    current = FileScan(file, path, how, BytesIO)
     current.refuse_other_content("parquet")
     compression.refuse(current)
     counts = _count_by_group(_open(current))
@@ -37,7 +37,7 @@ def count_rows(file: IO[bytes], path: str, how: How) -> int:
 
 def read_rows(file: IO[bytes], path: str, how: How, start: int, end: int) -> Iterator[Any]:
     """Yield a range of rows. Their row groups are read from the beginning."""
-    current = Scan(file, path, how | {"warnings": []}, BytesIO)
+    current = FileScan(file, path, how | {"warnings": []}, BytesIO)
     parquet_file = _open(current)
     group_start = 0
     for group, count in enumerate(_count_by_group(parquet_file)):
@@ -55,7 +55,7 @@ def _warn_once(warning: str) -> None:
     log.warning("%s", warning)
 
 
-def _open(current: Scan) -> Any:
+def _open(current: FileScan) -> Any:
     parquet = import_package("pyarrow.parquet")
     with tables.reporting_damage(current, "it as parquet"):
         parquet_file = parquet.ParquetFile(
@@ -71,7 +71,7 @@ def _count_by_group(parquet_file: Any) -> list[int]:
     return [parquet_file.metadata.row_group(group).num_rows for group in groups]
 
 
-def _read_group(current: Scan, parquet_file: Any, group: int, skip: int = 0) -> Iterator[Any]:
+def _read_group(current: FileScan, parquet_file: Any, group: int, skip: int = 0) -> Iterator[Any]:
     """Yield the record batches of a row group, without its first `skip` rows."""
     facts = parquet_file.metadata.row_group(group)
     fitting_rows = tables.BATCH_BYTES * facts.num_rows // max(1, facts.total_byte_size)

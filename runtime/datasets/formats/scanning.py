@@ -22,7 +22,7 @@ _OTHER_CONTENT = {
 _TABLE_BEGINNINGS = {b"PAR1\x15": "parquet", b"ARROW1\0\0": "arrow"}
 
 
-class Scan:
+class FileScan:
     """One pass over one file."""
 
     def __init__(

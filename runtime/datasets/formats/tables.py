@@ -8,7 +8,13 @@ from contextlib import contextmanager
 from typing import Any
 
 from runtime.datasets.formats import packing
-from runtime.datasets.formats.scanning import Decoder, How, Scan, import_package, is_system_error
+from runtime.datasets.formats.scanning import (
+    Decoder,
+    FileScan,
+    How,
+    import_package,
+    is_system_error,
+)
 from runtime.errors import RuntimeFault
 
 BATCH_BYTES = 2 << 20
@@ -17,7 +23,7 @@ BATCH_BYTES = 2 << 20
 _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
 
 
-def choose_columns(scan: Scan, names: list[str]) -> None:
+def choose_columns(scan: FileScan, names: list[str]) -> None:
     """Note the columns to read, given the names of all that the file has."""
     columns = list(dict.fromkeys(scan.how.get("columns") or names))
     for column in columns:
@@ -43,7 +49,7 @@ def hide_uneven_index(hows: Sequence[How]) -> None:
 
 
 @contextmanager
-def reporting_damage(scan: Scan, what: str, row: int | None = None) -> Iterator[None]:
+def reporting_damage(scan: FileScan, what: str, row: int | None = None) -> Iterator[None]:
     """Turn the errors of pyarrow into a `DatasetError` that says `what` cannot be read."""
     arrow_error = import_package("pyarrow").ArrowException
     try:
@@ -56,7 +62,7 @@ def reporting_damage(scan: Scan, what: str, row: int | None = None) -> Iterator[
         raise scan.error(f"cannot read {what}: {str(error).strip():.300}", row) from None
 
 
-def read_rows(scan: Scan, batches: Iterator[Any], row: int = 1) -> Iterator[dict[str, Any]]:
+def read_rows(scan: FileScan, batches: Iterator[Any], row: int = 1) -> Iterator[dict[str, Any]]:
     """Yield the rows of record batches, with pyarrow's values. `row` is the first one's number."""
     while True:
         with reporting_damage(scan, "the rows from here on", row):
@@ -71,7 +77,7 @@ def read_rows(scan: Scan, batches: Iterator[Any], row: int = 1) -> Iterator[dict
             row += len(part)
 
 
-def _convert_batch(scan: Scan, batch: Any, first_row: int) -> list[dict[str, Any]]:
+def _convert_batch(scan: FileScan, batch: Any, first_row: int) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = [{} for _ in range(len(batch))]
     for name in scan.how["columns"]:
         if name in scan.how.get("hidden", ()):
@@ -82,7 +88,7 @@ def _convert_batch(scan: Scan, batch: Any, first_row: int) -> list[dict[str, Any
     return rows
 
 
-def _convert_column(scan: Scan, name: str, column: Any, first_row: int) -> list[Any]:
+def _convert_column(scan: FileScan, name: str, column: Any, first_row: int) -> list[Any]:
     values: list[Any] = []
     try:
         values = column.to_pylist()
@@ -122,12 +128,12 @@ def _drop_nanoseconds(scalar: Any) -> Any:
     return pyarrow.scalar(scalar.value // 1000, coarser).as_py()
 
 
-def write_copy(scan: Scan, rows: Iterable[dict[str, Any]]) -> Iterator[int]:
+def write_copy(scan: FileScan, rows: Iterable[dict[str, Any]]) -> Iterator[int]:
     """Write each row to the copy as a record of its own, and yield the marks."""
     return scan.write_copy(_pack_rows(scan, rows))
 
 
-def _pack_rows(scan: Scan, rows: Iterable[dict[str, Any]]) -> Iterator[bytes]:
+def _pack_rows(scan: FileScan, rows: Iterable[dict[str, Any]]) -> Iterator[bytes]:
     pack = packing.make_packer()
     for number, row in enumerate(rows, 1):
         try:

@@ -6,21 +6,21 @@ import re
 from collections.abc import Iterator
 from itertools import islice
 
-from runtime.datasets.formats.lines import BLANK, Lines
-from runtime.datasets.formats.scanning import Decoder, How, Scan
+from runtime.datasets.formats.lines import BLANK, LineReader
+from runtime.datasets.formats.scanning import Decoder, FileScan, How
 
 
-def scan(current: Scan) -> Iterator[int]:
+def scan(current: FileScan) -> Iterator[int]:
     """Yield the marks of the lines."""
-    return _mark_lines(current, Lines(current))
+    return _mark_lines(current, LineReader(current))
 
 
-def rescan(current: Scan, start: int) -> Iterator[int]:
+def rescan(current: FileScan, start: int) -> Iterator[int]:
     """Yield the marks after the mark `start`."""
-    return islice(_mark_lines(current, Lines(current, start)), 1, None)
+    return islice(_mark_lines(current, LineReader(current, start)), 1, None)
 
 
-def _mark_lines(current: Scan, lines: Lines) -> Iterator[int]:
+def _mark_lines(current: FileScan, lines: LineReader) -> Iterator[int]:
     is_guessed = "split_at_cr" not in current.how
 
     # A mark is held back until the next row begins, since a row may go on after a stray CR.

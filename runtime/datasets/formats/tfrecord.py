@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from runtime.datasets.formats.scanning import Decoder, How, Scan, import_package
+from runtime.datasets.formats.scanning import Decoder, FileScan, How, import_package
 
 _LENGTH_BYTES = 8
 _CHECKSUM_BYTES = 4
 _HEADER_BYTES = _LENGTH_BYTES + _CHECKSUM_BYTES
 
 
-def scan(current: Scan) -> Iterator[int]:
+def scan(current: FileScan) -> Iterator[int]:
     """Check each record, and yield the marks."""
     yield 0
     yield from rescan(current, 0)
 
 
-def rescan(current: Scan, start: int) -> Iterator[int]:
+def rescan(current: FileScan, start: int) -> Iterator[int]:
     """Yield the marks after the mark `start`."""
     unwrap = _make_unwrapper()
     file = current.file

@@ -9,19 +9,19 @@ from runtime.check.judging import has_failed, judge
 from runtime.check.judging_jobs import bus_bandwidth
 from runtime.check.records import (
     Check,
+    CheckStep,
+    HostLimits,
     HostRecord,
     JobRecord,
-    Limits,
-    Result,
     Software,
     Status,
-    Step,
+    StepResult,
     Survey,
     Versions,
 )
 
 GIB = 1 << 30
-LIMITS = Limits(
+LIMITS = HostLimits(
     shm_free=64 * GIB,
     memory=1024 * GIB,
     cgroup_memory=None,
@@ -51,20 +51,20 @@ def finished_job(ranks, values_by_step):
     job = JobRecord(tuple(values_by_step), ranks, ended=True)
     for step, values in values_by_step.items():
         hosts = [host for host, count in ranks.items() for _ in range(count)]
-        job.results += [Result(step, host, rank, values) for rank, host in enumerate(hosts)]
+        job.results += [StepResult(step, host, rank, values) for rank, host in enumerate(hosts)]
     return job
 
 
 def all_reduce_job(ranks, seconds=0.001):
     measured = {"device": "cuda:0", "bytes": 10**8, "seconds": seconds}
-    return finished_job(ranks, {Step.GROUP: {}, Step.ALL_REDUCE: measured})
+    return finished_job(ranks, {CheckStep.GROUP: {}, CheckStep.ALL_REDUCE: measured})
 
 
 def host(name, limits=None, seconds=0.001, slots=None, **software):
     values = {step: {"device": "cuda:0"} for step in workers.INSPECTION_STEPS}
-    values[Step.LIMITS] = asdict(replace(LIMITS, **(limits or {})))
-    values[Step.SOFTWARE] = asdict(replace(SOFTWARE, **software))
-    values[Step.CALL] = {"round_trip_s": 0.0001}
+    values[CheckStep.LIMITS] = asdict(replace(LIMITS, **(limits or {})))
+    values[CheckStep.SOFTWARE] = asdict(replace(SOFTWARE, **software))
+    values[CheckStep.CALL] = {"round_trip_s": 0.0001}
     return HostRecord(
         name,
         "ssh",
@@ -78,7 +78,7 @@ def host(name, limits=None, seconds=0.001, slots=None, **software):
 
 def cluster(*hosts):
     names = [host.name for host in hosts]
-    calls = finished_job(dict.fromkeys(names, 1), {Step.CALL: {"round_trip_s": 0.0003}})
+    calls = finished_job(dict.fromkeys(names, 1), {CheckStep.CALL: {"round_trip_s": 0.0003}})
     return Survey(list(hosts), calls, all_reduce_job(dict.fromkeys(names, 2)))
 
 
@@ -162,7 +162,7 @@ def test_an_unusable_host_has_one_failure(record, check):
 
 def test_a_crash_fails_its_step_and_skips_only_the_later_ones():
     crashed = host("a")
-    cut_short(crashed.inspection, Step.TENSOR_CALL, failure="check-1 on a: SIGSEGV")
+    cut_short(crashed.inspection, CheckStep.TENSOR_CALL, failure="check-1 on a: SIGSEGV")
 
     failed, skipped = remarks(Survey([crashed]))
     assert (failed.check, failed.text) == (Check.TENSOR_CALL, "check-1 on a: SIGSEGV")
@@ -171,7 +171,7 @@ def test_a_crash_fails_its_step_and_skips_only_the_later_ones():
 
 def test_the_error_of_one_rank_fails_the_step():
     record = host("a")
-    record.inspection.results[-1] = Result(Step.CHECKPOINT, "a", 1, error="other bits")
+    record.inspection.results[-1] = StepResult(CheckStep.CHECKPOINT, "a", 1, error="other bits")
 
     (finding,) = remarks(Survey([record]))
     assert (finding.status, finding.text) == (Status.FAILED, "rank 1: other bits")
@@ -180,7 +180,7 @@ def test_the_error_of_one_rank_fails_the_step():
 def test_a_warning_of_a_save_is_shown():
     record = host("a")
     values = {"device": "cuda:1", "warnings": ["cannot pin"]}
-    record.inspection.results[-1] = Result(Step.CHECKPOINT, "a", 1, values)
+    record.inspection.results[-1] = StepResult(CheckStep.CHECKPOINT, "a", 1, values)
 
     (finding,) = remarks(Survey([record]))
     assert (finding.status, finding.text) == (Status.WARNING, "cannot pin")
@@ -199,8 +199,8 @@ def test_a_job_that_fails_after_its_last_result_has_failed(job):
 @pytest.mark.parametrize(
     ("step", "words", "advice"),
     [
-        (Step.GROUP, "did not form", "No rank has said where"),
-        (Step.ALL_REDUCE, "the all-reduce hangs", "--iface"),
+        (CheckStep.GROUP, "did not form", "No rank has said where"),
+        (CheckStep.ALL_REDUCE, "the all-reduce hangs", "--iface"),
     ],
 )
 def test_a_hang_between_hosts_says_how_far_it_got(step, words, advice):
@@ -226,7 +226,7 @@ def test_a_hang_between_hosts_says_how_far_it_got(step, words, advice):
 def test_the_advice_is_for_the_step_that_the_process_group_names(step, advice):
     survey = cluster(host("a"), host("b"))
     failure = f"after 90 s (RUNTIME_PROCESS_GROUP_START_TIMEOUT_S) it is still {step}"
-    cut_short(survey.all_reduce_between, Step.GROUP, failure=failure)
+    cut_short(survey.all_reduce_between, CheckStep.GROUP, failure=failure)
 
     finding, _ = remarks(survey)
     assert finding.text == failure
@@ -237,7 +237,7 @@ def test_the_advice_is_for_the_step_that_the_process_group_names(step, advice):
 
 def test_a_step_that_was_interrupted_has_not_failed():
     record = host("a")
-    cut_short(record.all_reduce, Step.GROUP, ended=False)
+    cut_short(record.all_reduce, CheckStep.GROUP, ended=False)
 
     assert [finding.status for finding in remarks(Survey([record]))] == [Status.SKIPPED]
 
@@ -248,7 +248,7 @@ def test_bus_bandwidth_is_that_of_nccl_tests(ranks, expected):
 
 
 def test_a_result_is_found_behind_other_output():
-    result = Result(Step.CALL, "a", 3, {"round_trip_s": 0.5})
+    result = StepResult(CheckStep.CALL, "a", 3, {"round_trip_s": 0.5})
 
-    assert Result.from_line("[check 3] NCCL INFO unfinished" + result.to_line()) == result
-    assert Result.from_line("[check 3] NCCL INFO {}") is None
+    assert StepResult.from_line("[check 3] NCCL INFO unfinished" + result.to_line()) == result
+    assert StepResult.from_line("[check 3] NCCL INFO {}") is None

@@ -1,4 +1,4 @@
-"""A file system that fails, or dies, at a chosen call: `Files` for tests."""
+"""A file system that fails, or dies, at a chosen call: `FileSystem` for tests."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from runtime.storage.files import Files
+from runtime.storage.files import FileSystem
 
 
 class Died(BaseException):
     """The process was killed: nothing that it would still have done happens."""
 
 
-class RecordingFiles(Files):
+class RecordingFiles(FileSystem):
     """Remembers what was done, as (operation, name), in `done`."""
 
     def __init__(self) -> None:

@@ -11,8 +11,8 @@ import torch
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager
 from runtime.checkpoint import blobs, manifests
-from runtime.checkpoint.blobs import Blobs, Wanted, seal, stored_size
-from runtime.storage.store import Folder
+from runtime.checkpoint.blobs import BlobRange, BlobReader, compute_stored_size, seal
+from runtime.storage.store import FolderStore
 from tests.unit.checkpoint.test_writer import save
 
 SAMPLES = Path(__file__).parent / "released" / "states"
@@ -40,7 +40,7 @@ def copy_sample(number, tmp_path):
 def test_a_stored_state_opens_whole(tmp_path, number):
     path = copy_sample(number, tmp_path)
     manager = CheckpointManager(path)
-    assert manifests.read(Folder(path), 3)["format"] == number
+    assert manifests.read(FolderStore(path), 3)["format"] == number
     assert manager.verify_sync(3)
 
     state = manager.restore()
@@ -72,7 +72,7 @@ def test_new_steps_follow_one_of_format_2_and_retention_counts_both(tmp_path):
     path = copy_sample(2, tmp_path)
     manager = CheckpointManager(path)
     assert not save(path, "four", step=4, keep=2)
-    assert [manifests.read(Folder(path), step)["format"] for step in (3, 4)] == [2, 3]
+    assert [manifests.read(FolderStore(path), step)["format"] for step in (3, 4)] == [2, 3]
     assert manager.restore() == "four"
 
     # A lone rank falls back across the formats, too.
@@ -87,7 +87,7 @@ def test_new_steps_follow_one_of_format_2_and_retention_counts_both(tmp_path):
 def test_a_later_format_is_refused_and_not_passed_over(tmp_path):
     for step in (1, 2):
         save(tmp_path, step, step=step)
-    later = manifests.read(Folder(tmp_path), 2) | {"format": blobs.FORMAT + 1}
+    later = manifests.read(FolderStore(tmp_path), 2) | {"format": blobs.FORMAT + 1}
     text = manifests._wrapped(json.dumps(later).encode())
     (tmp_path / "checkpoint-2.manifest.json").write_bytes(text)
     with pytest.raises(CheckpointError, match="upgrade"):
@@ -98,20 +98,20 @@ def test_a_later_format_is_refused_and_not_passed_over(tmp_path):
 def data(monkeypatch, request):
     """Provide bytes for many more spans than there are buffers."""
     monkeypatch.setattr(blobs, "_FEW_CORES", request.param)
-    monkeypatch.setattr(blobs, "BLOCK", 16)
-    monkeypatch.setattr(blobs, "SPAN", 64)
+    monkeypatch.setattr(blobs, "BLOCK_BYTES", 16)
+    monkeypatch.setattr(blobs, "SPAN_BYTES", 64)
     return np.random.default_rng(0).bytes(5003)
 
 
 def store_blob(data, folder):
     """Store a blob in two extents. Return its reader and its id."""
-    stored = memoryview(bytearray(data.ljust(stored_size(len(data)))))
+    stored = memoryview(bytearray(data.ljust(compute_stored_size(len(data)))))
     blob = seal(stored)
     (folder / "rank0.bin").write_bytes(stored[:1001])
     (folder / "rank1.bin").write_bytes(b"other" + stored[1001:])
     extents = [[0, 0, 1001], [1, 5, len(stored) - 1001]]
     manifest = {"format": blobs.FORMAT, "step": 1, "folder": "", "blobs": {blob: extents}}
-    return Blobs(Folder(folder), manifest), blob
+    return BlobReader(FolderStore(folder), manifest), blob
 
 
 def test_ranges_of_any_length_get_their_bytes_though_buffers_are_reused(tmp_path, data):
@@ -119,7 +119,9 @@ def test_ranges_of_any_length_get_their_bytes_though_buffers_are_reused(tmp_path
     starts = range(0, len(data), 37)
     ranges = [(start, min(len(data), start + 1 + start % 301)) for start in starts]
     got = []
-    reader.fetch(Wanted(blob, *bounds, lambda part: got.append(bytes(part))) for bounds in ranges)
+    reader.fetch(
+        BlobRange(blob, *bounds, lambda part: got.append(bytes(part))) for bounds in ranges
+    )
     assert got == [data[start:end] for start, end in ranges]
 
 
@@ -128,5 +130,5 @@ def test_nothing_from_a_damaged_block_on_is_handed_out(tmp_path, data):
     (tmp_path / "rank0.bin").write_bytes(data[:640] + bytes(361))
     got = bytearray()
     with pytest.raises(CheckpointCorrupt, match=r"rank0\.bin is damaged"):
-        reader.fetch(Wanted(blob, start, start + 64, got.extend) for start in range(0, 4096, 64))
+        reader.fetch(BlobRange(blob, start, start + 64, got.extend) for start in range(0, 4096, 64))
     assert got == data[:640]

@@ -18,13 +18,13 @@ INSTALLED = [None, "gzip", *(k for k, v in OPTIONAL.items() if importlib.util.fi
 
 
 def _stored(data: bytes, kind: str | None) -> bytes:
-    return b"".join(compress.pieces(memoryview(data), kind))
+    return b"".join(compress.compress(memoryview(data), kind))
 
 
 @pytest.mark.parametrize("kind", INSTALLED)
 @given(data=st.binary(max_size=2000))
 def test_what_goes_in_comes_out(kind: str | None, data: bytes) -> None:
-    assert compress.expand(_stored(data, kind), kind) == data
+    assert compress.decompress(_stored(data, kind), kind) == data
 
 
 @pytest.mark.parametrize("kind", INSTALLED)
@@ -34,10 +34,10 @@ def test_equal_bytes_are_stored_as_equal_bytes(kind: str | None) -> None:
 
 
 def test_without_compression_the_pieces_are_the_bytes_and_nothing_is_copied() -> None:
-    data = memoryview(bytes(2 * compress.PIECE_BYTES + 1))
-    sizes = [len(piece) for piece in compress.pieces(data, None)]
-    assert sizes == [compress.PIECE_BYTES, compress.PIECE_BYTES, 1]
-    assert all(isinstance(piece, memoryview) for piece in compress.pieces(data, None))
+    data = memoryview(bytes(2 * compress.WRITE_BYTES + 1))
+    sizes = [len(piece) for piece in compress.compress(data, None)]
+    assert sizes == [compress.WRITE_BYTES, compress.WRITE_BYTES, 1]
+    assert all(isinstance(piece, memoryview) for piece in compress.compress(data, None))
 
 
 def test_gzip_files_are_those_of_the_gzip_program() -> None:
@@ -49,7 +49,7 @@ def test_a_compressed_file_that_is_cut_off_or_something_else_is_no_value(kind: s
     stored = _stored(b"hello" * 100, kind)
     for damaged in (stored[:-5], b"", b"not compressed at all"):
         with pytest.raises(ValueError):
-            compress.expand(damaged, kind)
+            compress.decompress(damaged, kind)
 
 
 def test_an_unknown_compression_is_named_with_what_is_allowed() -> None:
@@ -68,4 +68,4 @@ def test_a_missing_package_is_named(
     with pytest.raises(ConfigError, match=f"pip install {package}"):
         compress.check(kind)
     with pytest.raises(ConfigError, match=f"pip install {package}"):
-        compress.expand(b"x", kind)
+        compress.decompress(b"x", kind)

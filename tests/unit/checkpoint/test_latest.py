@@ -1,10 +1,10 @@
 """The news of a checkpoint that a program has saved by itself."""
 
-from runtime.checkpoint.latest import notice
+from runtime.checkpoint.latest import make_notification
 
 
 def test_a_notice_without_a_path_is_warned_of(caplog):
-    notice(1, "/checkpoints", None, None)
+    make_notification(1, "/checkpoints", None, None)
     assert caplog.messages == []
-    assert notice(1, "", None, None)["step"] == 1
+    assert make_notification(1, "", None, None)["step"] == 1
     assert "notify_checkpoint has no path" in caplog.text

@@ -6,11 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime.checkpoint.layout import Piece, digest_text, parse, read_digests
+from runtime.checkpoint.layout import (
+    CheckpointFile,
+    format_digest_file,
+    parse_file_name,
+    read_digests,
+)
 from runtime.storage.paths import is_series_name
 
 PIECES = st.builds(
-    Piece,
+    CheckpointFile,
     step=st.integers(0, 10**12),
     rank=st.integers(0, 100_000),
     compression=st.sampled_from([None, "gzip", "zstd", "lz4"]),
@@ -20,23 +25,23 @@ PIECES = st.builds(
 @pytest.mark.parametrize(
     ("piece", "name"),
     [
-        (Piece(0), "checkpoint-0.ckpt"),
-        (Piece(1200), "checkpoint-1200.ckpt"),
-        (Piece(5, rank=3), "checkpoint-5.rank3.ckpt"),
-        (Piece(5, compression="gzip"), "checkpoint-5.ckpt.gz"),
-        (Piece(5, rank=12, compression="zstd"), "checkpoint-5.rank12.ckpt.zst"),
-        (Piece(7, compression="lz4"), "checkpoint-7.ckpt.lz4"),
+        (CheckpointFile(0), "checkpoint-0.ckpt"),
+        (CheckpointFile(1200), "checkpoint-1200.ckpt"),
+        (CheckpointFile(5, rank=3), "checkpoint-5.rank3.ckpt"),
+        (CheckpointFile(5, compression="gzip"), "checkpoint-5.ckpt.gz"),
+        (CheckpointFile(5, rank=12, compression="zstd"), "checkpoint-5.rank12.ckpt.zst"),
+        (CheckpointFile(7, compression="lz4"), "checkpoint-7.ckpt.lz4"),
     ],
 )
-def test_names_are_those_of_the_format(piece: Piece, name: str) -> None:
+def test_names_are_those_of_the_format(piece: CheckpointFile, name: str) -> None:
     assert piece.name == name
-    assert parse(name) == piece
+    assert parse_file_name(name) == piece
 
 
 @given(PIECES)
-def test_every_piece_has_a_name_of_its_own_that_leads_back_to_it(piece: Piece) -> None:
-    assert parse(piece.name) == piece
-    assert parse(piece.digest_name) is None
+def test_every_piece_has_a_name_of_its_own_that_leads_back_to_it(piece: CheckpointFile) -> None:
+    assert parse_file_name(piece.name) == piece
+    assert parse_file_name(piece.digest_name) is None
 
 
 @pytest.mark.parametrize(
@@ -57,19 +62,19 @@ def test_every_piece_has_a_name_of_its_own_that_leads_back_to_it(piece: Piece) -
     ],
 )
 def test_other_names_belong_to_somebody_else(name: str) -> None:
-    assert parse(name) is None
+    assert parse_file_name(name) is None
 
 
 def test_a_digest_file_is_what_sha256sum_writes() -> None:
     digest = "ab" * 32
-    text = digest_text("checkpoint-5.ckpt", (digest,))
+    text = format_digest_file("checkpoint-5.ckpt", (digest,))
     assert text == f"{digest}  checkpoint-5.ckpt\n".encode()
     assert read_digests("checkpoint-5.ckpt", text) == (digest,)
 
 
 def test_while_a_file_is_replaced_two_digests_are_right() -> None:
     digests = ("ab" * 32, "cd" * 32)
-    assert read_digests("x", digest_text("x", digests)) == digests
+    assert read_digests("x", format_digest_file("x", digests)) == digests
 
 
 @given(st.binary(max_size=200))
@@ -78,7 +83,7 @@ def test_a_damaged_digest_file_allows_nothing_that_was_not_written(noise: bytes)
 
 
 def test_the_digest_of_another_file_does_not_count() -> None:
-    assert read_digests("a", digest_text("b", ("ab" * 32,))) == ()
+    assert read_digests("a", format_digest_file("b", ("ab" * 32,))) == ()
 
 
 @pytest.mark.parametrize("name", ["policy", "value-2", "a.b_c", "x" * 100])

@@ -8,14 +8,14 @@ import torch.distributed.checkpoint as dcp
 
 from runtime import CheckpointManager, MisuseError
 from runtime.checkpoint import lone_shards
-from runtime.checkpoint.catalog import Shelf
+from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.tensors import Shard
-from runtime.storage.store import Folder
+from runtime.checkpoint.tensors import LocalShard
+from runtime.storage.store import FolderStore
 from tests.unit.checkpoint.test_writer import save
 
 RANK = 40517  # No temporary folder has this number by chance.
-HALF = {"w": Shard(torch.ones(2), [2], [4])}
+HALF = {"w": LocalShard(torch.ones(2), [2], [4])}
 
 
 @pytest.fixture(autouse=True)
@@ -25,7 +25,7 @@ def own_rank(monkeypatch):
 
 
 def decide(folder):
-    shelf = Shelf(Series(Folder(str(folder))), str(folder))
+    shelf = Catalog(Series(FolderStore(str(folder))), str(folder))
     lone_shards.refuse_or_warn(shelf, ("w",))
 
 

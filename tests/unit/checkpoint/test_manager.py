@@ -21,7 +21,7 @@ import pytest
 from runtime.calls import context
 from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError, MisuseError, Timeout
-from runtime.storage.files import Files
+from runtime.storage.files import FileSystem
 from tests.unit.checkpoint.faults import FailingFiles, RecordingFiles
 
 Make = Callable[..., CheckpointManager]
@@ -31,7 +31,7 @@ Make = Callable[..., CheckpointManager]
 def make(tmp_path: Path) -> Make:
     """`make(files=…, **options)`: a manager on the test's directory."""
 
-    def make(files: Files | None = None, **options: Any) -> CheckpointManager:
+    def make(files: FileSystem | None = None, **options: Any) -> CheckpointManager:
         kind = CheckpointManager
         if files is not None:
             kind = type("OnThatDisk", (CheckpointManager,), {"_files": files})

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointManager
 from runtime.checkpoint import manifests
-from runtime.checkpoint.layout import manifest_name
+from runtime.checkpoint.layout import name_manifest
 from runtime.checkpoint.retention import choose_expired, choose_generation
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
-from runtime.storage.store import Folder
+from runtime.storage.store import FolderStore
 from tests.unit.checkpoint.test_writer import save, shard
 
 
@@ -73,7 +73,7 @@ def test_a_copy_without_times_keeps_the_order_of_a_job_that_went_back(tmp_path, 
 def test_the_order_of_the_steps_in_a_folder_is_read_without_a_thread_for_each(tmp_path):
     readers = set()
 
-    class WatchedFolder(Folder):
+    class WatchedFolder(FolderStore):
         def read(self, *arguments):
             readers.add(threading.current_thread())
             return super().read(*arguments)
@@ -86,9 +86,9 @@ def test_the_order_of_the_steps_in_a_folder_is_read_without_a_thread_for_each(tm
 
 def forget_generation(path, step):
     """Make a manifest one of those that were written before they recorded a generation."""
-    manifest = manifests.read(Folder(path), step)
+    manifest = manifests.read(FolderStore(path), step)
     del manifest["generation"]
-    (path / manifest_name(step)).write_bytes(manifests._wrapped(json.dumps(manifest).encode()))
+    (path / name_manifest(step)).write_bytes(manifests._wrapped(json.dumps(manifest).encode()))
 
 
 @pytest.mark.parametrize(
@@ -116,14 +116,14 @@ def test_a_step_with_a_hole_is_not_committed_and_an_old_one_does_not_count(tmp_p
     with pytest.raises(CheckpointCorrupt, match="cannot be restored"):
         CheckpointManager(tmp_path).verify_sync(2)
     save_state(tmp_path, 3, 2)
-    assert manifests.steps(Folder(tmp_path)) == [1, 2, 3]
+    assert manifests.list_steps(FolderStore(tmp_path)) == [1, 2, 3]
 
 
 def test_a_damaged_manifest_does_not_push_a_good_step_out(tmp_path):
     for step in (1, 2):
         save_state(tmp_path, step, 2)
-    (tmp_path / manifest_name(2)).write_bytes(b"")
+    (tmp_path / name_manifest(2)).write_bytes(b"")
     save_state(tmp_path, 3, 2)
-    assert manifests.steps(Folder(tmp_path)) == [1, 2, 3]
+    assert manifests.list_steps(FolderStore(tmp_path)) == [1, 2, 3]
     save_state(tmp_path, 4, 2)
     assert list_steps(tmp_path) == [3, 4]

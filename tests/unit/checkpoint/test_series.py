@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError
-from runtime.storage.files import Files
-from runtime.storage.store import Folder
+from runtime.storage.files import FileSystem
+from runtime.storage.store import FolderStore
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
 
 
-def _series(path: Path, files: Files | None = None, **options: object) -> Series:
-    return Series(Folder(path, files), **options)  # type: ignore[arg-type]
+def _series(path: Path, files: FileSystem | None = None, **options: object) -> Series:
+    return Series(FolderStore(path, files), **options)  # type: ignore[arg-type]
 
 
 def _save(series: Series, step: int, data: bytes) -> int:

@@ -5,17 +5,17 @@ import torch
 
 from runtime import CheckpointError
 from runtime.checkpoint import manifests
-from runtime.checkpoint.index import opened
-from runtime.checkpoint.restoring import Restoring
-from runtime.checkpoint.tensors import Shard
-from runtime.storage.store import Folder
+from runtime.checkpoint.index import open_node
+from runtime.checkpoint.restoring import StateRestorer
+from runtime.checkpoint.tensors import LocalShard
+from runtime.storage.store import FolderStore
 from tests.unit.checkpoint.test_writer import save
 
 
 def make_shard(rank, value):
     """Return a rank's half of a vector. Each two neighbours are a tensor-parallel mesh."""
     local = torch.tensor([float(value)])
-    return Shard(local, offset=[rank % 2], shape=[2], mesh=f"mesh {rank // 2}", split=[0])
+    return LocalShard(local, offset=[rank % 2], shape=[2], mesh=f"mesh {rank // 2}", split=[0])
 
 
 def save_meshes(folder, values):
@@ -25,9 +25,9 @@ def save_meshes(folder, values):
 
 
 def restore_value(folder, rank, world):
-    store = Folder(str(folder))
-    reader = Restoring(store, manifests.read(store, 1), rank, world)
-    node = opened(reader.tree)[1]["w"]
+    store = FolderStore(str(folder))
+    reader = StateRestorer(store, manifests.read(store, 1), rank, world)
+    node = open_node(reader.tree)[1]["w"]
     shard = make_shard(rank, 0)
     reader.fill(shard, node["tensor"], ("w",))
     reader.fetch()

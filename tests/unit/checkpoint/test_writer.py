@@ -18,16 +18,16 @@ from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager, MisuseError
 from runtime.checkpoint import blobs, manifests
-from runtime.checkpoint.index import opened
-from runtime.checkpoint.restoring import Restoring
+from runtime.checkpoint.index import open_node
+from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.checkpoint.tensors import Shard
-from runtime.checkpoint.writer import Writing
+from runtime.checkpoint.tensors import LocalShard
+from runtime.checkpoint.writer import PartWriter
 from runtime.cli import main
 from runtime.control.commits import state_machine
 from runtime.control.state_machine import CallId, Later
 from runtime.storage import locks
-from runtime.storage.store import Folder
+from runtime.storage.store import FolderStore
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
 
 
@@ -67,7 +67,7 @@ def save(path, *states, step=1, files=None, keep=None):
             "name": "",
         }
         own = (given[rank] if isinstance(given, list) else given for given in (path, files))
-        return Writing(request, memory, ask, Folder(*own)).run(dict)["error"]
+        return PartWriter(request, memory, ask, FolderStore(*own)).run(dict)["error"]
 
     with ThreadPoolExecutor(len(states)) as pool:
         (error,) = set(pool.map(one, range(len(states))))
@@ -78,8 +78,8 @@ def save(path, *states, step=1, files=None, keep=None):
 def tiny(monkeypatch):
     """Blocks, spans and extents end in the midst of small tensors; and there are no locks."""
     for module, name, value in [
-        (blobs, "BLOCK", 64),
-        (blobs, "SPAN", 128),
+        (blobs, "BLOCK_BYTES", 64),
+        (blobs, "SPAN_BYTES", 128),
         (state_machine, "_SMALLEST_EXTENT", 50),
     ]:
         monkeypatch.setattr(module, name, value)
@@ -149,12 +149,12 @@ def shard(whole, dim, rank, world):
     size = -(-whole.shape[dim] // world)
     start = min(rank * size, whole.shape[dim])
     local = whole.narrow(dim, start, min(size, whole.shape[dim] - start))
-    return Shard(local, [start * (n == dim) for n in range(2)], list(whole.shape))
+    return LocalShard(local, [start * (n == dim) for n in range(2)], list(whole.shape))
 
 
 @pytest.mark.parametrize("n", range(1, 9))
 def test_n_ranks_save_and_m_restore(tmp_path, tiny, n):
-    whole, folder = torch.rand(13, 7), Folder(tmp_path)
+    whole, folder = torch.rand(13, 7), FolderStore(tmp_path)
     assert not save(
         tmp_path,
         *(
@@ -164,12 +164,12 @@ def test_n_ranks_save_and_m_restore(tmp_path, tiny, n):
     )
     for m in range(1, 9):
         for rank in range(m):
-            reader, pairs = Restoring(folder, manifests.read(folder, 1), rank, m), []
+            reader, pairs = StateRestorer(folder, manifests.read(folder, 1), rank, m), []
             for saved, dim in itertools.product((0, 1), repeat=2):
                 pairs.append((shard(torch.zeros(13, 7), dim, rank, m), shard(whole, dim, rank, m)))
                 reader.fill(
                     pairs[-1][0],
-                    opened(reader.tree)[1]["w"][saved]["tensor"],
+                    open_node(reader.tree)[1]["w"][saved]["tensor"],
                     ("w", saved),
                 )
             assert bits(reader.into({"same": None, "rank": None})) == bits(

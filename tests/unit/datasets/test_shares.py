@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime import ConsistentHash, DatasetRegistry, MisuseError, ShardManager
-from runtime.datasets.order import Order, shuffled
+from runtime.datasets.order import EpochOrder, shuffled
 from runtime.datasets.shares import share_of
 
 
@@ -69,7 +69,7 @@ def test_files_are_balanced_to_one_file(sizes, count):
 
 @given(st.integers(1, 80), st.integers(1, 9), st.integers(0, 9))
 def test_positions_cover_the_samples(total, size, epoch):
-    order = Order(total, size, 1, epoch)
+    order = EpochOrder(total, size, 1, epoch)
     found = [
         order.shards[place] * size + at
         for position in range(total)

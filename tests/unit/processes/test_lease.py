@@ -5,14 +5,14 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from runtime.processes import lease
-from runtime.storage.paths import store_at
-from runtime.storage.store import Address, put
+from runtime.storage.paths import open_store
+from runtime.storage.store import StoreAddress, put
 
 
 @pytest.mark.parametrize("then", ["renewed", "removed with the job"])
 def test_a_folder_is_not_changed_while_the_lease_has_run_out(tmp_path, then):
     path = lease.locate(str(tmp_path))
-    store = store_at(Address(str(tmp_path), lease_path=path)).below("saves")
+    store = open_store(StoreAddress(str(tmp_path), lease_path=path)).open_subfolder("saves")
     store.create()
     put(store, "replaced", [b"old"])  # There is no lease yet.
     lease.renew(path, lease.read_clock() + 600)
@@ -25,10 +25,10 @@ def test_a_folder_is_not_changed_while_the_lease_has_run_out(tmp_path, then):
             threads.submit(store.remove, "removed"),
         ]
         wait(changes, timeout=0.2)
-        meanwhile = {name: store.read(name) for name in store.names()}
+        meanwhile = {name: store.read(name) for name in store.list_files()}
         if then == "renewed":
             lease.renew(path, lease.read_clock() + 600)
         else:
             (tmp_path / "lease").unlink()
     assert meanwhile == {"removed": b"old", "replaced": b"old"}
-    assert {name: store.read(name) for name in store.names()} == {"replaced": b"new"}
+    assert {name: store.read(name) for name in store.list_files()} == {"replaced": b"new"}

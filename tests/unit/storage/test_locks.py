@@ -5,7 +5,7 @@ import pytest
 from runtime import CheckpointManager
 from runtime.checkpoint.series import Series
 from runtime.storage import locks
-from runtime.storage.store import Folder
+from runtime.storage.store import FolderStore
 from tests.unit.checkpoint.faults import RecordingFiles
 from tests.unit.checkpoint.test_writer import save
 
@@ -26,7 +26,7 @@ class FreezingFiles(RecordingFiles):
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(locks, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(locks, "LOCK_TIMEOUT_S", 0.0)
 
 
 def test_a_lock_that_is_not_given_back_is_waited_for_once(tmp_path, caplog):
@@ -48,5 +48,5 @@ def test_a_frozen_writer_does_not_replace_its_successor_s_state(tmp_path):
 def test_a_frozen_writer_leaves_bytes_that_agree_with_their_digest(tmp_path, name):
     successor = CheckpointManager(tmp_path)
     frozen = FreezingFiles(name, lambda: successor.save_sync(b"successor", 1))
-    Series(Folder(tmp_path, frozen)).commit(1, memoryview(b"frozen"))
+    Series(FolderStore(tmp_path, frozen)).commit(1, memoryview(b"frozen"))
     assert successor.verify_sync(1)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from runtime.errors import MisuseError
-from runtime.storage.paths import folder_at
+from runtime.storage.paths import resolve_folder
 
 
 @pytest.fixture(autouse=True)
@@ -31,11 +31,11 @@ def somewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_a_path_means_what_it_means_in_a_shell(path: str | Path, folder: str) -> None:
-    assert folder_at(path) == folder
+    assert resolve_folder(path) == folder
 
 
 def test_a_relative_path_is_below_the_working_directory(tmp_path: Path) -> None:
-    assert folder_at("run", "policy") == str(tmp_path / "run" / "policy")
+    assert resolve_folder("run", "policy") == str(tmp_path / "run" / "policy")
 
 
 @pytest.mark.parametrize(
@@ -54,17 +54,17 @@ def test_what_would_become_an_odd_folder_is_refused_saying_what_to_write(
     path: str | Path, words: str
 ) -> None:
     with pytest.raises(MisuseError, match=words) as refused:
-        folder_at(path)
+        resolve_folder(path)
     assert repr(str(path)) in str(refused.value)
 
 
 def test_a_folder_that_is_there_may_have_any_name(tmp_path: Path) -> None:
     (tmp_path / "a$NOT_SET").mkdir()
-    assert folder_at("a$NOT_SET/run") == str(tmp_path / "a$NOT_SET" / "run")
+    assert resolve_folder("a$NOT_SET/run") == str(tmp_path / "a$NOT_SET" / "run")
 
 
 def test_a_file_is_no_folder(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for path in ("file", "file/below"):
         with pytest.raises(MisuseError, match=r"storage_path: .*/file is not a directory"):
-            folder_at(path)
+            resolve_folder(path)

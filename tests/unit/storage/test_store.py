@@ -11,11 +11,11 @@ import pytest
 
 from runtime.errors import CheckpointError, MisuseError
 from runtime.storage.backends import LocalBackend
-from runtime.storage.files import Files
-from runtime.storage.store import Folder, host_mark, put
+from runtime.storage.files import FileSystem
+from runtime.storage.store import FolderStore, compute_host_mark, put
 from tests.unit.checkpoint.faults import FailingFiles, RecordingFiles, SlowDisk
 
-LEFTOVER = f".checkpoint-1.ckpt.{host_mark()}6789ab.tmp"
+LEFTOVER = f".checkpoint-1.ckpt.{compute_host_mark()}6789ab.tmp"
 
 
 def _everything(path: Path) -> list[str]:
@@ -27,7 +27,7 @@ def _everything(path: Path) -> list[str]:
 
 def test_a_file_is_synced_before_it_has_its_name_and_the_folder_after(tmp_path: Path) -> None:
     files = RecordingFiles()
-    put(Folder(tmp_path, files), "a", [b"hello"])
+    put(FolderStore(tmp_path, files), "a", [b"hello"])
     operations = [operation for operation, _ in files.done]
     assert operations[:5] == ["create", "pwrite", "fsync", "rename", "sync_directory"]
     assert (tmp_path / "a").read_bytes() == b"hello"
@@ -35,27 +35,27 @@ def test_a_file_is_synced_before_it_has_its_name_and_the_folder_after(tmp_path: 
 
 def test_a_short_write_is_gone_on_with(tmp_path: Path) -> None:
     data = bytes(range(256))
-    put(Folder(tmp_path, SlowDisk()), "a", [data])
+    put(FolderStore(tmp_path, SlowDisk()), "a", [data])
     assert (tmp_path / "a").read_bytes() == data
 
 
 def test_what_is_staged_but_not_published_is_gone(tmp_path: Path) -> None:
-    with Folder(tmp_path).staged("a", [b"x"]) as staged:
+    with FolderStore(tmp_path).stage("a", [b"x"]) as staged:
         assert os.path.exists(staged.handle)
     assert _everything(tmp_path) == []
 
 
 def test_a_leftover_of_a_dead_writer_is_swept_away(tmp_path: Path) -> None:
     (tmp_path / LEFTOVER).write_bytes(b"half")
-    assert Folder(tmp_path).sweep() == [LEFTOVER]
+    assert FolderStore(tmp_path).sweep() == [LEFTOVER]
     assert _everything(tmp_path) == []
 
 
 def test_another_host_s_file_is_swept_away_only_when_it_is_old(tmp_path):
     (theirs := tmp_path / ".a.0123456789ab.tmp").touch()
-    assert Folder(tmp_path).sweep() == []
+    assert FolderStore(tmp_path).sweep() == []
     os.utime(theirs, (0, 0))
-    assert Folder(tmp_path).sweep() == [theirs.name]
+    assert FolderStore(tmp_path).sweep() == [theirs.name]
 
 
 def test_another_host_s_file_stays_when_the_file_server_s_clock_is_behind(tmp_path):
@@ -63,13 +63,13 @@ def test_another_host_s_file_stays_when_the_file_server_s_clock_is_behind(tmp_pa
     theirs.touch()
     os.utime(theirs, (1000, 1000))
     os.utime(tmp_path, (1001, 1001))
-    assert Folder(tmp_path).sweep() == []
+    assert FolderStore(tmp_path).sweep() == []
 
 
 def test_the_file_of_a_living_writer_is_not_swept_away(tmp_path: Path) -> None:
-    folder = Folder(tmp_path)
-    with folder.staged("a", [b"x"]) as staged:
-        assert Folder(tmp_path).sweep() == []
+    folder = FolderStore(tmp_path)
+    with folder.stage("a", [b"x"]) as staged:
+        assert FolderStore(tmp_path).sweep() == []
         folder.publish(staged, "a")
     assert _everything(tmp_path) == ["a"]
 
@@ -78,12 +78,12 @@ def test_what_only_looks_like_a_leftover_is_left_alone(tmp_path: Path) -> None:
     names = [".a.tmp", "a.0123456789ab.tmp", ".a.0123456789AB.tmp", ".a.0123456789ab.tmp.bak"]
     for name in names:
         (tmp_path / name).touch()
-    assert Folder(tmp_path).sweep() == []
+    assert FolderStore(tmp_path).sweep() == []
     assert _everything(tmp_path) == sorted(names)
 
 
 def test_a_file_that_was_swept_before_its_writer_had_locked_it_is_made_anew(tmp_path: Path) -> None:
-    class Swept(Files):
+    class Swept(FileSystem):
         first = True
 
         def create(self, path: str) -> int:
@@ -93,7 +93,7 @@ def test_a_file_that_was_swept_before_its_writer_had_locked_it_is_made_anew(tmp_
                 os.unlink(path)
             return fd
 
-    put(Folder(tmp_path, Swept()), "a", [b"x"])
+    put(FolderStore(tmp_path, Swept()), "a", [b"x"])
     assert _everything(tmp_path) == ["a"]
 
 
@@ -101,14 +101,14 @@ def test_leftovers_are_no_names_of_the_folder(tmp_path: Path) -> None:
     (tmp_path / LEFTOVER).touch()
     (tmp_path / "folder").mkdir()
     (tmp_path / "a").touch()
-    assert Folder(tmp_path).names() == ["a"]
-    assert Folder(tmp_path / "none").names() == []
+    assert FolderStore(tmp_path).list_files() == ["a"]
+    assert FolderStore(tmp_path / "none").list_files() == []
 
 
 def test_one_at_a_time_holds_the_lock(tmp_path: Path) -> None:
     other = os.open(tmp_path, os.O_RDONLY)
     try:
-        with Folder(tmp_path).locked(), pytest.raises(BlockingIOError):
+        with FolderStore(tmp_path).lock(), pytest.raises(BlockingIOError):
             fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
         fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
     finally:
@@ -122,9 +122,9 @@ def test_without_locks_in_the_file_system_files_are_written_all_the_same(
         raise OSError(errno.ENOLCK, "No locks available")
 
     monkeypatch.setattr(fcntl, "flock", no_locks)
-    folder = Folder(tmp_path)
+    folder = FolderStore(tmp_path)
     (tmp_path / LEFTOVER).touch()
-    with folder.locked():
+    with folder.lock():
         put(folder, "a", [b"x"])
     assert folder.sweep() == []
     assert folder.read("a") == b"x"
@@ -132,7 +132,7 @@ def test_without_locks_in_the_file_system_files_are_written_all_the_same(
 
 def test_folders_are_made_durably_from_the_top(tmp_path: Path) -> None:
     files = RecordingFiles()
-    Folder(tmp_path / "a" / "b", files).create()
+    FolderStore(tmp_path / "a" / "b", files).create()
     assert files.done == [("sync_directory", tmp_path.name), ("sync_directory", "a")]
     assert (tmp_path / "a" / "b").is_dir()
 
@@ -147,10 +147,10 @@ def test_syncing_a_directory_may_be_unknown_to_the_file_system(
         monkeypatch.setattr(os, "fsync", fsync)
 
     refuse(errno.EINVAL)
-    Files().sync_directory(str(tmp_path))
+    FileSystem().sync_directory(str(tmp_path))
     refuse(errno.EIO)
     with pytest.raises(OSError, match="Input/output error"):
-        Files().sync_directory(str(tmp_path))
+        FileSystem().sync_directory(str(tmp_path))
 
 
 # The public back-end
@@ -196,7 +196,7 @@ async def test_names_that_lead_out_of_the_directory_are_refused(
 @pytest.mark.may_block
 async def test_what_the_file_system_says_is_an_error_of_ours_with_the_path(tmp_path: Path) -> None:
     backend = LocalBackend(tmp_path)
-    backend._store = Folder(tmp_path, FailingFiles("pwrite", errno.ENOSPC))
+    backend._store = FolderStore(tmp_path, FailingFiles("pwrite", errno.ENOSPC))
     with pytest.raises(CheckpointError, match="No space left on device") as raised:
         await backend.write("a", b"x")
     assert str(tmp_path) in str(raised.value)
@@ -209,6 +209,6 @@ async def test_a_failed_write_leaves_what_was_there(tmp_path: Path) -> None:
     await LocalBackend(tmp_path).write("a", b"before")
     for operation in ("create", "pwrite", "fsync", "rename"):
         with pytest.raises(OSError):
-            put(Folder(tmp_path, FailingFiles(operation, errno.EIO)), "a", [b"after"])
+            put(FolderStore(tmp_path, FailingFiles(operation, errno.EIO)), "a", [b"after"])
         assert _everything(tmp_path) == ["a"]
         assert await LocalBackend(tmp_path).read("a") == b"before"

@@ -12,11 +12,11 @@ from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import CallId, Later
 from runtime.coordinator.links import ControlLink
 from runtime.datasets import registry
-from runtime.datasets.cursors import Group, Ordered
+from runtime.datasets.cursors import OrderedCursor, ReaderGroup
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.index import Index
-from runtime.datasets.leases import Dynamic
-from runtime.datasets.registry import Registered
+from runtime.datasets.leases import DynamicCursor
+from runtime.datasets.registry import RegisteredDataset
 from runtime.errors import MisuseError
 
 PEERS = count()
@@ -27,12 +27,12 @@ class Rank:
 
     def __init__(self, run, rank, world):
         self.run, self.rank, self.world, self.peer = run, rank, world, f"t-{rank}.{next(PEERS)}"
-        self.dataset = Registered("d", self, 1, 0, run.index)
+        self.dataset = RegisteredDataset("d", self, 1, 0, run.index)
         source = FileSource("d", run.index, 1)
         self.cursor = (
-            Dynamic(source, self.dataset, 0, True)
+            DynamicCursor(source, self.dataset, 0, True)
             if run.dynamic
-            else Ordered(source, 0, Group(rank, world), False)
+            else OrderedCursor(source, 0, ReaderGroup(rank, world), False)
         )
         self.tasks, self.ahead = None, deque()
 
@@ -130,7 +130,12 @@ def test_what_is_committed_has_each_sample_once_in_each_epoch():
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(ShardLeases, "_restore"), (ShardLeases, "lost"), (Dynamic, "acknowledge"), (Ordered, "load")],
+    [
+        (ShardLeases, "_restore"),
+        (ShardLeases, "lost"),
+        (DynamicCursor, "acknowledge"),
+        (OrderedCursor, "load"),
+    ],
 )
 def test_the_schedules_miss_each_mechanism(monkeypatch, owner, name):
     def nothing(*args, **more):

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from runtime.datasets.cache.folders import Busy, Cache, Unwritable
+from runtime.datasets.cache.folders import Cache, CacheUnwritable, EntryBusy
 
 KEY = "0" * 32
 
@@ -50,7 +50,7 @@ def test_one_makes_an_entry_while_the_others_pass_or_wait(folder):
         try:
             has_begun.wait()
             assert Cache().find(KEY) is None
-            with pytest.raises(Busy):
+            with pytest.raises(EntryBusy):
                 Cache().make(KEY, build, wait=False)
         finally:
             may_end.set()
@@ -92,6 +92,6 @@ def test_the_oldest_entries_go_but_not_those_in_use_nor_other_files(folder, monk
 def test_the_last_room_of_a_disk_is_left_free(folder, monkeypatch):
     nearly_full = shutil.disk_usage("/")._replace(total=100 << 30, free=1 << 30)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: nearly_full)
-    with pytest.raises(Unwritable, match="nearly full"):
+    with pytest.raises(CacheUnwritable, match="nearly full"):
         Cache().make(KEY, build, wait=True)
     assert os.listdir(folder) == []

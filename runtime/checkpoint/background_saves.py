@@ -13,14 +13,14 @@ from typing import NamedTuple
 from runtime.base.futures import SafeFuture
 
 
-class Save(NamedTuple):
+class _BackgroundSave(NamedTuple):
     """Which step, and whose: the manager's lane."""
 
     owner: object
     step: int
 
 
-_saves: dict[SafeFuture[None], Save] = {}
+_saves: dict[SafeFuture[None], _BackgroundSave] = {}
 """In the order of the calls: saves that are still to be written, and those that failed."""
 
 os.register_at_fork(after_in_child=_saves.clear)  # what the parent saves, the parent sees to
@@ -28,7 +28,7 @@ os.register_at_fork(after_in_child=_saves.clear)  # what the parent saves, the p
 
 def remember(owner: object, step: int, written: SafeFuture[None]) -> None:
     """Keep a save until it has gone well or `forget` is called."""
-    _saves[written] = Save(owner, step)
+    _saves[written] = _BackgroundSave(owner, step)
     written.add_done_callback(lambda done: None if done.exception() else forget(done))
 
 
@@ -37,7 +37,7 @@ def forget(written: SafeFuture[None]) -> None:
     _saves.pop(written, None)
 
 
-def unfinished(owner: object) -> dict[SafeFuture[None], int]:
+def find_unfinished(owner: object) -> dict[SafeFuture[None], int]:
     """The saves of `owner` that are still to be written, with their steps, oldest first."""
     return {
         written: save.step

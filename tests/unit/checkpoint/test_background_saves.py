@@ -6,17 +6,17 @@ from concurrent.futures import Future
 
 import pytest
 
-from runtime.checkpoint import unseen
+from runtime.checkpoint import background_saves
 
 
 @pytest.fixture(autouse=True)
 def no_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unseen, "_saves", {})
+    monkeypatch.setattr(background_saves, "_saves", {})
 
 
 def save(owner: object, step: int) -> Future[None]:
     written: Future[None] = Future()
-    unseen.remember(owner, step, written)
+    background_saves.remember(owner, step, written)
     return written
 
 
@@ -25,23 +25,23 @@ def test_the_first_failure_that_nobody_asked_for_is_found() -> None:
     second.set_exception(OSError("second"))
     good.set_result(None)
     first.set_exception(OSError("first"))
-    assert str(unseen.unseen_failure()) == "first"
+    assert str(background_saves.unseen_failure()) == "first"
 
 
 def test_a_failure_is_told_once_and_to_its_owner_only() -> None:
     for owner in ("a", "b"):
         save(owner, 1).set_exception(OSError(owner))
-    assert [str(failure) for failure in unseen.take_failures("a")] == ["a"]
-    assert unseen.take_failures("a") == []
-    assert str(unseen.unseen_failure()) == "b"
-    unseen.take_failures("b")
-    assert unseen.unseen_failure() is None
+    assert [str(failure) for failure in background_saves.take_failures("a")] == ["a"]
+    assert background_saves.take_failures("a") == []
+    assert str(background_saves.unseen_failure()) == "b"
+    background_saves.take_failures("b")
+    assert background_saves.unseen_failure() is None
 
 
 def test_what_is_still_being_written_is_no_failure_yet() -> None:
     written = save("a", 7)
-    assert unseen.unfinished("a") == {written: 7}
-    assert unseen.unfinished("b") == {}
-    assert unseen.unseen_failure() is None
+    assert background_saves.find_unfinished("a") == {written: 7}
+    assert background_saves.find_unfinished("b") == {}
+    assert background_saves.unseen_failure() is None
     written.set_result(None)
-    assert unseen.unfinished("a") == {}
+    assert background_saves.find_unfinished("a") == {}

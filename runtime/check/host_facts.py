@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from runtime.check.records import Limits
+from runtime.check.records import HostLimits
 from runtime.transport.arena import read_memory_limit
 
 _NVIDIA_VENDOR = "0x10de"
@@ -32,13 +32,13 @@ _RELEVANT_PREFIXES = (
 _SECRET_NAME = re.compile("KEY|TOKEN|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE)
 
 
-def read_limits() -> Limits:
+def read_limits() -> HostLimits:
     """Read the limits that apply to this process."""
     memory = psutil.virtual_memory().total
     allowed_memory = read_memory_limit()
     locked_memory, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return Limits(
+    return HostLimits(
         shm_free=_free_bytes("/dev/shm"),
         memory=memory,
         cgroup_memory=allowed_memory if allowed_memory < memory else None,

@@ -14,7 +14,7 @@ from multiprocessing import Pipe
 from types import SimpleNamespace
 from typing import Any
 
-from runtime.agent.session import Tie
+from runtime.agent.session import AgentSession
 from runtime.calls.endpoint import Endpoint
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
@@ -22,7 +22,7 @@ from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 
 
-async def agent(rank: int, keys: Any, first: Any, entry: dict[str, Any]) -> Tie:
+async def agent(rank: int, keys: Any, first: Any, entry: dict[str, Any]) -> AgentSession:
     endpoint = Endpoint(
         ZmqTransport(f"@agent-{rank}.0", "tcp://127.0.0.1:0", SocketSettings(security=keys))
     )
@@ -39,7 +39,7 @@ async def agent(rank: int, keys: Any, first: Any, entry: dict[str, Any]) -> Tie:
         address="127.0.0.1",
         entry=entry,
     )
-    await (tie := Tie(assignment, endpoint, first)).start()
+    await (tie := AgentSession(assignment, endpoint, first)).start()
     steps = {f"trainer-{8 * rank + n}": 1000 for n in range(8)}
     tie.spawn(tie.run(SimpleNamespace(want=len, steps=steps.copy, ended=asyncio.Future())), "run")
     return tie

@@ -53,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     def agent() -> LocalAgent:
         return _early.pop() if _early else spawn.start_agent(pass_fds=[stdin])
 
-    if not _NO_AGENT_FOR & given and not spawn.why_unsupported():
+    if not _NO_AGENT_FOR & given and not spawn.explain_unsupported_system():
         _early.append(agent())
     from runtime.errors import RuntimeFault  # after the agent has been started
 

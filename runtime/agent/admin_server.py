@@ -20,7 +20,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
-from runtime.agent.starting import Control, basic_spec
+from runtime.agent.starting import ControlAccess, make_basic_spec
 from runtime.agent.supervisor import Supervisor
 from runtime.base import aio
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
@@ -31,8 +31,8 @@ from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.planning import list_actors
 from runtime.plan.worker_spec import WorkerSpec
-from runtime.processes.channel import Channel, Kind
-from runtime.processes.jobdir import door_socket
+from runtime.processes.channel import Channel, FrameKind
+from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.ports import Reservations
 
 _ANSWER_S = 2.0
@@ -45,7 +45,7 @@ class Views(aio.Service):
         self,
         endpoint: Endpoint,
         assignment: Assignment,
-        control: Control,
+        control: ControlAccess,
         supervisor: Supervisor,
         voters: Callable[[], list[str]],
     ) -> None:
@@ -70,7 +70,7 @@ class Views(aio.Service):
                 self.spawn(self._visit(Channel(reader, writer.transport, writer)), "visit")
 
         self._server = await asyncio.start_unix_server(
-            visited, door_socket(self._assignment.job_dir)
+            visited, locate_admin_socket(self._assignment.job_dir)
         )
 
     async def _on_close(self) -> None:
@@ -82,9 +82,9 @@ class Views(aio.Service):
             visit.push_async_callback(channel.close)
             try:
                 while (frame := await channel.receive()) is not None:
-                    channel.send_message(Kind.EVENT, await self._answer(frame.message(), visit))
+                    channel.send_message(FrameKind.EVENT, await self._answer(frame.unpack(), visit))
             except Exception as error:  # noqa: BLE001 - it ends this visit, not the agent
-                channel.send_message(Kind.EVENT, {"problem": str(error) or repr(error)})
+                channel.send_message(FrameKind.EVENT, {"problem": str(error) or repr(error)})
 
     async def _answer(self, question: Mapping[str, Any], visit: AsyncExitStack) -> dict[str, Any]:
         version = question.get("version", UNSTATED)
@@ -120,7 +120,7 @@ class Views(aio.Service):
     async def _attach(self, host: str, owner: bool) -> WorkerSpec:
         who = await self._ask("membership", {"op": "attach", "host": host, "owner": owner})
         actors = list_actors(self._assignment.job, who["layout"]["roles"])
-        spec = basic_spec(self._assignment, self._control, who, actors, who["layout"])
+        spec = make_basic_spec(self._assignment, self._control, who, actors, who["layout"])
         arena = self._supervisor.arena
         return replace(spec, arena=arena.claim_slot() if arena else None)
 
@@ -159,7 +159,9 @@ class Views(aio.Service):
         return there.host, found
 
 
-def welcome(assignment: Assignment, control: Control, env: Mapping[str, str]) -> dict[str, Any]:
+def welcome(
+    assignment: Assignment, control: ControlAccess, env: Mapping[str, str]
+) -> dict[str, Any]:
     """For a host that joins: the first host's versions, and the pickled assignment that it starts from."""
     common = replace(
         assignment, node_rank=-1, control=(control.address.peer, control.address.address), env=env,

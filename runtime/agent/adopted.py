@@ -23,8 +23,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.agent.saves import Saves
-from runtime.agent.session import Tie
-from runtime.agent.starting import Control, basic_spec
+from runtime.agent.session import AgentSession
+from runtime.agent.starting import ControlAccess, make_basic_spec
 from runtime.base import aio, syscalls
 from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
@@ -32,7 +32,7 @@ from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import spawn
-from runtime.processes.jobdir import arena_socket, spec_file
+from runtime.processes.jobdir import locate_arena_socket, locate_spec_file
 from runtime.status.progress import read_steps
 from runtime.transport.arena import ArenaTable
 from runtime.transport.unix_listener import UnixListener
@@ -62,7 +62,7 @@ async def run(
     master = None if is_first else await told_control()
     if master is None and not is_first:
         return
-    tie = Tie(assignment, endpoint, master)
+    tie = AgentSession(assignment, endpoint, master)
     saves = Saves(assignment.job_dir, tie.client.ask, _log_event)
     async with tie, saves, Adopted(assignment, tie.control, notify) as adopted:
         adopted.spawn(tie.run(adopted), "wanted")
@@ -75,7 +75,7 @@ async def run(
         await saves.drain(assignment.drain_timeout_s, of_all=is_first)
 
 
-async def _wait_for_other_hosts(tie: Tie, timeout: float) -> None:
+async def _wait_for_other_hosts(tie: AgentSession, timeout: float) -> None:
     try:
         await tie.client.ask("membership", {"op": "end", "quiet": True}, timeout)
     except TimeoutError:
@@ -100,7 +100,7 @@ class _Rank(NamedTuple):
 class Adopted(aio.Service):
     """The ranks of this host. `ended` is set when the last of them has gone and the control plane knows it."""
 
-    def __init__(self, assignment: Assignment, control: Control, notify: Notify) -> None:
+    def __init__(self, assignment: Assignment, control: ControlAccess, notify: Notify) -> None:
         super().__init__("adopted ranks")
         assert assignment.embedded is not None
         self._assignment, self._control, self._notify = assignment, control, notify
@@ -119,7 +119,7 @@ class Adopted(aio.Service):
             return
         who = {w["name"]: w for role in wanted["roles"].values() for w in role["workers"]}
         for place, (info, pid) in enumerate(zip(self._mine, self._pids, strict=True)):
-            spec = basic_spec(
+            spec = make_basic_spec(
                 self._assignment,
                 self._control,
                 who[info.name],
@@ -128,7 +128,7 @@ class Adopted(aio.Service):
             )
             spec = replace(spec, arena=self._arena.make_spec(place) if self._arena else None)
             self._watch(_Rank(spec, pid, _open(pid), place))
-            _write(spec_file(self._assignment.job_dir, info.local_rank), spec)
+            _write(locate_spec_file(self._assignment.job_dir, info.local_rank), spec)
         self._notify({"event": "ready"})
 
     def steps(self) -> dict[str, int]:
@@ -150,7 +150,7 @@ class Adopted(aio.Service):
             loop.call_soon(self._gone, rank)
 
     def _gone(self, rank: _Rank) -> None:
-        exit = how_it_ended(rank.pid, rank.pidfd)
+        exit = read_exit_status(rank.pid, rank.pidfd)
         if rank.pidfd >= 0:
             asyncio.get_running_loop().remove_reader(rank.pidfd)
             os.close(rank.pidfd)
@@ -158,7 +158,7 @@ class Adopted(aio.Service):
             self._arena.release_slot(rank.place)
         self.spawn(self._tell(rank, exit), f"end of {rank.spec.info.name}")
 
-    async def _tell(self, rank: _Rank, exit: spawn.Exit | None) -> None:
+    async def _tell(self, rank: _Rank, exit: spawn.ExitStatus | None) -> None:
         spec = rank.spec
         name, code = spec.info.name, exit.shell_code if exit else -1
         cause = exit.cause if exit else f"its process {rank.pid} is gone"
@@ -175,7 +175,7 @@ class Adopted(aio.Service):
 
     async def _on_start(self) -> None:
         if self._arena is not None:
-            self._arena_listener = self._arena.serve(arena_socket(self._assignment.job_dir))
+            self._arena_listener = self._arena.serve(locate_arena_socket(self._assignment.job_dir))
 
     async def _on_close(self) -> None:
         if self._arena_listener is not None:
@@ -199,14 +199,14 @@ def _write(path: str, spec: WorkerSpec) -> None:
         pickle.dump(spec, file)
 
 
-def how_it_ended(pid: int, pidfd: int) -> spawn.Exit | None:
+def read_exit_status(pid: int, pidfd: int) -> spawn.ExitStatus | None:
     """How somebody else's child ended. Until its parent has collected it, /proc says it, afterwards the kernel
     from 6.15 on by its pidfd; None where neither does."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()
         if fields[0] in (b"Z", b"X"):
-            return spawn.Exit.from_status(int(fields[_EXIT_CODE_FIELD]))
+            return spawn.ExitStatus.from_status(int(fields[_EXIT_CODE_FIELD]))
     except (OSError, IndexError):
         pass
     info = bytearray(_PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0))
@@ -215,4 +215,4 @@ def how_it_ended(pid: int, pidfd: int) -> spawn.Exit | None:
     except (OSError, ValueError):
         return None
     mask, status = _PIDFD_INFO.unpack(info)
-    return spawn.Exit.from_status(status) if mask & _PIDFD_INFO_EXIT else None
+    return spawn.ExitStatus.from_status(status) if mask & _PIDFD_INFO_EXIT else None

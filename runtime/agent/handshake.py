@@ -19,8 +19,8 @@ from runtime.agent import probe
 from runtime.base.version import VERSION
 from runtime.errors import WireError
 from runtime.plan.hosts import HostFailure
-from runtime.processes import spawn
-from runtime.processes.channel import Channel, Frame, Kind
+from runtime.processes import proctable, spawn
+from runtime.processes.channel import Channel, Frame, FrameKind
 from runtime.processes.jobdir import choose_job_dir
 from runtime.wire import frames
 
@@ -50,7 +50,7 @@ class Hello(NamedTuple):
     """Its own `CUDA_VISIBLE_DEVICES`."""
 
 
-def describe(asked: Mapping[str, Any]) -> Hello:
+def describe_host(asked: Mapping[str, Any]) -> Hello:
     """This host, and what of `asked` (`DialSettings.greeting`) it lacks."""
     from runtime.plan import hostinfo  # a local agent of a one-host job is never asked
 
@@ -65,8 +65,8 @@ def describe(asked: Mapping[str, Any]) -> Hello:
         addresses=tuple(hostinfo.list_interfaces()),
         problems=tuple(_problems(asked)),
         ssh_client=os.environ.get("SSH_CONNECTION", "").partition(" ")[0],
-        process=spawn.own_process(),
-        clock=now(),
+        process=proctable.identify_own_process(),
+        clock=read_wall_clock(),
         mask=os.environ.get("CUDA_VISIBLE_DEVICES"),
         job_dir=choose_job_dir(os.urandom(4).hex(), os.environ),
     )
@@ -82,7 +82,7 @@ def _torch_version() -> str | None:
 
 
 def _problems(asked: Mapping[str, Any]) -> list[str]:
-    found = [unfit] if (unfit := spawn.why_unsupported()) else []
+    found = [unfit] if (unfit := spawn.explain_unsupported_system()) else []
     workdir = asked.get("workdir", "")
     if workdir and (why := _lack(workdir, folder=True)):
         found.append(f"{why}: {workdir}")
@@ -108,7 +108,7 @@ def _lack(path: str, *, folder: bool = False) -> str:
 
 def read_hello(frame: Frame) -> Hello:
     """The answer to a greeting. Raises `WireError` when it is none."""
-    message = frame.message() if frame.kind is Kind.EVENT else {}
+    message = frame.unpack() if frame.kind is FrameKind.EVENT else {}
     if message.pop("event", None) != "hello":
         raise WireError("no greeting", "the agent did not say what it is")
     try:
@@ -123,22 +123,24 @@ def read_hello(frame: Frame) -> Hello:
 
 async def meet(channel: Channel, greeting: Frame) -> Frame | None:
     """The agent's side: answer the greeting and take part in the probe of addresses. Gives the frame after that."""
-    channel.send_message(Kind.EVENT, {"event": "hello", **describe(greeting.message())._asdict()})
+    channel.send_message(
+        FrameKind.EVENT, {"event": "hello", **describe_host(greeting.unpack())._asdict()}
+    )
     return await probe.serve(channel)
 
 
-def now() -> float:
+def read_wall_clock() -> float:
     """This host's clock: seconds since the epoch."""
     return datetime.now(UTC).timestamp()
 
 
-def ahead_s(clock: float, asked: float, heard: float) -> float:
+def estimate_clock_offset(clock: float, asked: float, heard: float) -> float:
     """How far a clock is ahead (or, negative, behind) of ours at least, which was read between `asked` and
     `heard`: 0 where it may be right."""
     return min(0.0, clock - asked) + max(0.0, clock - heard)
 
 
-def check(hellos: Mapping[str, Hello], own: Hello) -> list[HostFailure]:
+def find_mismatches(hellos: Mapping[str, Hello], own: Hello) -> list[HostFailure]:
     """What does not fit on each host (by name): versions other than the launcher's, things that lack, a machine
     that has another name, too.
 
@@ -158,14 +160,14 @@ def check(hellos: Mapping[str, Hello], own: Hello) -> list[HostFailure]:
     return failures
 
 
-def minor(version: str) -> str:
+def drop_patch_level(version: str) -> str:
     """ "3.11" of "3.11.7"."""
     return ".".join(version.split(".")[:2])
 
 
 def _unlike(hello: Hello, wanted: Hello) -> Sequence[str]:
     compared = (
-        ("python", minor(hello.python), minor(wanted.python)),
+        ("python", drop_patch_level(hello.python), drop_patch_level(wanted.python)),
         ("torch", hello.torch or "none", wanted.torch or "none"),
         ("runtime", hello.runtime, wanted.runtime),
         ("protocol version", str(hello.protocol), str(wanted.protocol)),

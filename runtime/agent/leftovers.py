@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from runtime.base import aio
 from runtime.job import ActorInfo
-from runtime.processes import spawn
+from runtime.processes import proctable, spawn
 from runtime.processes.family import Family
 
 LIMIT_S = 30.0
@@ -80,17 +80,17 @@ class Leftovers:
             _reap(members)
 
 
-def _reap(members: Sequence[spawn.ProcessInfo]) -> None:
+def _reap(members: Sequence[proctable.ProcessInfo]) -> None:
     for info in members:
         with suppress(ChildProcessError):  # its parent has not ended yet
             os.waitpid(info.pid, os.WNOHANG)
 
 
-def _is_no_tracker(info: spawn.ProcessInfo) -> bool:
-    return not spawn.is_tracker(info.pid)
+def _is_no_tracker(info: proctable.ProcessInfo) -> bool:
+    return not proctable.is_resource_tracker(info.pid)
 
 
-def _describe_stuck(worker: ActorInfo, members: Sequence[spawn.ProcessInfo]) -> str:
+def _describe_stuck(worker: ActorInfo, members: Sequence[proctable.ProcessInfo]) -> str:
     listed = ", ".join(f"{info.name} (pid {info.pid})" for info in members)
     return (
         f"processes that {worker.name} started are still there {LIMIT_S:g} s after SIGKILL "

@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from runtime.errors import RuntimeFault
-from runtime.processes.channel import Channel, Frame, Kind
+from runtime.processes.channel import Channel, Frame, FrameKind
 from runtime.processes.ports import PortChooser
 
 _HALF = 16
@@ -23,10 +23,10 @@ _HALF = 16
 async def serve(channel: Channel) -> Frame | None:
     """Answer the commands "listen" and "try". Gives the first frame that is no command; nothing listens then."""
     with ExitStack() as opened:
-        while (frame := await channel.receive()) is not None and frame.kind is Kind.COMMAND:
-            command = frame.message()
+        while (frame := await channel.receive()) is not None and frame.kind is FrameKind.COMMAND:
+            command = frame.unpack()
             work = _listen(command, opened) if command["op"] == "listen" else _try_all(command)
-            channel.send_message(Kind.EVENT, {"event": "probed", **await work})
+            channel.send_message(FrameKind.EVENT, {"event": "probed", **await work})
     return frame
 
 

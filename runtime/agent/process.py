@@ -30,8 +30,8 @@ from runtime.agent import adopted, death_notice
 from runtime.agent.admin_server import Views, welcome
 from runtime.agent.record import RecordKeeper
 from runtime.agent.saves import Saves
-from runtime.agent.session import Tie
-from runtime.agent.starting import Control
+from runtime.agent.session import AgentSession
+from runtime.agent.starting import ControlAccess
 from runtime.agent.supervisor import Supervisor
 from runtime.base.logs import LogSpec, configure_logging
 from runtime.calls.context import PeerAddress
@@ -39,11 +39,11 @@ from runtime.calls.endpoint import Endpoint
 from runtime.control.state_machine import Message
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.plan.assignment import Assignment
-from runtime.processes import child, lease, reaper, spawn, zygote
-from runtime.processes.channel import Channel, Frame, Kind
-from runtime.processes.disks import in_a_home, make_log_folder, on_disk
+from runtime.processes import child, lease, proctable, reaper, spawn, zygote
+from runtime.processes.channel import Channel, Frame, FrameKind
+from runtime.processes.disks import make_log_folder, run_in_home, run_on_disk
 from runtime.processes.jobdir import make_job_dir, remove_job_dir
-from runtime.processes.output import Outputs, Stream
+from runtime.processes.output import Outputs, StreamName
 from runtime.processes.ports import refuse_taken
 from runtime.processes.starter import Starter
 from runtime.status import jobs
@@ -59,7 +59,7 @@ _LAST_OUTPUT_S, _LAST_FILES_S = 1.0, 2.5
 _SIGTERM_HEAD_START_S = 0.2
 _LINK_HEAD_START_S = 3.0
 """The launcher needs so long at most to tell the first agent why a link has ended."""
-_KINDS: dict[Stream, Kind] = {"stdout": Kind.STDOUT, "stderr": Kind.STDERR}
+_KINDS: dict[StreamName, FrameKind] = {"stdout": FrameKind.STDOUT, "stderr": FrameKind.STDERR}
 
 
 def main(patience_s: int = 0, first: zygote.Started | None = None) -> None:
@@ -91,7 +91,7 @@ class _Agent:
         """The launcher has left us to ourselves."""
         self._log_writer = ThreadPoolExecutor(1)
         self._record = RecordKeeper()
-        self._tie: Tie | None = None
+        self._tie: AgentSession | None = None
         self._guard: int | None = None
         self._greeted = False
         """There are several hosts, or this is not the launcher's."""
@@ -101,7 +101,9 @@ class _Agent:
 
     async def run(self, patience_s: int, first: zygote.Started | None) -> None:
         self._loop = asyncio.get_running_loop()
-        if first is not None and not spawn.why_unsupported():  # else the greeting says why
+        if (
+            first is not None and not spawn.explain_unsupported_system()
+        ):  # else the greeting says why
             self._starter.adopt(first)
             self._guard = first.guard
         channel = self._channel = await Channel.open(os.dup(0), os.dup(1))
@@ -112,13 +114,13 @@ class _Agent:
             with suppress(TimeoutError):
                 async with asyncio.timeout(patience_s or None):
                     frame = await self._told_job(channel)
-            if frame is not None and frame.kind is Kind.JOB:
+            if frame is not None and frame.kind is FrameKind.JOB:
                 assignment = pickle.loads(frame.body)
                 if self._greeted:
                     assignment = _with_own_env(assignment)
                 self._silence_s = assignment.settings.coordinator.heartbeat_timeout_ms / 1000
                 work = self._adopt if assignment.embedded else self._job
-                self._channel.send_message(Kind.EVENT, await work(assignment))
+                self._channel.send_message(FrameKind.EVENT, await work(assignment))
         finally:
             self._end_everything()
             await self._channel.close()
@@ -126,7 +128,7 @@ class _Agent:
     async def _told_job(self, channel: Channel) -> Frame | None:
         """The launcher's first frame, or the one after the greeting."""
         frame = await channel.receive()
-        if frame is not None and frame.kind is Kind.COMMAND:
+        if frame is not None and frame.kind is FrameKind.COMMAND:
             self._greeted = True
             from runtime.agent import handshake  # jobs of one host do without
 
@@ -180,7 +182,9 @@ class _Agent:
         first = await self._told_control(assignment) if assignment.node_rank else None
         if assignment.node_rank and first is None:
             return {"first": None, "others": []}
-        self._tie = tie = Tie(assignment, endpoint, first, partial(self._emitted, assignment))
+        self._tie = tie = AgentSession(
+            assignment, endpoint, first, partial(self._emitted, assignment)
+        )
         self._leave_will(assignment)
         self._record.peer = (first or endpoint).peer
         supervisor = Supervisor(
@@ -202,7 +206,7 @@ class _Agent:
                 facts = {
                     "peer": endpoint.peer,
                     "address": endpoint.address.address,
-                    "process": spawn.own_process(),
+                    "process": proctable.identify_own_process(),
                 }
                 self._notify({"event": "listening", "log_dir": assignment.log_folder, **facts})
             return await self._carry_out(assignment, tie, supervisor)
@@ -230,7 +234,7 @@ class _Agent:
         if assignment.control is not None:
             return PeerAddress(*assignment.control, "@agent", 0, first)
         while (frame := await self._receive()) is not None:
-            command = frame.message()
+            command = frame.unpack()
             if command["op"] == "control":
                 return PeerAddress(command["peer"], command["address"], "@agent", 0, first)
             if command["op"] in ("leave", "kill"):
@@ -240,7 +244,7 @@ class _Agent:
     async def _carry_out(
         self,
         assignment: Assignment,
-        tie: Tie,
+        tie: AgentSession,
         supervisor: Supervisor,
     ) -> dict[str, Any]:
         loop = asyncio.get_running_loop()
@@ -259,10 +263,10 @@ class _Agent:
                 await saves.drain(assignment.drain_timeout_s, of_all=tie.is_master)
         return await tie.last_word(end)
 
-    async def _listen(self, tie: Tie, assignment: Assignment, saves: Saves) -> None:
+    async def _listen(self, tie: AgentSession, assignment: Assignment, saves: Saves) -> None:
         """Commands of the launcher; its end is the end of the job, unless it has detached us."""
         while (frame := await self._receive()) is not None:
-            command = frame.message()
+            command = frame.unpack()
             if command["op"] == "detach":
                 await self._detach(assignment)
             elif command["op"] == "register":
@@ -290,7 +294,7 @@ class _Agent:
             except TimeoutError:
                 logger.error("no sign of life of the launcher for %g s", self._silence_s)
                 return None
-            command = frame.message() if frame and frame.kind is Kind.COMMAND else {}
+            command = frame.unpack() if frame and frame.kind is FrameKind.COMMAND else {}
             op = command.get("op")
             if op == "ping":
                 self._pinged = command["vital"]
@@ -304,7 +308,7 @@ class _Agent:
         """From now on the end of our input is nobody's, and what we say goes to a file."""
         path = os.path.join(assignment.log_folder, f"agent_{assignment.node_rank}.log")
         try:
-            fd = await on_disk(os.open, path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
+            fd = await run_on_disk(os.open, path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
         except OSError as error:
             logger.warning("no log file %s: %s", path, error.strerror)
             fd = os.open(os.devnull, os.O_WRONLY)
@@ -378,9 +382,9 @@ class _Agent:
                 )
             return
         assert self._channel is not None
-        self._channel.send_message(Kind.EVENT, event)
+        self._channel.send_message(FrameKind.EVENT, event)
 
-    async def _show(self, stream: Stream, lines: bytes) -> None:
+    async def _show(self, stream: StreamName, lines: bytes) -> None:
         assert self._channel is not None
         self._channel.send(_KINDS[stream], lines)
         await self._channel.drain()
@@ -395,19 +399,19 @@ class _Agent:
             )
 
 
-async def _on_terminated(tie: Tie, host: str, terminated: asyncio.Event) -> None:
+async def _on_terminated(tie: AgentSession, host: str, terminated: asyncio.Event) -> None:
     await terminated.wait()
     await tie.terminated(f"the agent of {host} got SIGTERM", _SIGTERM_HEAD_START_S)
     await asyncio.Event().wait()
 
 
-async def _keep_lease(tie: Tie, job_dir: str) -> None:
+async def _keep_lease(tie: AgentSession, job_dir: str) -> None:
     """Let this host's processes change checkpoints for as long as its heartbeats are answered."""
     path = lease.locate(job_dir)
     while True:
         end = await tie.wait_for_lease()
         try:
-            await on_disk(lease.renew, path, end)
+            await run_on_disk(lease.renew, path, end)
         except TimeoutError:
             pass  # The next heartbeat tries again.
         except OSError:
@@ -418,9 +422,9 @@ async def _keep_lease(tie: Tie, job_dir: str) -> None:
 async def _keep(outcome: Outcome, me: str) -> None:
     """Write the outcome into the log folder, or else beside the job's record."""
     with suppress(OSError):
-        return await on_disk(store_outcome, outcome, me, limit=_LAST_OUTPUT_S)
+        return await run_on_disk(store_outcome, outcome, me, timeout_s=_LAST_OUTPUT_S)
     try:
-        await in_a_home(partial(jobs.store_outcome_in_home, outcome, me), _LAST_OUTPUT_S)
+        await run_in_home(partial(jobs.store_outcome_in_home, outcome, me), _LAST_OUTPUT_S)
     except (OSError, ConfigError) as error:
         logger.warning("the outcome could not be written down: %s", error)
 
@@ -440,7 +444,7 @@ def _endpoint(assignment: Assignment) -> Endpoint:
 
 
 def _reception(
-    assignment: Assignment, endpoint: Endpoint, control: Control
+    assignment: Assignment, endpoint: Endpoint, control: ControlAccess
 ) -> AbstractAsyncContextManager[object]:
     """Listens for hosts that join, if the job has an endpoint for that."""
     if assignment.endpoint is None:

@@ -14,7 +14,7 @@ from typing import Any
 from runtime.agent.starting import Ask
 from runtime.base import aio
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.processes.disks import in_a_home
+from runtime.processes.disks import run_in_home
 from runtime.status import jobs
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
@@ -75,7 +75,7 @@ class RecordKeeper(aio.Service):
                 record = await self._fetch_shared(ask)
                 status = await ask("membership", {"op": "status"})
                 record = jobs.apply_nodes(record, status["nodes"])
-                self._is_sole_writer = await in_a_home(partial(jobs.register_or_extend, record))
+                self._is_sole_writer = await run_in_home(partial(jobs.register_or_extend, record))
 
         if self.running:
             self.spawn(write(), "introduce")
@@ -84,7 +84,7 @@ class RecordKeeper(aio.Service):
         """Write down how the job ended, if no master will do that in this host's home."""
         if self._is_sole_writer:
             with suppress(ConfigError, OSError):
-                await in_a_home(partial(jobs.store_outcome_in_home, outcome, self.peer), 1.0)
+                await run_in_home(partial(jobs.store_outcome_in_home, outcome, self.peer), 1.0)
 
     async def _fetch_shared(self, ask: Ask) -> JobRecord:
         entry = await ask("directory", {"op": "lookup", "name": _NAME, "quiet": True})
@@ -106,7 +106,7 @@ class RecordKeeper(aio.Service):
             ):
                 self._written = new
                 with suppress(ConfigError, OSError):
-                    await in_a_home(partial(jobs.register, new), 1.0)
+                    await run_in_home(partial(jobs.register, new), 1.0)
 
     async def _on_close(self) -> None:
         await self._write()

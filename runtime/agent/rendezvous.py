@@ -41,14 +41,14 @@ _LINE_S, _WELCOME_S = 10.0, 30.0
 _AT_ONCE = 128
 
 
-def sealed(step: int, message: Mapping[str, Any], key: str) -> bytes:
+def seal_line(step: int, message: Mapping[str, Any], key: str) -> bytes:
     """The line for a step of the exchange."""
     body = json.dumps(message).encode()
     return b"peer-runtime %s %s\n" % (_seal(step, body, key), body)
 
 
-def unsealed(step: int, line: bytes, key: str) -> dict[str, Any]:
-    """What `sealed` was given. Raises `ConfigError` for another key, `ConnectionError` for a line that is not ours."""
+def unseal_line(step: int, line: bytes, key: str) -> dict[str, Any]:
+    """What `seal_line` was given. Raises `ConfigError` for another key, `ConnectionError` for a line that is not ours."""
     name, seal, body = [*line.rstrip(b"\n").split(b" ", 2), b"", b""][:3]
     if name != b"peer-runtime":
         raise ConnectionError(
@@ -119,12 +119,12 @@ class Reception(aio.Service):
             "version": VERSION,
         }
         with closing(writer):
-            writer.write(sealed(1, offer, self._key))
+            writer.write(seal_line(1, offer, self._key))
             try:
-                node = unsealed(2, await _line(reader, _LINE_S), self._key)
+                node = unseal_line(2, await _line(reader, _LINE_S), self._key)
                 if refusal := self._examine(node):
                     logger.warning("a node was refused: %s", refusal)
-                    writer.write(sealed(3, {"problem": refusal, "refused": True}, self._key))
+                    writer.write(seal_line(3, {"problem": refusal, "refused": True}, self._key))
                     return
                 if parse(node["address"]).scheme != "tcp":
                     return
@@ -134,7 +134,7 @@ class Reception(aio.Service):
             except Exception as error:  # noqa: BLE001 - anybody may have sent anything
                 logger.info("%s has not joined: %r", writer.get_extra_info("peername"), error)
                 problem = str(error) if isinstance(error, RuntimeFault) else "not understood"
-            writer.write(sealed(3, {"problem": problem}, self._key))
+            writer.write(seal_line(3, {"problem": problem}, self._key))
 
     def _examine(self, node: Mapping[str, Any]) -> str:
         """Return why the node that has sent this is refused; "" if it is not."""
@@ -150,7 +150,7 @@ class Reception(aio.Service):
         return refusal
 
 
-async def knock(
+async def request_welcome(
     at: tuple[str, int], me: Applicant, key: str, ports: tuple[int, int] | None
 ) -> dict[str, Any]:
     """Ask the first node for the welcome.
@@ -160,7 +160,7 @@ async def knock(
     async with asyncio.timeout(_LINE_S):
         reader, writer = await asyncio.open_connection(*at)
     with closing(writer):
-        offer = unsealed(1, await _line(reader, _LINE_S), key)
+        offer = unseal_line(1, await _line(reader, _LINE_S), key)
         job = f"the job at {at[0]}:{at[1]}"
         if me.job_id not in (None, offer["job"], offer["name"]):
             raise ConfigError(
@@ -188,8 +188,8 @@ async def knock(
                 "version": VERSION,
                 "applicant": me._asdict(),
             }
-            writer.write(sealed(2, request, key))
-            said = unsealed(3, await _line(reader, _WELCOME_S + _LINE_S), key)
+            writer.write(seal_line(2, request, key))
+            said = unseal_line(3, await _line(reader, _WELCOME_S + _LINE_S), key)
     if said.get("refused"):
         raise ConfigError(f"{at[0]}:{at[1]} has refused this node: {said['problem']}")
     if not got:

@@ -20,7 +20,7 @@ from runtime.agent.starting import Ask
 from runtime.base import aio, limits
 from runtime.errors import RuntimeFault
 from runtime.processes import descriptors
-from runtime.processes.jobdir import saves_socket
+from runtime.processes.jobdir import locate_saves_socket
 from runtime.processes.writers import start_writer
 from runtime.transport.unix_listener import UnixListener, wait_until_readable
 
@@ -35,7 +35,7 @@ class Saves(aio.Service):
         super().__init__("saves")
         self._ask = ask
         self._notify = notify
-        self._listener = UnixListener(saves_socket(job_dir), self._on_connection)
+        self._listener = UnixListener(locate_saves_socket(job_dir), self._on_connection)
         self._idle_writers = IdleWriters()
         self._abandoned = asyncio.Event()
 

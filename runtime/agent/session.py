@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from runtime.agent import death_notice
-from runtime.agent.starting import Ask, Control
+from runtime.agent.starting import Ask, ControlAccess
 from runtime.base.aio import Service
 from runtime.calls.context import PeerAddress
 from runtime.calls.endpoint import Endpoint
@@ -71,7 +71,7 @@ def _known_here(end: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [failure for failure in list_failures(end) if failure.get("log_dir")]
 
 
-class Tie(Service):
+class AgentSession(Service):
     """`first`: the job's master, unless the job begins here. `emitted` gets the plane's events while this is the master."""
 
     def __init__(
@@ -107,7 +107,7 @@ class Tie(Service):
             me=None,
             unreachable_timeout=self._limit,
         )
-        self.control = Control(
+        self.control = ControlAccess(
             lambda: self.client.address,
             self.ask,
             (endpoint.peer, self._address, self._limit) if can_move else None,

@@ -26,8 +26,8 @@ from runtime.plan.planning import list_actors
 from runtime.plan.worker_env import WorkerStart, make_worker_env, plan_worker_envs
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import child, spawn, zygote
-from runtime.processes.disks import on_disk
-from runtime.processes.output import Capture, Outputs, Source
+from runtime.processes.disks import run_on_disk
+from runtime.processes.output import Capture, Outputs, OutputSource
 from runtime.processes.starter import NewWorker, Starter, close_streams
 from runtime.transport.arena import ArenaTable
 
@@ -49,7 +49,7 @@ class Prepared(NamedTuple):
     worker: NewWorker
 
 
-class Control(NamedTuple):
+class ControlAccess(NamedTuple):
     """The way to the control plane. `master` gives the agent that holds it; `home` is for a `WorkerSpec`."""
 
     master: Callable[[], PeerAddress]
@@ -67,7 +67,7 @@ class Starting:
     def __init__(
         self,
         assignment: Assignment,
-        control: Control,
+        control: ControlAccess,
         *,
         starter: Starter,
         outputs: Outputs,
@@ -117,10 +117,12 @@ class Starting:
         address, port = wanted["master"] or (None, None)
         prepared: list[Prepared] = []
         for name, worker in workers.items():
-            spec = basic_spec(assignment, self._control, worker, actors, layout)
+            spec = make_basic_spec(assignment, self._control, worker, actors, layout)
             info, colour = spec.info, list(layout["roles"]).index(role.name)
             capture = self._outputs.capture(
-                Source(info.role, info.rank, info.local_rank, info.host, spec.incarnation, colour)
+                OutputSource(
+                    info.role, info.rank, info.local_rank, info.host, spec.incarnation, colour
+                )
             )
             error_file = (
                 f"{capture.folder}/error.json"
@@ -155,7 +157,7 @@ class Starting:
         forked = role.start_method == "fork" and role.python is None
         try:
             with suppress(OSError):
-                await on_disk(_remove_error_files, prepared)
+                await run_on_disk(_remove_error_files, prepared)
             if forked:
                 await starter.prepare([worker.order for worker in workers])
         except BaseException:
@@ -186,9 +188,9 @@ def _remove_error_files(prepared: Sequence[Prepared]) -> None:
             os.unlink(item.spec.error_file)
 
 
-def basic_spec(
+def make_basic_spec(
     assignment: Assignment,
-    control: Control,
+    control: ControlAccess,
     who: Mapping[str, Any],
     actors: Sequence[ActorInfo],
     layout: Mapping[str, Any],
@@ -227,10 +229,10 @@ def basic_spec(
     )
 
 
-def _order(spec: WorkerSpec) -> child.Order:
+def _order(spec: WorkerSpec) -> child.ChildSpec:
     program = spec.entry.form == "program"
     argument: Any = (spec.entry.target, *spec.entry.args) if program else spec
-    return child.Order(
+    return child.ChildSpec(
         PROGRAM if program else WORKER,
         pickle.dumps(argument, protocol=5),
         dict(spec.env),

@@ -28,21 +28,21 @@ from runtime.agent.exits import (
     with_error_file,
 )
 from runtime.agent.leftovers import Leftovers
-from runtime.agent.starting import Control, Starting
+from runtime.agent.starting import ControlAccess, Starting
 from runtime.base import aio
 from runtime.control.failures import Death, sort_causes_first
 from runtime.errors import RuntimeFault
 from runtime.job import actor_name
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
-from runtime.processes import spawn
-from runtime.processes.disks import on_disk
+from runtime.processes import proctable, spawn
+from runtime.processes.disks import run_on_disk
 from runtime.processes.family import Family
-from runtime.processes.jobdir import deadline_link
+from runtime.processes.jobdir import locate_stop_note
 from runtime.processes.output import Capture, Outputs
 from runtime.processes.ports import PortChooser
 from runtime.processes.starter import Starter
-from runtime.processes.watch import Watch
+from runtime.processes.watch import ChildWatcher
 from runtime.status.progress import read_progress, read_steps
 
 logger = logging.getLogger(__name__)
@@ -59,11 +59,11 @@ class _Process:
 
     spec: WorkerSpec
     capture: Capture
-    watch: Watch
+    watch: ChildWatcher
     family: Family
     oom_kills: int
     kill_timer: asyncio.TimerHandle | None = None
-    asked: Sequence[spawn.ProcessInfo] = ()
+    asked: Sequence[proctable.ProcessInfo] = ()
     killed_for: str = ""
     dismissed: bool = False
     """True once the process has been asked to stop, or killed."""
@@ -90,7 +90,7 @@ class Supervisor(aio.Service):
     def __init__(
         self,
         assignment: Assignment,
-        control: Control,
+        control: ControlAccess,
         *,
         starter: Starter,
         outputs: Outputs,
@@ -254,7 +254,7 @@ class Supervisor(aio.Service):
                 self._starting.release(unused.spec)
         for pid, (spec, capture, _) in zip(pids, prepared, strict=True):
             capture.pid = pid
-            process = _Process(spec, capture, Watch(pid, self._exited), Family(pid), kills)
+            process = _Process(spec, capture, ChildWatcher(pid, self._exited), Family(pid), kills)
             self._processes[spec.info.name] = process
             self._tails[spec.info.name, spec.incarnation] = capture
             started = {"name": spec.info.name, "pid": pid, "incarnation": spec.incarnation}
@@ -315,9 +315,11 @@ class Supervisor(aio.Service):
 
     # -- ends ---------------------------------------------------------------------------------
 
-    def _exited(self, watch: Watch, exit: spawn.Exit) -> None:
+    def _exited(self, watch: ChildWatcher, exit: spawn.ExitStatus) -> None:
         process = next(p for p in self._processes.values() if p.watch is watch)
-        if any(map(spawn.lives, process.asked)):  # a shell has ended, and its program still saves
+        if any(
+            map(proctable.is_alive, process.asked)
+        ):  # a shell has ended, and its program still saves
             asyncio.get_running_loop().call_later(_LOOK_S, self._exited, watch, exit)
             return
         del self._processes[process.spec.info.name]
@@ -325,7 +327,7 @@ class Supervisor(aio.Service):
         if process.kill_timer is not None:
             process.kill_timer.cancel()
         with suppress(OSError):
-            os.unlink(deadline_link(process.spec.address))
+            os.unlink(locate_stop_note(process.spec.address))
         self._starting.release(process.spec)
         if not self._seen:
             asyncio.get_running_loop().call_soon(self._report_seen)
@@ -444,7 +446,7 @@ def _leave_note(spec: WorkerSpec, deadline: float, code: int) -> None:
 
     The first deadline stands, since its timer runs.
     """
-    link = deadline_link(spec.address)
+    link = locate_stop_note(spec.address)
     with suppress(OSError):
         if float(os.readlink(link).split()[0]):
             return
@@ -456,5 +458,5 @@ def _leave_note(spec: WorkerSpec, deadline: float, code: int) -> None:
 async def _with_error(process: _Process, death: Death) -> tuple[_Process, Death]:
     if death.exit_code:
         with suppress(OSError):
-            death = await on_disk(with_error_file, death, process.spec.error_file)
+            death = await run_on_disk(with_error_file, death, process.spec.error_file)
     return process, death

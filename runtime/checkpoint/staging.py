@@ -30,8 +30,8 @@ from runtime.checkpoint.memory import StagingMemory
 from runtime.control.commits.state_machine import EVERY_RANK_ADVICE
 from runtime.errors import CheckpointError, MisuseError, Timeout
 from runtime.processes import descriptors
-from runtime.processes.jobdir import saves_socket
-from runtime.processes.writers import has_orphan, start_writer
+from runtime.processes.jobdir import locate_saves_socket
+from runtime.processes.writers import has_orphaned_writer, start_writer
 
 if TYPE_CHECKING:
     from runtime.checkpoint.snapshot import Snapshot
@@ -101,7 +101,7 @@ def identify_saver() -> SaverIdentity:
     if me.role not in spec.job.roles:  # a program that drives the job, and may outlive it
         return SaverIdentity("", "", 0, 1, "")
     job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
-    return SaverIdentity(me.name, me.role, me.rank, me.world_size, saves_socket(job_dir))
+    return SaverIdentity(me.name, me.role, me.rank, me.world_size, locate_saves_socket(job_dir))
 
 
 def _count_local_ranks() -> int:
@@ -123,7 +123,9 @@ def wait_for_earlier_saves(path: str) -> None:
             has_answered = _ask_agent_to_settle(me, path)
         if not has_answered:
             raise CheckpointError(f"{path}: cannot wait for earlier saves: {_NOT_ACCEPTED}")
-    _wait_while(lambda: has_orphan(path), path)  # of no job, or of torchrun's attempt before
+    _wait_while(
+        lambda: has_orphaned_writer(path), path
+    )  # of no job, or of torchrun's attempt before
 
 
 def _ask_agent_to_settle(me: SaverIdentity, path: str) -> bool:

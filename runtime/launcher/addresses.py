@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from runtime.errors import WireError
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.plan.hosts import HostFailure
-from runtime.processes.channel import Kind
+from runtime.processes.channel import FrameKind
 
 MOST_CANDIDATES = 16
 _PATIENCE_S = (0.3, 1.7)
@@ -181,11 +181,11 @@ def _apart(host: str, first: str, targets: Sequence[Candidate], tried: _Tried) -
 
 
 async def _ask(link: AgentLink, command: dict[str, Any]) -> dict[str, Any]:
-    link.channel.send_message(Kind.COMMAND, command)
+    link.channel.send_message(FrameKind.COMMAND, command)
     try:
         async with asyncio.timeout(_REPLY_S + command.get("patience", 0)):
             while (frame := await link.channel.receive()) is not None:
-                if (message := frame.message()).get("event") == "probed":
+                if (message := frame.unpack()).get("event") == "probed":
                     return message
         reason = f"its agent ended: {link.get_last_stderr_line()}"
     except TimeoutError:

@@ -16,7 +16,7 @@ from runtime.launcher.link import AgentLink
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.awake import timeout_awake
-from runtime.processes.channel import Kind
+from runtime.processes.channel import FrameKind
 from runtime.status import jobs
 from runtime.status.admin import AdminEndpoint
 from runtime.status.records import JobHost, RemoteShell
@@ -58,7 +58,7 @@ async def _ask(host: JobHost, answer: _Answer, op: str, /, **values: Any) -> dic
 
 async def _log_in(name: str, way: RemoteShell, stack: AsyncExitStack) -> _Answer:
     token = secrets.token_hex(8)
-    code = ssh.announce_package(spawn.ROOT, token, spawn.bootstrap("runtime.status.door"))
+    code = ssh.announce_package(spawn.ROOT, token, spawn.make_bootstrap_code("runtime.status.door"))
     command = ssh.build_remote_command(way.python, code, token)
     link = await AgentLink.start_through(Host(name, local=False), [*way.words, command])
     stack.push_async_callback(link.close)
@@ -67,10 +67,10 @@ async def _log_in(name: str, way: RemoteShell, stack: AsyncExitStack) -> _Answer
     package, _ = await link.read_marker(token)
 
     async def answer(question: dict[str, Any]) -> dict[str, Any]:
-        link.channel.send_message(Kind.COMMAND, question)
+        link.channel.send_message(FrameKind.COMMAND, question)
         frame = await link.channel.receive()
         if frame is not None:
-            return frame.message()
+            return frame.unpack()
         if package not in (None, ssh.NO_PACKAGE, VERSION):
             raise RuntimeFault(describe_mismatch(name, str(package)))
         failure = ssh.explain_failure(name, await link.words(noise), way.python, spawn.ROOT)

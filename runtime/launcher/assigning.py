@@ -27,7 +27,7 @@ from runtime.plan.planning import compute_host_mask
 from runtime.processes.disks import DEFAULT_LOGS
 from runtime.processes.jobdir import choose_job_dir
 from runtime.processes.output import OutputSettings
-from runtime.processes.tunables import tunables
+from runtime.processes.tunables import make_tunables
 from runtime.status.records import JobHost, JobRecord
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def build_assignments(
 
         accept_from = () if is_open(options, plan) else chosen.accept_from
         common = replace(common, accept_from=accept_from, security=generate_keys())
-    assignments, elsewhere = [], {**select_forwarded_env(common.env), **tunables(common.env)}
+    assignments, elsewhere = [], {**select_forwarded_env(common.env), **make_tunables(common.env)}
     firsts = [
         w
         for w in plan.launches

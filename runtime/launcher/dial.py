@@ -23,7 +23,7 @@ from runtime.launcher.ssh import DialSettings
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
-from runtime.processes.channel import Kind
+from runtime.processes.channel import FrameKind
 from runtime.status.records import JobHost, RemoteShell
 
 _FDS_PER_HOST, _OTHER_FDS = 4, 512
@@ -137,7 +137,7 @@ class _Dials:
 
     def failures(self) -> list[HostFailure]:
         """Return why hosts failed or do not fit, in the order of the hosts."""
-        unfit = handshake.check(self.hellos(), handshake.describe({}))
+        unfit = handshake.find_mismatches(self.hellos(), handshake.describe_host({}))
         by_name = {failure.host: failure for failure in (*self._failures.values(), *unfit)}
         return [by_name[host.name] for host in self._hosts if host.name in by_name]
 
@@ -201,7 +201,7 @@ class _Attempt:
         """Start the interpreter there. It and its package must have our versions."""
         host, token = self._host, secrets.token_hex(8)
         env = self._settings.env
-        agent = spawn.guarded_agent(int(self._settings.timeout_s + _AFTER_DIAL_S))
+        agent = spawn.make_agent_code(int(self._settings.timeout_s + _AFTER_DIAL_S))
         code = ssh.announce_package(spawn.ROOT, token, agent)
         command = ssh.build_remote_command(self._python, code, token, env)
         argv = build_remote_argv(host, self._settings, command, connect_s)
@@ -210,8 +210,8 @@ class _Attempt:
         version, noise = await link.read_marker(token)
         if version is None:
             raise await self._ended(noise)
-        here = handshake.minor(sys.version.split()[0])
-        if handshake.minor(version) != here:
+        here = handshake.drop_patch_level(sys.version.split()[0])
+        if handshake.drop_patch_level(version) != here:
             reason = f"python {version} there ({self._python}), but {here} here"
             raise HostsFailed.from_failures([HostFailure(host.name, reason)])
 
@@ -227,13 +227,15 @@ class _Attempt:
         """Ask the agent what it is."""
         assert self.link is not None
         self.stage = "its agent"
-        asked = handshake.now()
-        self.link.channel.send_message(Kind.COMMAND, self._settings.greeting)
+        asked = handshake.read_wall_clock()
+        self.link.channel.send_message(FrameKind.COMMAND, self._settings.greeting)
         frame = await self.link.channel.receive()
         if frame is None:
             raise await self._ended("")
         hello = self.link.hello = handshake.read_hello(frame)
-        self.link.ahead_s = handshake.ahead_s(hello.clock, asked, handshake.now())
+        self.link.ahead_s = handshake.estimate_clock_offset(
+            hello.clock, asked, handshake.read_wall_clock()
+        )
 
     def heard(self) -> str:
         """What may tell why nothing comes: a question that a start-up file asks, what `srun` waits for."""

@@ -17,7 +17,7 @@ from runtime.processes import spawn
 
 def gather_facts(options: LaunchOptions) -> Facts:
     """What this machine and its environment are."""
-    if unfit := spawn.why_unsupported():
+    if unfit := spawn.explain_unsupported_system():
         raise ConfigError(unfit)
     try:
         cwd = os.getcwd()

@@ -17,7 +17,7 @@ from runtime.control.leader import VOTER_COUNT
 from runtime.errors import ConfigError, RuntimeFault, listed
 from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import derive_remote_shell
-from runtime.processes.disks import on_disk
+from runtime.processes.disks import run_on_disk
 from runtime.status import jobs
 from runtime.status.logfiles import LogQuery
 from runtime.status.records import JobHost, JobRecord, MissingJob
@@ -84,7 +84,7 @@ async def run_on_admin_host(
 async def load_learned_hosts(job: JobRecord) -> JobRecord:
     """Return the record with the hosts that commands on this machine have learned of since."""
     with suppress(OSError, ConfigError):
-        return jobs.merge(job, await on_disk(jobs.read, job.job_id, limit=_FILES_S))
+        return jobs.merge(job, await run_on_disk(jobs.read, job.job_id, timeout_s=_FILES_S))
     return job
 
 
@@ -97,7 +97,7 @@ async def store_learned_hosts(job: JobRecord, told: JobRecord) -> JobRecord:
     newer = jobs.merge(job._replace(hosts=tuple(hosts)), job)
     if jobs.adds_to(job, newer):
         with suppress(OSError, ConfigError):
-            await on_disk(jobs.extend, newer, limit=_FILES_S)
+            await run_on_disk(jobs.extend, newer, timeout_s=_FILES_S)
     return newer
 
 

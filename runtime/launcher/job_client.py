@@ -30,7 +30,7 @@ from runtime.launcher.host_search import (
 )
 from runtime.launcher.ssh import DialSettings
 from runtime.plan.plan import Host
-from runtime.processes.disks import in_a_home, on_disk
+from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.status import jobs, logfiles
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.outcome import decode_outcome
@@ -51,7 +51,7 @@ JobState = JobStatus | JobEnd | MissingJob
 async def read_records(read: Callable[..., T], *args: Any) -> T:
     """Read files about jobs. Raises `RuntimeFault` when their disk hangs."""
     try:
-        return await on_disk(read, *args, limit=_RECORDS_S)
+        return await run_on_disk(read, *args, timeout_s=_RECORDS_S)
     except OSError as error:
         raise RuntimeFault(
             f"cannot read the home directory or the log folder: {error.strerror}; a job can still be ended by signalling its launcher"
@@ -60,7 +60,7 @@ async def read_records(read: Callable[..., T], *args: Any) -> T:
 
 async def _if_in_time(work: Callable[..., T], *args: Any) -> T | None:
     with suppress(OSError):
-        return await on_disk(work, *args, limit=_WAIT_S)
+        return await run_on_disk(work, *args, timeout_s=_WAIT_S)
     return None
 
 
@@ -116,7 +116,7 @@ async def find_job_via(which: str | None, name: str) -> JobRecord:
     way = way or build_remote_shell(Host(name), DialSettings(sys.executable, os.getcwd()))
     job, _ = await fetch_job_from(which, name, way)
     with suppress(OSError, ConfigError):
-        await in_a_home(partial(jobs.register_or_extend, job), _WAIT_S)
+        await run_in_home(partial(jobs.register_or_extend, job), _WAIT_S)
     return await load_learned_hosts(job)
 
 

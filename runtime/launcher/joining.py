@@ -78,8 +78,8 @@ async def request_welcome(
             "that job has one host and opens no port; start it with --join-timeout SECONDS to let hosts join"
         )
     first = handshake.Hello(**told["hello"])
-    if failures := handshake.check(
-        {first.hostname: first._replace(addresses=())}, handshake.describe({})
+    if failures := handshake.find_mismatches(
+        {first.hostname: first._replace(addresses=())}, handshake.describe_host({})
     ):
         raise HostsFailed.from_failures(failures)
     return Welcome(pickle.loads(told["assignment"]), told["slots"])
@@ -146,7 +146,7 @@ async def _at_endpoint(
                 f"port {at[1]} is in use here, where --node-rank 0 is to listen; give all nodes another one"
             )
         try:
-            return await rendezvous.knock(at, me, key, options.port_range)
+            return await rendezvous.request_welcome(at, me, key, options.port_range)
         except OSError as error:
             # asyncio's own text is "Connect call failed", whatever the reason.
             said = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
@@ -276,7 +276,7 @@ def _like_the_first(
     scripts = {n: role for n, role in common.job.roles.items() if role.entry.form == "script"}
     # Refused now, since a worker that lacks its script would end the job.
     check_entries(replace(common.job, roles=scripts), common.workdir)
-    if problems := handshake.describe({"workdir": common.workdir}).problems:
+    if problems := handshake.describe_host({"workdir": common.workdir}).problems:
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
     env = {**facts.env, **select_forwarded_env(common.env), **chosen.variables(name)}
     output = replace(common.output, console={}, several_hosts=True, colour=options.colour)

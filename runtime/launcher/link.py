@@ -18,7 +18,7 @@ from runtime.errors import RuntimeFault
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import Channel
-from runtime.processes.watch import Watch
+from runtime.processes.watch import ChildWatcher
 
 if TYPE_CHECKING:  # jobs of one host do without
     from runtime.agent.handshake import Hello
@@ -86,8 +86,8 @@ class AgentLink:
     def __init__(self, host: Host, channel: Channel, pid: int = 0) -> None:
         self.host, self.channel, self.pid = host, channel, pid
         self.hello: Hello | None = None
-        self.exit: asyncio.Future[spawn.Exit] = asyncio.get_running_loop().create_future()
-        self._watch = Watch(pid, self._process_ended) if pid else None
+        self.exit: asyncio.Future[spawn.ExitStatus] = asyncio.get_running_loop().create_future()
+        self._watch = ChildWatcher(pid, self._process_ended) if pid else None
         self._tail: _Tail | None = None
         self._tail_transport: asyncio.BaseTransport | None = None
 
@@ -105,7 +105,7 @@ class AgentLink:
         """Start `argv`, whose standard input and output are to become the frames. Raises `OSError`."""
         (down, to), (by, up), (heard, err) = os.pipe(), os.pipe(), os.pipe()
         try:
-            pid = spawn.start(argv, streams=spawn.Streams(down, up, err), tied=True)
+            pid = spawn.start(argv, streams=spawn.StandardStreams(down, up, err), tied=True)
         except OSError:
             for fd in (to, by, heard):
                 os.close(fd)
@@ -128,7 +128,7 @@ class AgentLink:
         from runtime.launcher import ssh
 
         read = 0
-        while read < _NOISE_BYTES and (line := await self.channel.line()):
+        while read < _NOISE_BYTES and (line := await self.channel.read_line()):
             version = ssh.parse_marker(line, token)
             if version is not None:
                 return version, self.noise
@@ -156,7 +156,7 @@ class AgentLink:
     def kill(self) -> None:
         """End a local agent now, or the ssh client: the agent at its end sees the end of its input."""
         if self._watch is not None and self._tail is None:
-            self._watch.send_signal(spawn.END_AGENT)
+            self._watch.send_signal(spawn.KILL_AGENT_SIGNAL)
             self._watch.send_signal(signal.SIGCONT)
         elif self._watch is not None:
             self._watch.kill()
@@ -168,14 +168,14 @@ class AgentLink:
             self._watch = None
         self.kill()
 
-    async def wait_for_exit(self, timeout: float = _END_S) -> spawn.Exit:
+    async def wait_for_exit(self, timeout: float = _END_S) -> spawn.ExitStatus:
         """How the local process ended; it is killed after `timeout` seconds."""
         try:
             async with asyncio.timeout(timeout):
                 exit = await asyncio.shield(self.exit)
         except TimeoutError:
             if self._watch is None:
-                return spawn.Exit(code=_LOST)
+                return spawn.ExitStatus(code=_LOST)
             self.kill()
             exit = await asyncio.shield(self.exit)
         if self._tail is not None:  # what it said comes by another pipe than its end
@@ -191,5 +191,5 @@ class AgentLink:
             self._tail_transport.close()
             await asyncio.sleep(0)
 
-    def _process_ended(self, watch: Watch, exit: spawn.Exit) -> None:
+    def _process_ended(self, watch: ChildWatcher, exit: spawn.ExitStatus) -> None:
         self.exit.set_result(exit)

@@ -30,7 +30,7 @@ from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
-from runtime.processes.disks import in_a_home, on_disk
+from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.status import jobs
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
@@ -232,10 +232,10 @@ class Launcher:
         from runtime.launcher import job_client  # few launches choose their id
 
         with suppress(OSError, RuntimeFault):
-            if (lock := await in_a_home(partial(jobs.claim_id, self._job_id))) is None:
+            if (lock := await run_in_home(partial(jobs.claim_id, self._job_id))) is None:
                 return True
             self._files.enter_context(lock)
-            earlier = await on_disk(jobs.read, self._job_id)
+            earlier = await run_on_disk(jobs.read, self._job_id)
             stage = (await job_client.query_state(earlier)).stage
             return (
                 not by_hand if stage == "unknown" else stage not in ("finished", "failed", "lost")
@@ -246,7 +246,7 @@ class Launcher:
         """For the agent of a detached job, which must not hold our standard error."""
         try:
             return self._files.enter_context(
-                await in_a_home(partial(jobs.open_agent_log, self._job_id))
+                await run_in_home(partial(jobs.open_agent_log, self._job_id))
             ).fileno()
         except OSError as error:
             raise ConfigError(

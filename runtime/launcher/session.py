@@ -24,8 +24,8 @@ from runtime.job import actor_name
 from runtime.launcher.link import AgentLink
 from runtime.plan.assignment import Assignment
 from runtime.processes import spawn
-from runtime.processes.channel import Frame, Kind
-from runtime.processes.disks import in_a_home, on_disk
+from runtime.processes.channel import Frame, FrameKind
+from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.jobdir import remove_job_dir
 from runtime.status import jobs, report
 from runtime.status.outcome import decode_outcome
@@ -86,7 +86,7 @@ class _Host:
         return self.assignment.host
 
     def tell(self, op: str, **values: Any) -> None:
-        self.link.channel.send_message(Kind.COMMAND, {"op": op, **values})
+        self.link.channel.send_message(FrameKind.COMMAND, {"op": op, **values})
 
 
 class LaunchSession(aio.Service):
@@ -128,7 +128,7 @@ class LaunchSession(aio.Service):
         """Until the job has ended. None: it is detached, and goes on without us. The caller closes the links."""
         async with self:
             for host in self._hosts:
-                host.link.channel.send(Kind.JOB, pickle.dumps(host.assignment, protocol=5))
+                host.link.channel.send(FrameKind.JOB, pickle.dumps(host.assignment, protocol=5))
                 self.spawn(self._read(host), f"agent of {host.name}")
             if self._stopped is not None:
                 self.stop(*self._stopped)
@@ -243,10 +243,10 @@ class LaunchSession(aio.Service):
         self._maybe_end()
 
     async def _take(self, host: _Host, frame: Frame) -> None:
-        if frame.kind in (Kind.STDOUT, Kind.STDERR):
+        if frame.kind in (FrameKind.STDOUT, FrameKind.STDERR):
             await self._listener(LaunchEvent(frame.kind.name.lower(), data=frame.body))
             return
-        event = frame.message()
+        event = frame.unpack()
         match event["event"]:
             case "listening":
                 for other in self._hosts[1:]:
@@ -302,7 +302,7 @@ class LaunchSession(aio.Service):
         )
         self.job = self.job._replace(peer=event["peer"], hosts=(first, *self.job.hosts[1:]))
         try:
-            await in_a_home(partial(jobs.register, self.job), _FILES_S)
+            await run_in_home(partial(jobs.register, self.job), _FILES_S)
         except (ConfigError, OSError) as why:
             await self._listener(LaunchEvent("message", f"nobody else can find this job: {why}"))
         self._first.tell(
@@ -317,7 +317,7 @@ class LaunchSession(aio.Service):
         self._maybe_detach()
         if self.job.peer and len(self.job.hosts) > len(before.hosts):
             with suppress(ConfigError, OSError):
-                await on_disk(jobs.extend, self.job, limit=_FILES_S)
+                await run_on_disk(jobs.extend, self.job, timeout_s=_FILES_S)
 
     def _list_heirs(self) -> list[str]:
         """Return the hosts that have joined and may carry the job on, now that ours are gone."""
@@ -330,7 +330,7 @@ class LaunchSession(aio.Service):
         """Write the outcome down on this machine, unless the first agent has."""
         if self.job.peer and not self._list_heirs():
             with suppress(OSError):
-                await on_disk(jobs.remember_outcome, self.job, outcome, limit=_FILES_S)
+                await run_on_disk(jobs.remember_outcome, self.job, outcome, timeout_s=_FILES_S)
 
     def _maybe_detach(self) -> None:
         """When all workers of the hosts that we have started run."""
@@ -349,10 +349,10 @@ class LaunchSession(aio.Service):
             self.order("gone", node=host.rank, cause=why)
         self._maybe_end()
 
-    def _lost(self, host: _Host, exit: spawn.Exit) -> None:
+    def _lost(self, host: _Host, exit: spawn.ExitStatus) -> None:
         """A link has ended without a last word."""
         by_guard = 128 < exit.code < 128 + signal.NSIG
-        exit = spawn.Exit(signal=exit.code - 128) if by_guard else exit
+        exit = spawn.ExitStatus(signal=exit.code - 128) if by_guard else exit
         how = f"was killed by {exit.cause}" if exit.signal else f"ended with {exit.cause}"
         if host.link.local or by_guard:
             host.why = host.why or f"its agent {how}"

@@ -121,7 +121,7 @@ def announce_package(root: str, token: str, code: str) -> str:
     steps = (
         "import sys",
         "path = sys.path[:]",
-        f"sys.path[: sys.path[0] == str()] = [{root!r}]",  # as in `spawn.bootstrap`
+        f"sys.path[: sys.path[0] == str()] = [{root!r}]",  # as in `spawn.make_bootstrap_code`
         "import runtime",
         "sys.path[:] = path",
         f'print("{_MARKER} {token}", getattr(runtime, "__version__", "{NO_PACKAGE}"), flush=True)',

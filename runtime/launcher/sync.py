@@ -28,7 +28,7 @@ from runtime.launcher.ssh import DialSettings, ShellExit
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
-from runtime.processes.watch import Watch
+from runtime.processes.watch import ChildWatcher
 
 _AT_ONCE = 8
 _OF_SSH = frozenset((126, 127, ssh.SSH_ERROR))
@@ -150,9 +150,11 @@ async def _there(
 async def _run(argv: list[str], stdin: IO[bytes] | None = None) -> _Done:
     """As `subprocess.run`; cancelling kills it."""
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
-        streams = spawn.Streams(stdin.fileno() if stdin else None, out.fileno(), err.fileno())
+        streams = spawn.StandardStreams(
+            stdin.fileno() if stdin else None, out.fileno(), err.fileno()
+        )
         ended = asyncio.Event()
-        watch = Watch(spawn.start(argv, streams=streams, tied=True), lambda *_: ended.set())
+        watch = ChildWatcher(spawn.start(argv, streams=streams, tied=True), lambda *_: ended.set())
         try:
             await ended.wait()
         finally:

@@ -14,7 +14,7 @@ from runtime.job import (
 )
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Facts
-from runtime.processes.tunables import tunables
+from runtime.processes.tunables import make_tunables
 
 
 class WorkerStart(NamedTuple):
@@ -32,7 +32,7 @@ def plan_worker_envs(
     """The variables that we set for some of the job's `actors`: those in `seen`, which has the mask of each."""
     on_host = Counter(info.host for info in actors)
     nodes = Counter(role for role, _ in {(info.role, info.node_rank) for info in actors})
-    inherited, envs = tunables(facts.env), {}
+    inherited, envs = make_tunables(facts.env), {}
     for number, info in enumerate(actors):
         if info.name not in seen:
             continue
@@ -49,7 +49,7 @@ def plan_worker_envs(
             "RUNTIME_GLOBAL_WORLD_SIZE": str(len(actors)),
             **({"RUNTIME_ROLES": ",".join(job.roles)} if len(job.roles) > 1 else {}),
         }
-        envs[info.name] = env | tunables(env)
+        envs[info.name] = env | make_tunables(env)
     return envs
 
 

@@ -31,7 +31,7 @@ _ODD_TEXT = "surrogatepass"
 """Messages carry file names and errors of users: text that need not be UTF-8."""
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     """What a frame's body is."""
 
     JOB = 1  # down: pickled `agent.Assignment`
@@ -42,10 +42,10 @@ class Kind(IntEnum):
 
 
 class Frame(NamedTuple):
-    kind: Kind
+    kind: FrameKind
     body: bytes
 
-    def message(self) -> dict[str, Any]:
+    def unpack(self) -> dict[str, Any]:
         """The body of a COMMAND or EVENT. Raises `WireError` when it is no message."""
         try:
             value = msgpack.unpackb(self.body, strict_map_key=False, unicode_errors=_ODD_TEXT)
@@ -62,16 +62,16 @@ def pack_message(message: dict[str, Any]) -> bytes:
     return packed
 
 
-def pack(kind: Kind, body: bytes) -> bytes:
+def pack(kind: FrameKind, body: bytes) -> bytes:
     """One frame as bytes."""
     return _HEAD.pack(kind, len(body)) + body + b"\n"
 
 
-def unpack_head(head: bytes) -> tuple[Kind, int]:
+def unpack_head(head: bytes) -> tuple[FrameKind, int]:
     """Kind and body length. Raises `WireError` for anything that is not our frame."""
     number, length = _HEAD.unpack(head)
     try:
-        kind = Kind(number)
+        kind = FrameKind(number)
     except ValueError:
         raise WireError(f"unknown frame kind {number} on the launcher's pipe") from None
     if length > LIMIT:
@@ -107,12 +107,12 @@ class Channel:
         writer = asyncio.StreamWriter(transport, protocol, nothing, loop)
         return cls(reader, read_transport, writer)
 
-    def send(self, kind: Kind, body: bytes) -> None:
+    def send(self, kind: FrameKind, body: bytes) -> None:
         """Queue a frame; it is dropped when the other side is gone (`receive` says so)."""
         if not self._writer.is_closing():
             self._writer.write(pack(kind, body))
 
-    def send_message(self, kind: Kind, message: dict[str, Any]) -> None:
+    def send_message(self, kind: FrameKind, message: dict[str, Any]) -> None:
         self.send(kind, pack_message(message))
 
     async def drain(self) -> None:
@@ -128,7 +128,7 @@ class Channel:
         except (asyncio.IncompleteReadError, ConnectionError):
             return None
 
-    async def line(self) -> bytes:
+    async def read_line(self) -> bytes:
         """The next line of what comes before the first frame; b"" at the end. Raises `WireError`."""
         try:
             return await self._reader.readline()

@@ -27,12 +27,12 @@ from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from runtime.base import syscalls
-from runtime.processes import family, spawn
+from runtime.processes import family, proctable, spawn
 
 _ADOPTION_S = 10.0
 
 
-class Order(NamedTuple):
+class ChildSpec(NamedTuple):
     """What the agent tells a new process. Plain values; `argument` is opened by the process alone."""
 
     function: str
@@ -46,7 +46,7 @@ class Order(NamedTuple):
     """Shown as the process's name (at most 15 bytes of it)."""
 
 
-def pack_order(order: Order) -> int:
+def pack_spec(order: ChildSpec) -> int:
     """The order as an anonymous file, to be handed over as a descriptor. The caller closes it."""
     fd = syscalls.memfd_create("order")
     with open(fd, "wb", closefd=False) as file:
@@ -55,19 +55,19 @@ def pack_order(order: Order) -> int:
     return fd
 
 
-def open_order(fd: int) -> Order:
-    """Read and close what `pack_order` made."""
+def read_spec(fd: int) -> ChildSpec:
+    """Read and close what `pack_spec` made."""
     with open(fd, "rb") as file:
-        return Order(*pickle.load(file))
+        return ChildSpec(*pickle.load(file))
 
 
-def command(python: str, order_fd: int) -> list[str]:
+def make_command(python: str, order_fd: int) -> list[str]:
     """The command line of a worker that is exec'd."""
-    return [python, "-c", spawn.bootstrap("runtime.processes.child", order_fd)]
+    return [python, "-c", spawn.make_bootstrap_code("runtime.processes.child", order_fd)]
 
 
 def restore_path() -> None:
-    """Undo what `spawn.bootstrap` did to `sys.path`: the program's own directory is to be put first.
+    """Undo what `spawn.make_bootstrap_code` did to `sys.path`: the program's own directory is to be put first.
 
     Where the package is not installed its root stays, behind everything else.
     """
@@ -79,7 +79,7 @@ def restore_path() -> None:
 def main(order_fd: int) -> None:
     """Of an exec'd worker: the standard streams are in place, we are our session's leader."""
     restore_path()
-    order = open_order(order_fd)
+    order = read_spec(order_fd)
     if not spawn.die_with_parent(order.agent_pid):
         os._exit(1)
     end(become(order))
@@ -117,14 +117,14 @@ def _wait_for_adoption(agent_pid: int) -> None:
     # Only from then on does the parent-death signal mean the agent's death.
     limit = time.monotonic() + _ADOPTION_S
     while os.getppid() != agent_pid:
-        if spawn.is_gone(agent_pid) or time.monotonic() > limit:
+        if proctable.is_gone(agent_pid) or time.monotonic() > limit:
             os._exit(1)
         time.sleep(0.0005)
     if not spawn.die_with_parent(agent_pid):
         os._exit(1)
 
 
-def become(order: Order) -> int:
+def become(order: ChildSpec) -> int:
     """Take on environment, directory, streams and seeds; run the function; give its exit code."""
     family.take_mark()
     _default_signals()

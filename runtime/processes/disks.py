@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from zlib import crc32
 
 from runtime.errors import ConfigError
-from runtime.processes.jobdir import make_private, temp_folder
+from runtime.processes.jobdir import choose_temp_folder, make_private
 
 T = TypeVar("T")
 
@@ -41,18 +41,18 @@ class _Unjoined(Executor):
         return future
 
 
-async def on_disk(work: Callable[..., T], *args: Any, limit: float = STUCK_S) -> T:
-    """`work(*args)` on a thread that nobody joins. Raises `TimeoutError`, an `OSError`, after `limit` seconds."""
+async def run_on_disk(work: Callable[..., T], *args: Any, timeout_s: float = STUCK_S) -> T:
+    """`work(*args)` on a thread that nobody joins. Raises `TimeoutError`, an `OSError`, after `timeout_s` seconds."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(limit):
+        async with asyncio.timeout(timeout_s):
             return await asyncio.get_running_loop().run_in_executor(_Unjoined(), work, *args)
-    raise TimeoutError(errno.ETIMEDOUT, f"the disk does not answer within {limit:g} s")
+    raise TimeoutError(errno.ETIMEDOUT, f"the disk does not answer within {timeout_s:g} s")
 
 
-def homes() -> list[str]:
+def list_homes() -> list[str]:
     """Where logs and the records of jobs go: `~/.runtime`, and a temporary folder for when that takes nothing."""
     home = _home()
-    temporary = temp_folder(os.environ.get("TMPDIR", ""), "/tmp")
+    temporary = choose_temp_folder(os.environ.get("TMPDIR", ""), "/tmp")
     spare = f"{temporary}/runtime-home-{os.getuid()}-{crc32(os.fsencode(home)):x}"
     return [home, spare] if os.path.isabs(home) else [spare]
 
@@ -61,22 +61,22 @@ def _home() -> str:
     return os.path.expanduser("~/.runtime")  # it stays so for a user without a home
 
 
-async def in_a_home(work: Callable[[str], T], limit: float = STUCK_S) -> T:
-    """`work(home)` in the first of the `homes` where it succeeds. Raises `OSError` or `ConfigError`."""
+async def run_in_home(work: Callable[[str], T], timeout_s: float = STUCK_S) -> T:
+    """`work(home)` in the first of the `list_homes` where it succeeds. Raises `OSError` or `ConfigError`."""
     if (home := _home()).startswith("/"):
         with suppress(OSError, ConfigError):
-            return await on_disk(work, home, limit=limit)
-    spare = (await on_disk(homes))[-1]
-    await on_disk(make_private, spare, limit=limit)
-    return await on_disk(work, spare, limit=limit)
+            return await run_on_disk(work, home, timeout_s=timeout_s)
+    spare = (await run_on_disk(list_homes))[-1]
+    await run_on_disk(make_private, spare, timeout_s=timeout_s)
+    return await run_on_disk(work, spare, timeout_s=timeout_s)
 
 
 async def make_log_folder(log_dir: str, job_id: str) -> str:
     """Make the folder of a job's logs, and `latest` beside it. Raises `ConfigError`."""
     try:
         if log_dir == DEFAULT_LOGS:
-            return await in_a_home(lambda home: _log_folder(f"{home}/logs", job_id))
-        return await on_disk(_log_folder, log_dir, job_id, limit=3 * STUCK_S)
+            return await run_in_home(lambda home: _log_folder(f"{home}/logs", job_id))
+        return await run_on_disk(_log_folder, log_dir, job_id, timeout_s=3 * STUCK_S)
     except OSError as error:
         raise ConfigError(
             f"cannot make the log directory {log_dir}/{job_id}: {error.strerror}; choose another with --log-dir"
@@ -87,7 +87,7 @@ def find_log_folder(folder: str) -> str:
     """Where `make_log_folder` has made `folder` on this host."""
     if not folder.startswith(DEFAULT_LOGS):
         return os.path.expanduser(folder)
-    places = [home + folder.removeprefix("~/.runtime") for home in homes()]
+    places = [home + folder.removeprefix("~/.runtime") for home in list_homes()]
     return next(filter(os.path.isdir, places), os.path.expanduser(folder))
 
 

@@ -16,7 +16,7 @@ import resource
 import signal
 from contextlib import suppress
 
-from runtime.processes import spawn
+from runtime.processes import proctable, spawn
 
 _RLIMIT_LOCKS = 10  # Python's `resource` has no name for it
 _PID_BITS = 22  # Linux has at most 2**22 pids
@@ -31,7 +31,7 @@ def take_mark() -> None:
 
 def _make_mark(pid: int) -> int:
     # With the time of its start, the mark differs from that of a later process with the same pid.
-    info = spawn.look_at(pid)
+    info = proctable.read_process(pid)
     started = 0 if info is None else info.started
     return (started << _PID_BITS) | pid
 
@@ -52,29 +52,29 @@ class Family:
         self._mark = _make_mark(head)
         self._known: set[tuple[int, int]] = set()
 
-    def find(self) -> list[spawn.ProcessInfo]:
+    def find(self) -> list[proctable.ProcessInfo]:
         """Return the members that exist, with zombies.
 
         A process looks like a zombie as soon as its first thread has ended, while its other
         threads may still hold its memory and devices. It is gone when it can be reaped.
         """
-        members: list[spawn.ProcessInfo] = []
+        members: list[proctable.ProcessInfo] = []
         own_mark = _read_mark(os.getpid())
         # We adopt all orphans, so each member is our child or the child of another member.
-        pending = [(pid, False) for pid in spawn.children(os.getpid())]
+        pending = [(pid, False) for pid in proctable.list_children(os.getpid())]
         while pending:
             pid, has_member_above = pending.pop()
-            info = spawn.look_at(pid)
+            info = proctable.read_process(pid)
             if info is None:
                 continue
             if has_member_above or self._is_member(info, own_mark):
                 members.append(info)
                 # A member that has changed its mark must still be found when its parent has died.
                 self._known.add((info.pid, info.started))
-                pending += [(child, True) for child in spawn.children(pid)]
+                pending += [(child, True) for child in proctable.list_children(pid)]
         return members
 
-    def _is_member(self, info: spawn.ProcessInfo, own_mark: int | None) -> bool:
+    def _is_member(self, info: proctable.ProcessInfo, own_mark: int | None) -> bool:
         if (info.pid, info.started) in self._known:
             return True
         mark = _read_mark(info.pid)
@@ -83,10 +83,10 @@ class Family:
         is_unmarked = mark is None or mark == own_mark
         return is_unmarked and info.session == self._head
 
-    def kill(self, *, spare_trackers: bool = True) -> list[spawn.ProcessInfo]:
+    def kill(self, *, spare_trackers: bool = True) -> list[proctable.ProcessInfo]:
         """Send SIGKILL to all members, and return those that were found."""
         members = self.find()
         for info in members:
-            if not (spare_trackers and spawn.is_tracker(info.pid)):
+            if not (spare_trackers and proctable.is_resource_tracker(info.pid)):
                 spawn.send_signal(info.pid, signal.SIGKILL)
         return members

@@ -28,10 +28,10 @@ def choose_job_dir(token: str, env: Mapping[str, str]) -> str:
         return os.path.join(base, f"runtime-{token}")
     own, tmpdir = f"/runtime-{os.getuid()}/{token}", env.get("TMPDIR", "")
     fits = len(tmpdir + own) + _LONGEST_NAME < ADDRESS_LIMIT
-    return temp_folder("/tmp", tmpdir if fits else "") + own
+    return choose_temp_folder("/tmp", tmpdir if fits else "") + own
 
 
-def temp_folder(*wished: str) -> str:
+def choose_temp_folder(*wished: str) -> str:
     """The first of these that can be written to, else /dev/shm."""
     usable = (path for path in wished if os.path.isabs(path) and os.access(path, os.W_OK | os.X_OK))
     return next(usable, "/dev/shm").rstrip("/")
@@ -48,27 +48,27 @@ def make_private(path: str) -> None:
         )
 
 
-def spec_file(job_dir: str, local_rank: int) -> str:
+def locate_spec_file(job_dir: str, local_rank: int) -> str:
     """Where an embedded rank finds its `WorkerSpec`, pickled. It removes the file."""
     return os.path.join(job_dir, f"{local_rank}.spec")
 
 
-def door_socket(job_dir: str) -> str:
+def locate_admin_socket(job_dir: str) -> str:
     """Where the agent answers commands and programs of its user."""
     return f"{job_dir}/door"
 
 
-def saves_socket(job_dir: str) -> str:
+def locate_saves_socket(job_dir: str) -> str:
     """Where the agent takes over the states that workers save."""
     return f"{job_dir}/saves"
 
 
-def arena_socket(job_dir: str) -> str:
+def locate_arena_socket(job_dir: str) -> str:
     """Return where adopted ranks get the table of their host's shared memory."""
     return f"{job_dir}/arena"
 
 
-def deadline_link(address: str) -> str:
+def locate_stop_note(address: str) -> str:
     """Of the worker that listens at `address`: a link whose target is the `time.monotonic()` at which it is killed, and
     the exit code of the job (0: none yet)."""
     return address.removeprefix("ipc://") + ".stop"

@@ -27,8 +27,8 @@ from runtime.processes.logfile import LogFile
 
 logger = logging.getLogger(__name__)
 
-Stream = Literal["stdout", "stderr"]
-Sink = Callable[[Stream, bytes], Awaitable[None]]
+StreamName = Literal["stdout", "stderr"]
+Sink = Callable[[StreamName, bytes], Awaitable[None]]
 """Takes whole, prefixed lines for the console; returns when it can take more."""
 
 _CHUNK = 256 * 1024
@@ -57,12 +57,12 @@ class OutputSettings:
     colour: bool = False
     several_hosts: bool = False
 
-    def shows(self, local_rank: int, stream: Stream) -> bool:
+    def shows(self, local_rank: int, stream: StreamName) -> bool:
         """Whether a stream appears on the console."""
         return not self.console or stream in self.console.get(local_rank, self.console.get(-1, ()))
 
 
-class Source(NamedTuple):
+class OutputSource(NamedTuple):
     """Whose output it is."""
 
     role: str
@@ -74,7 +74,7 @@ class Source(NamedTuple):
     """Position of the role in the job: roles of a terminal's screen differ in colour."""
 
 
-class Lines:
+class LineFormatter:
     """Bytes in, whole lines with a prefix out. Pure; one for each stream of a worker."""
 
     def __init__(self, prefix: Callable[[], bytes]) -> None:
@@ -148,7 +148,7 @@ def _last_state(line: bytes) -> bytes:
     return states[-1] if states else b""
 
 
-class Tail:
+class OutputTail:
     """The last lines of a stream, for the failure box."""
 
     def __init__(self) -> None:
@@ -173,18 +173,18 @@ class Capture:
 
     def __init__(
         self,
-        source: Source,
+        source: OutputSource,
         settings: OutputSettings,
         sink: Sink,
         log_file: Callable[[str], LogFile],
     ) -> None:
         self._source, self._settings, self._sink, self._log_file = source, settings, sink, log_file
         self.pid = 0
-        self.tails: dict[Stream, Tail] = {"stdout": Tail(), "stderr": Tail()}
-        self._lines = {name: Lines(self._prefix) for name in self.tails}
-        self._ends: dict[Stream, int] = {}
+        self.tails: dict[StreamName, OutputTail] = {"stdout": OutputTail(), "stderr": OutputTail()}
+        self._lines = {name: LineFormatter(self._prefix) for name in self.tails}
+        self._ends: dict[StreamName, int] = {}
         self._pumps: set[asyncio.Task[None]] = set()
-        self._idle: set[Stream] = set()
+        self._idle: set[StreamName] = set()
         """Streams of which everything that the worker wrote has been read."""
 
     @property
@@ -228,7 +228,7 @@ class Capture:
             if text and self._settings.shows(self._source.local_rank, name):
                 await self._sink(name, text)
 
-    async def _pump(self, name: Stream, fd: int) -> None:
+    async def _pump(self, name: StreamName, fd: int) -> None:
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader(limit=_CHUNK)
         transport, _ = await loop.connect_read_pipe(
@@ -251,7 +251,7 @@ class Capture:
             if (text := lines.end()) and shown:
                 await self._sink(name, text)
 
-    async def _read(self, name: Stream, reader: asyncio.StreamReader) -> bytes:
+    async def _read(self, name: StreamName, reader: asyncio.StreamReader) -> bytes:
         self._idle.add(name)
         try:
             return await reader.read(_CHUNK)
@@ -293,7 +293,7 @@ class Outputs(aio.Service):
         self.missing = ""
         """In words, the first loss of output."""
 
-    def capture(self, source: Source) -> Capture:
+    def capture(self, source: OutputSource) -> Capture:
         """A capture for a process that is to be started; `open` and `run` it."""
         capture = Capture(source, self._settings, self._sink, self._log_file)
         self._captures.add(capture)

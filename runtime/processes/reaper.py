@@ -41,7 +41,7 @@ def start_guarded() -> zygote.Started:
     spawn.fill_standard_streams()
     will_fd = syscalls.memfd_create("will")
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # whatever the launching program has set
-    signal.pthread_sigmask(signal.SIG_SETMASK, [spawn.END_AGENT])
+    signal.pthread_sigmask(signal.SIG_SETMASK, [spawn.KILL_AGENT_SIGNAL])
     agent = os.fork()
     if agent:
         code = 1
@@ -55,7 +55,7 @@ def start_guarded() -> zygote.Started:
     return zygote.start_first()._replace(guard=will_fd)
 
 
-def _wait_for(agent: int) -> spawn.Exit:
+def _wait_for(agent: int) -> spawn.ExitStatus:
     """Pass signals on to the agent until it ends."""
     passed_on = (signal.SIGTERM, *spawn.WARNING_SIGNALS)  # to Slurm we are the task
     for number in (signal.SIGINT, signal.SIGHUP):
@@ -63,7 +63,7 @@ def _wait_for(agent: int) -> spawn.Exit:
     for number in passed_on:
         signal.signal(number, lambda got, _: spawn.send_signal(agent, got))
     spawn.become_subreaper()
-    signal.signal(spawn.END_AGENT, lambda *_: spawn.send_signal(agent, signal.SIGKILL))
+    signal.signal(spawn.KILL_AGENT_SIGNAL, lambda *_: spawn.send_signal(agent, signal.SIGKILL))
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     nothing = os.open(os.devnull, os.O_RDWR)
     for stream in (0, 1):
@@ -72,12 +72,12 @@ def _wait_for(agent: int) -> spawn.Exit:
         pid, status = os.wait()
         if pid == agent:
             break
-    for number in (spawn.END_AGENT, *passed_on):
+    for number in (spawn.KILL_AGENT_SIGNAL, *passed_on):
         signal.signal(number, signal.SIG_IGN)  # Another process may get the agent's id now.
-    return spawn.Exit.from_status(status)
+    return spawn.ExitStatus.from_status(status)
 
 
-def _clean_up(exit: spawn.Exit, will_fd: int) -> None:
+def _clean_up(exit: spawn.ExitStatus, will_fd: int) -> None:
     survivors = spawn.kill_descendants()
     size = os.fstat(will_fd).st_size
     if not exit.shell_code or not size:

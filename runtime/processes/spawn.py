@@ -19,6 +19,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from runtime.base import limits, syscalls
+from runtime.processes.proctable import (
+    ProcessInfo,
+    is_resource_tracker,
+    list_children,
+    list_descendants,
+    read_process,
+)
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 """The folder that the package lies in."""
@@ -40,11 +47,11 @@ sys.exit(255)"""
 """Asks for the parent-death signal, then becomes the program. `preexec_fn` would be unsafe beside threads."""
 WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 """With these a scheduler announces the end of a job (Slurm's `--signal`)."""
-END_AGENT = signal.SIGALRM
+KILL_AGENT_SIGNAL = signal.SIGALRM
 """A guard that gets this signal kills its agent. Schedulers send the more usual ones to all processes of a job."""
 
 
-class Exit(NamedTuple):
+class ExitStatus(NamedTuple):
     """How a process ended: `code` for an exit, `signal` (a number) for a death by signal."""
 
     code: int = 0
@@ -53,7 +60,7 @@ class Exit(NamedTuple):
     @property
     def cause(self) -> str:
         """In words: "exit 3", "SIGKILL"."""
-        return signal_name(self.signal) if self.signal else f"exit {self.code}"
+        return name_signal(self.signal) if self.signal else f"exit {self.code}"
 
     @property
     def shell_code(self) -> int:
@@ -61,14 +68,14 @@ class Exit(NamedTuple):
         return 128 + self.signal if self.signal else self.code
 
     @classmethod
-    def from_status(cls, status: int) -> Exit:
+    def from_status(cls, status: int) -> ExitStatus:
         """From what `waitpid` gave."""
         if os.WIFSIGNALED(status):
             return cls(signal=os.WTERMSIG(status))
         return cls(code=os.WEXITSTATUS(status))
 
 
-def signal_name(number: int) -> str:
+def name_signal(number: int) -> str:
     """ "SIGKILL" for 9; "signal 99" for one without a name."""
     try:
         return signal.Signals(number).name
@@ -77,7 +84,7 @@ def signal_name(number: int) -> str:
         return f"SIGRTMIN+{number - start}" if start <= number <= end else f"signal {number}"
 
 
-class Streams(NamedTuple):
+class StandardStreams(NamedTuple):
     """Descriptors that become standard input, output and error; None: /dev/null, ours, ours."""
 
     stdin: int | None = None
@@ -85,10 +92,10 @@ class Streams(NamedTuple):
     stderr: int | None = None
 
 
-INHERIT = Streams()
+INHERIT = StandardStreams()
 
 
-def why_unsupported() -> str:
+def explain_unsupported_system() -> str:
     """Why processes cannot be watched on this system; "" if they can."""
     try:
         os.close(syscalls.pidfd_open(os.getpid()))
@@ -128,7 +135,7 @@ def offer_to_oom_killer() -> None:
         pass
 
 
-def bootstrap(module: str, *arguments: int, first: str | None = None) -> str:
+def make_bootstrap_code(module: str, *arguments: int, first: str | None = None) -> str:
     """Code for `python -c` that calls `module.main(*arguments)`, wherever the package is installed.
 
     `first` ("module:function") is called before `module` is imported; what it gives goes to `main`, too.
@@ -148,7 +155,7 @@ def start(
     argv: Sequence[str],
     *,
     env: Mapping[str, str] | None = None,
-    streams: Streams = INHERIT,
+    streams: StandardStreams = INHERIT,
     pass_fds: Sequence[int] = (),
     tied: bool = False,
 ) -> int:
@@ -173,13 +180,13 @@ def start(
     return process.pid
 
 
-ADOPTING_AGENT = bootstrap("runtime.agent.process")
+ADOPTING_AGENT_CODE = make_bootstrap_code("runtime.agent.process")
 """The code that an interpreter runs as an agent of workers that somebody else has started: it needs no fork server."""
 
 
-def guarded_agent(patience_s: int = 0) -> str:
+def make_agent_code(patience_s: int = 0) -> str:
     """The code of any other agent, with its guard and its first fork server. It waits so many seconds for its job (0: for ever)."""
-    return bootstrap(
+    return make_bootstrap_code(
         "runtime.agent.process", patience_s, first="runtime.processes.reaper:start_guarded"
     )
 
@@ -193,7 +200,7 @@ class LocalAgent(NamedTuple):
 
     def discard(self) -> None:
         """It is not needed after all: kill it, and wait the moment that this takes."""
-        send_signal(self.pid, END_AGENT)
+        send_signal(self.pid, KILL_AGENT_SIGNAL)
         os.waitpid(self.pid, 0)
         os.close(self.read_fd)
         os.close(self.write_fd)
@@ -209,8 +216,8 @@ def start_agent(
     up_read, up_write = os.pipe()
     try:
         pid = start(
-            [sys.executable, "-c", code or guarded_agent()],
-            streams=Streams(down_read, up_write, stderr),
+            [sys.executable, "-c", code or make_agent_code()],
+            streams=StandardStreams(down_read, up_write, stderr),
             pass_fds=pass_fds,
         )
     except OSError:
@@ -231,60 +238,16 @@ def send_signal(pid: int, number: int) -> None:
         pass
 
 
-class ProcessInfo(NamedTuple):
-    """What /proc says of one process. `state`: "R", "S", "Z" ...; `started`: ticks since the host did, which
-    tell it from a later process of that pid."""
-
-    pid: int
-    name: str
-    state: str
-    parent: int
-    session: int
-    started: int
-
-
-def look_at(pid: int) -> ProcessInfo | None:
-    """A process's line in /proc; None when it is gone."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            text = file.read().decode(errors="replace")
-    except OSError:
-        return None
-    head, _, tail = text.rpartition(")")
-    fields = tail.split()
-    name = head.partition("(")[2]
-    return ProcessInfo(pid, name, fields[0], int(fields[1]), int(fields[3]), int(fields[19]))
-
-
-def own_process() -> tuple[int, int]:
-    """Our pid, and `ProcessInfo.started`."""
-    found = look_at(os.getpid())
-    assert found is not None
-    return found.pid, found.started
-
-
-def is_gone(pid: int) -> bool:
-    """Whether a process has ended, reaped or not."""
-    info = look_at(pid)
-    return info is None or info.state in "ZX"
-
-
-def lives(info: ProcessInfo) -> bool:
-    """Whether that very process still runs."""
-    now = look_at(info.pid)
-    return now is not None and now.started == info.started and now.state not in "ZX"
-
-
 def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[ProcessInfo]:
     """Send a process the signal `number` if it has a handler for that, else SIGTERM.
 
     A shell passes no signal on, so its programs are asked, too. Gives all that were asked."""
-    info, inner = look_at(pid), []
+    info, inner = read_process(pid), []
     try:
         with open(f"/proc/{pid}/status", "rb") as file:
             caught = int(file.read().partition(b"SigCgt:")[2].partition(b"\n")[0] or b"0", 16)
         if os.path.basename(os.readlink(f"/proc/{pid}/exe")) in _SHELLS:
-            inner = children(pid)
+            inner = list_children(pid)
         os.kill(pid, number if caught >> (number - 1) & 1 else signal.SIGTERM)
         os.kill(pid, signal.SIGCONT)  # a stopped one could not heed it
     except OSError:  # it has ended, or does not let us look
@@ -295,49 +258,11 @@ def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[ProcessInfo]:
     return asked
 
 
-def children(pid: int) -> list[int]:
-    """Direct children, zombies included."""
-    found: list[int] = []
-    try:
-        for task in os.listdir(f"/proc/{pid}/task"):
-            with open(f"/proc/{pid}/task/{task}/children") as file:
-                found.extend(int(word) for word in file.read().split())
-    except FileNotFoundError:
-        if os.path.exists(f"/proc/{pid}"):  # a kernel without that file: look at everybody
-            return [info.pid for info in _everybody() if info.parent == pid]
-    except ProcessLookupError:
-        pass
-    return found
-
-
-def _everybody() -> Iterable[ProcessInfo]:
-    for name in os.listdir("/proc"):
-        if name.isdigit() and (info := look_at(int(name))) is not None:
-            yield info
-
-
-def descendants(pid: int | None = None) -> list[ProcessInfo]:
-    """All living processes below `pid` (default: us)."""
-    seen = set[int]()
-    found: list[ProcessInfo] = []
-    queue = [os.getpid() if pid is None else pid]
-    while queue:
-        for child in children(queue.pop()):
-            if child in seen:
-                continue
-            seen.add(child)
-            queue.append(child)
-            info = look_at(child)
-            if info is not None and info.state not in "ZX":
-                found.append(info)
-    return found
-
-
 def reap_orphans(known: Iterable[int] = ()) -> None:
     """Collect ended children that nobody watches (orphans that became ours)."""
     watched = set(known)
     try:
-        own_children = children(os.getpid())
+        own_children = list_children(os.getpid())
     except OSError as error:
         if limits.is_reached(error):
             return  # They can wait for the next time.
@@ -353,25 +278,9 @@ def reap_orphans(known: Iterable[int] = ()) -> None:
 
 def kill_session(session: int) -> None:
     """SIGKILL for every descendant of ours that belongs to `session`, but for resource trackers."""
-    for info in descendants():
-        if info.session == session and not is_tracker(info.pid):
+    for info in list_descendants():
+        if info.session == session and not is_resource_tracker(info.pid):
             send_signal(info.pid, signal.SIGKILL)
-
-
-def is_tracker(pid: int) -> bool:
-    """Whether this is the process that removes the shared memory and the semaphores of a Python program
-    once all who used them are gone (`multiprocessing`). It ends by itself then; killed, it removes none.
-    """
-    return _TRACKER in command_of(pid)
-
-
-def command_of(pid: int) -> bytes:
-    """Its command line; nothing when it is gone."""
-    try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
-            return file.read()
-    except OSError:
-        return b""
 
 
 def kill_descendants(timeout: float = 3.0) -> list[ProcessInfo]:
@@ -380,10 +289,10 @@ def kill_descendants(timeout: float = 3.0) -> list[ProcessInfo]:
     Gives what is still there: processes in an uninterruptible wait, for the log.
     """
     start = time.monotonic()
-    while left := descendants():
+    while left := list_descendants():
         waited = time.monotonic() - start
         for info in left:
-            if waited > TRACKER_S or not is_tracker(info.pid):
+            if waited > TRACKER_S or not is_resource_tracker(info.pid):
                 send_signal(info.pid, signal.SIGKILL)
         reap_orphans()
         if waited > timeout:

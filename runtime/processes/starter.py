@@ -22,7 +22,7 @@ from runtime.errors import RuntimeFault
 from runtime.job import IDENTITY_ENV
 from runtime.processes import child, spawn, zygote
 from runtime.processes.tunables import READ_AT_START
-from runtime.processes.watch import Watch
+from runtime.processes.watch import ChildWatcher
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ _READ_AT_IMPORT = (
 class NewWorker(NamedTuple):
     """A worker to be started: `stdout` and `stderr` become its own (we close them here)."""
 
-    order: child.Order
+    order: child.ChildSpec
     stdout: int
     stderr: int
     stdin: int | None = None
@@ -68,7 +68,7 @@ class _Zygote:
         self._socket = socket.socket(fileno=started.control_fd)
         self._socket.setblocking(False)
         self._lock = asyncio.Lock()
-        self.watch = Watch(started.pid, lambda watch, exit: None)
+        self.watch = ChildWatcher(started.pid, lambda watch, exit: None)
 
     @property
     def alive(self) -> bool:
@@ -78,9 +78,9 @@ class _Zygote:
         """Whether workers with `env` may come from this process, as far as its start decides that."""
         return _relevant(env, READ_AT_START) == self._start_env
 
-    async def preload(self, order: child.Order, timeout: float) -> None:
+    async def preload(self, order: child.ChildSpec, timeout: float) -> None:
         """Import the order's modules under its environment. Raises `_ZygoteLost`."""
-        fd = child.pack_order(order)
+        fd = child.pack_spec(order)
         try:
             answer = await self._ask({"op": "preload"}, [fd], timeout, "importing")
         finally:
@@ -98,7 +98,7 @@ class _Zygote:
         orders: list[int] = []
         try:
             for worker in workers:
-                orders.append(child.pack_order(worker.order))
+                orders.append(child.pack_spec(worker.order))
                 fds += [orders[-1], worker.stdin or nothing, worker.stdout, worker.stderr]
             answer = await self._ask({"op": "spawn"}, [*fds, begin], _FORK_S, "forking")
             pids: list[int] = answer["pids"]
@@ -155,7 +155,7 @@ class Starter:
         spare = [self._spare] if self._spare else []
         return [z.watch.pid for z in (*self._zygotes.values(), *spare) if z.alive]
 
-    async def prepare(self, orders: Sequence[child.Order]) -> None:
+    async def prepare(self, orders: Sequence[child.ChildSpec]) -> None:
         """Make the zygote for these workers ready, so that `fork` takes no time. Never raises: where
         there can be no zygote, `fork` will exec."""
         try:
@@ -202,7 +202,7 @@ class Starter:
             one.close()
         self._spare, self._zygotes = None, {}
 
-    async def _zygote(self, orders: Sequence[child.Order]) -> _Zygote:
+    async def _zygote(self, orders: Sequence[child.ChildSpec]) -> _Zygote:
         recipe = _Recipe(_relevant(orders[0].env, _READ_AT_IMPORT), orders[0].preload)
         if recipe in self._unusable:
             raise _ZygoteLost("")
@@ -229,7 +229,7 @@ class Starter:
         self._spare = None
         return spare
 
-    def _give_up(self, order: child.Order, error: _ZygoteLost) -> None:
+    def _give_up(self, order: child.ChildSpec, error: _ZygoteLost) -> None:
         if error.reason:  # else it was said already
             logger.warning(
                 "workers are started by exec, not forked from one that has imported %s: %s",
@@ -238,19 +238,19 @@ class Starter:
             )
 
 
-def _common_env(orders: Sequence[child.Order]) -> dict[str, str]:
+def _common_env(orders: Sequence[child.ChildSpec]) -> dict[str, str]:
     """What all these workers have in their environments, except who they are."""
     common = set.intersection(*(set(order.env.items()) for order in orders))
     return {name: value for name, value in common if name not in IDENTITY_ENV}
 
 
 def _exec(python: str, worker: NewWorker) -> int:
-    fd = child.pack_order(worker.order)
+    fd = child.pack_spec(worker.order)
     try:
         return spawn.start(
-            child.command(python, fd),
+            child.make_command(python, fd),
             env=worker.order.env,
-            streams=spawn.Streams(worker.stdin, worker.stdout, worker.stderr),
+            streams=spawn.StandardStreams(worker.stdin, worker.stdout, worker.stderr),
             pass_fds=[fd],
         )
     finally:

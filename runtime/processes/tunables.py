@@ -14,7 +14,7 @@ READ_AT_START = ("PYTHON", "LD_", "MALLOC_", NAME)
 _OURS = "glibc.malloc.hugetlb"
 
 
-def tunables(env: Mapping[str, str]) -> dict[str, str]:
+def make_tunables(env: Mapping[str, str]) -> dict[str, str]:
     """The variable to add to `env`: what it says there, and ours, unless it says that, too."""
     said = [part for part in env.get(NAME, "").split(":") if part]
     if any(part.partition("=")[0] == _OURS for part in said):

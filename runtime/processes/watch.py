@@ -13,18 +13,18 @@ from runtime.base import syscalls
 from runtime.processes import spawn
 
 
-class Watch:
+class ChildWatcher:
     """The end of one child, on the event loop's thread. Reaps the child; never signals a reused pid."""
 
-    def __init__(self, pid: int, ended: Callable[[Watch, spawn.Exit], None]) -> None:
+    def __init__(self, pid: int, ended: Callable[[ChildWatcher, spawn.ExitStatus], None]) -> None:
         self.pid = pid
-        self.exit: spawn.Exit | None = None
+        self.exit: spawn.ExitStatus | None = None
         self._ended = ended
         self._loop = asyncio.get_running_loop()
         self._pidfd = syscalls.pidfd_open(pid)
         self._loop.add_reader(self._pidfd, self.poll)
 
-    def poll(self) -> spawn.Exit | None:
+    def poll(self) -> spawn.ExitStatus | None:
         """How it ended, if it has; its callback has run then."""
         if self.exit is None:
             try:
@@ -33,7 +33,7 @@ class Watch:
                 pid, status = self.pid, 0
             if pid == 0:
                 return None
-            self.exit = spawn.Exit.from_status(status)
+            self.exit = spawn.ExitStatus.from_status(status)
             self.close()
             self._ended(self, self.exit)
         return self.exit

@@ -7,9 +7,9 @@ import signal
 import socket
 import sys
 
-from runtime.processes import spawn
+from runtime.processes import proctable, spawn
 
-_CODE = spawn.bootstrap("runtime.checkpoint.writer")
+_CODE = spawn.make_bootstrap_code("runtime.checkpoint.writer")
 _SPARED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS)
 """A scheduler sends these to all processes of a job, just when a checkpoint matters most."""
 
@@ -20,7 +20,9 @@ def start_writer(memory: int, path: str, trainer: int) -> tuple[int, socket.sock
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _SPARED)  # which it inherits
     try:
         argv = [sys.executable, "-c", _CODE, str(memory), path, str(trainer)]
-        return spawn.start(argv, streams=spawn.Streams(its.fileno()), pass_fds=[memory]), ours
+        return spawn.start(
+            argv, streams=spawn.StandardStreams(its.fileno()), pass_fds=[memory]
+        ), ours
     except BaseException:
         ours.close()
         raise
@@ -29,16 +31,18 @@ def start_writer(memory: int, path: str, trainer: int) -> tuple[int, socket.sock
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def has_orphan(path: str) -> bool:
+def has_orphaned_writer(path: str) -> bool:
     """Whether a writer on this host still writes to `path` for a trainer that is gone."""
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         # The command line of a process that hangs in the kernel may not be readable, so only likely ones are read.
-        info = spawn.look_at(pid)
+        info = proctable.read_process(pid)
         words = (
-            os.fsdecode(spawn.command_of(pid)).split("\0") if info and info.session == pid else []
+            os.fsdecode(proctable.read_command_line(pid)).split("\0")
+            if info and info.session == pid
+            else []
         )
         if len(words) > 5:
             _, _, code, _, written, trainer = words[:6]
-            if (code, written) == (_CODE, path) and spawn.is_gone(int(trainer)):
+            if (code, written) == (_CODE, path) and proctable.is_gone(int(trainer)):
                 return True
     return False

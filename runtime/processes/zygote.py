@@ -29,7 +29,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from runtime.processes import child, spawn
-from runtime.processes.tunables import tunables
+from runtime.processes.tunables import make_tunables
 
 _MESSAGE_BYTES = 64 * 1024
 WARM = ("runtime.worker.main", "runtime.worker.node", "runtime.transport.zmq_transport")
@@ -52,12 +52,14 @@ def start(env: Mapping[str, str]) -> Started:
     """Start a zygote as a child of this process, with `env`. Raises `OSError`."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
-        code = spawn.bootstrap(__name__, theirs.fileno(), os.getpid())
+        code = spawn.make_bootstrap_code(__name__, theirs.fileno(), os.getpid())
         try:
             pid = spawn.start(
                 [sys.executable, "-u", "-c", code],  # unbuffered for the C library's printf, too
                 env=env,
-                streams=spawn.Streams(stdout=2, stderr=2),  # imports' prints are no worker's output
+                streams=spawn.StandardStreams(
+                    stdout=2, stderr=2
+                ),  # imports' prints are no worker's output
                 pass_fds=[theirs.fileno()],
             )
         except OSError:
@@ -73,7 +75,7 @@ def start_first() -> Started:
 
 def first_env() -> dict[str, str]:
     """What that zygote is started with: what workers will have, as far as it can be known by then."""
-    return {**os.environ, **tunables(os.environ)}
+    return {**os.environ, **make_tunables(os.environ)}
 
 
 def main(control_fd: int, agent_pid: int) -> None:
@@ -96,7 +98,7 @@ class _Zygote:
     def __init__(self, control: socket.socket, agent_pid: int) -> None:
         self._control, self._agent_pid = control, agent_pid
 
-    def serve(self) -> child.Order | None:
+    def serve(self) -> child.ChildSpec | None:
         while True:
             message, fds, _, _ = socket.recv_fds(
                 self._control, _MESSAGE_BYTES, FDS_PER_WORKER * WORKERS_AT_ONCE + 1
@@ -105,11 +107,11 @@ class _Zygote:
                 return None
             request = json.loads(message)
             if request["op"] == "preload":
-                self._preload(child.open_order(fds[0]))
+                self._preload(child.read_spec(fds[0]))
             elif (order := self._spawn(fds)) is not None:
                 return order
 
-    def _preload(self, order: child.Order) -> None:
+    def _preload(self, order: child.ChildSpec) -> None:
         child.take_environment(order.env)
         for name in order.preload:
             child.import_quietly(name)
@@ -118,7 +120,7 @@ class _Zygote:
         gc.freeze()
         self._reply({"ready": reason is None, "reason": reason})
 
-    def _spawn(self, fds: Sequence[int]) -> child.Order | None:
+    def _spawn(self, fds: Sequence[int]) -> child.ChildSpec | None:
         read_end, write_end = os.pipe()
         between = os.fork()
         if between == 0:
@@ -132,7 +134,7 @@ class _Zygote:
         self._reply({"pids": found})
         return None
 
-    def _between(self, fds: Sequence[int], report: int) -> child.Order | None:
+    def _between(self, fds: Sequence[int], report: int) -> child.ChildSpec | None:
         """In the process between: fork the workers, tell their pids, end. In a worker: its order."""
         pids = []
         for first in range(0, len(fds) - 1, FDS_PER_WORKER):
@@ -147,7 +149,7 @@ class _Zygote:
         os.write(report, " ".join(map(str, pids)).encode())
         os._exit(0)
 
-    def _worker(self, fds: Sequence[int], first: int) -> child.Order:
+    def _worker(self, fds: Sequence[int], first: int) -> child.ChildSpec:
         order_fd, *streams = fds[first : first + FDS_PER_WORKER]
         begin = fds[-1]
         for fd in set(fds) - {order_fd, *streams, begin}:
@@ -157,7 +159,7 @@ class _Zygote:
         if not os.read(begin, 1):
             os._exit(1)
         os.close(begin)
-        return child.open_order(order_fd)._replace(preload=())
+        return child.read_spec(order_fd)._replace(preload=())
 
     def _reply(self, answer: dict[str, Any]) -> None:
         self._control.sendall(json.dumps(answer).encode())

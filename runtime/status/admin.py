@@ -17,12 +17,12 @@ from typing import Any
 
 from runtime.base import syscalls
 from runtime.errors import RuntimeFault
-from runtime.processes import spawn
+from runtime.processes import proctable
 from runtime.processes.awake import timeout_awake
-from runtime.processes.channel import Channel, Kind
-from runtime.processes.disks import find_log_folder, on_disk
-from runtime.processes.jobdir import door_socket
-from runtime.processes.spawn import ProcessInfo
+from runtime.processes.channel import Channel, FrameKind
+from runtime.processes.disks import find_log_folder, run_on_disk
+from runtime.processes.jobdir import locate_admin_socket
+from runtime.processes.proctable import ProcessInfo
 from runtime.status import jobs, logfiles
 
 _AGENT_S, _DIES_S, _LOOK_S = 8.0, 2.0, 0.02
@@ -36,7 +36,7 @@ def main() -> None:
 async def _answer_all() -> None:
     channel, door = await Channel.open(os.dup(0), os.dup(1)), AdminEndpoint()
     while (frame := await channel.receive()) is not None:
-        channel.send_message(Kind.EVENT, await door.answer(frame.message()))
+        channel.send_message(FrameKind.EVENT, await door.answer(frame.unpack()))
     await door.close()
     await channel.close()
 
@@ -61,7 +61,7 @@ class AdminEndpoint:
     async def answer(self, question: Mapping[str, Any]) -> dict[str, Any]:
         if question["op"] in ("outcome", "logs", "record"):
             try:
-                return await on_disk(_from_files, question)
+                return await run_on_disk(_from_files, question)
             except OSError as error:
                 return {"problem": f"{question['log_dir']}: {error.strerror}"}
         if question["op"] == "left":
@@ -80,11 +80,13 @@ class AdminEndpoint:
 
     async def _from_agent(self, question: Mapping[str, Any]) -> dict[str, Any]:
         if self._agent is None:
-            reader, writer = await asyncio.open_unix_connection(door_socket(question["job_dir"]))
+            reader, writer = await asyncio.open_unix_connection(
+                locate_admin_socket(question["job_dir"])
+            )
             self._agent = Channel(reader, writer.transport, writer)
-        self._agent.send_message(Kind.COMMAND, dict(question))
+        self._agent.send_message(FrameKind.COMMAND, dict(question))
         frame = await self._agent.receive()
-        return {"gone": True} if frame is None else frame.message()
+        return {"gone": True} if frame is None else frame.unpack()
 
     async def _left(self, question: Mapping[str, Any]) -> list[ProcessInfo]:
         if found := _tree(*question["process"]):  # without the agent nothing leads to the others
@@ -98,9 +100,9 @@ class AdminEndpoint:
     async def _outliving(self, within: float) -> list[ProcessInfo]:
         with suppress(TimeoutError):
             async with asyncio.timeout(within):
-                while any(map(spawn.lives, self._processes)):  # noqa: ASYNC110 - they are not our children
+                while any(map(proctable.is_alive, self._processes)):  # noqa: ASYNC110 - they are not our children
                     await asyncio.sleep(_LOOK_S)
-        return list(filter(spawn.lives, self._processes))
+        return list(filter(proctable.is_alive, self._processes))
 
 
 def _from_files(question: Mapping[str, Any]) -> dict[str, Any]:
@@ -122,12 +124,16 @@ def _from_files(question: Mapping[str, Any]) -> dict[str, Any]:
 
 def _tree(pid: int, started: int) -> list[ProcessInfo]:
     """The agent, its guard and all that it has started; nothing if another process has its pid by now."""
-    agent = spawn.look_at(pid)
-    if agent is None or agent.started != started or not spawn.lives(agent):
+    agent = proctable.read_process(pid)
+    if agent is None or agent.started != started or not proctable.is_alive(agent):
         return []
-    above = spawn.look_at(agent.parent)
-    guard = [above] if above and spawn.command_of(above.pid) == spawn.command_of(pid) else []
-    return [agent, *guard, *spawn.descendants(pid)]
+    above = proctable.read_process(agent.parent)
+    guard = (
+        [above]
+        if above and proctable.read_command_line(above.pid) == proctable.read_command_line(pid)
+        else []
+    )
+    return [agent, *guard, *proctable.list_descendants(pid)]
 
 
 def _kill(info: ProcessInfo) -> None:
@@ -136,5 +142,5 @@ def _kill(info: ProcessInfo) -> None:
         suppress(ProcessLookupError),
         open(syscalls.pidfd_open(info.pid), "rb", buffering=0) as held,
     ):
-        if spawn.lives(info):
+        if proctable.is_alive(info):
             syscalls.pidfd_send_signal(held.fileno(), signal.SIGKILL)

@@ -23,7 +23,7 @@ from typing import IO, Any
 
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.errors import ConfigError, MisuseError
-from runtime.processes.disks import homes
+from runtime.processes.disks import list_homes
 from runtime.status.outcome import FILE as OUTCOME
 from runtime.status.outcome import read_stored_outcome, store_outcome
 from runtime.status.records import JobEnd, JobHost, JobRecord, RemoteShell
@@ -46,7 +46,7 @@ def find_folder(job_id: str) -> str:
 
 
 def register(endpoint: JobRecord, home: str = "") -> None:
-    """Write a job's file, in one of the `homes`. Raises `OSError`."""
+    """Write a job's file, in one of the `list_homes`. Raises `OSError`."""
     _write(os.path.join(_made(endpoint.job_id, home), _FILE), encode_record(endpoint))
 
 
@@ -270,11 +270,11 @@ def remember_outcome(endpoint: JobRecord, how: Outcome, at: float | None = None)
 
 
 def _folders(job_id: str) -> list[str]:
-    return [os.path.join(home, "jobs", job_id) for home in homes()]
+    return [os.path.join(home, "jobs", job_id) for home in list_homes()]
 
 
 def _made(job_id: str, home: str) -> str:
-    where = os.path.join(home or homes()[0], "jobs", job_id)
+    where = os.path.join(home or list_homes()[0], "jobs", job_id)
     os.makedirs(os.path.dirname(where), mode=0o700, exist_ok=True)
     os.makedirs(where, mode=0o700, exist_ok=True)
     os.chmod(where, 0o700)

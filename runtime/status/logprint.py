@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from functools import partial
 
-from runtime.processes.output import Lines
+from runtime.processes.output import LineFormatter
 from runtime.status.logfiles import LogPiece
 
 _UNFINISHED_INTERVAL_S = 1.0
@@ -27,7 +27,7 @@ class LogPrinter:
     ) -> None:
         self._write = write
         self._several_hosts, self._colour, self._as_json = several_hosts, colour, as_json
-        self._streams: dict[tuple[str, str, int, str], tuple[Lines, int]] = {}
+        self._streams: dict[tuple[str, str, int, str], tuple[LineFormatter, int]] = {}
         """By host, role, rank and name of the stream; the attempt that it is of."""
         self._roles: list[str] = []
 
@@ -39,7 +39,7 @@ class LogPrinter:
             self._out(key, attempt, lines.end())
             lines = None
         if lines is None:
-            lines = Lines(partial(self._prefix, host, piece.role, piece.rank))
+            lines = LineFormatter(partial(self._prefix, host, piece.role, piece.rank))
             self._streams[key] = lines, piece.attempt
         self._out(key, piece.attempt, lines.feed(piece.data))
 

@@ -13,7 +13,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from runtime.control.failures import HOST_LOST, TIMED_OUT, USAGE, Death
-from runtime.processes.spawn import signal_name
+from runtime.processes.spawn import name_signal
 from runtime.status.records import JobEnd
 from runtime.status.report import Outcome
 
@@ -70,7 +70,7 @@ def _migrated(record: dict[str, Any]) -> dict[str, Any]:
     for old in record["failures"]:
         old |= {key: old[key] or 0 for key in ("pid", "code", "signal")}
         old["name"], old["incarnation"] = f"{old['role']}-{old['rank']}", old["restart_count"]
-        old["cause"] = signal_name(old["signal"]) if old["signal"] else old["reason"]
+        old["cause"] = name_signal(old["signal"]) if old["signal"] else old["reason"]
         old["error"] = old["error"] | {"type": old["error"]["type_name"]} if old["error"] else {}
         old["evidence"] = "; ".join(old["evidence"])
     return record | {"summary": record["end"].replace("_", " ")}

@@ -31,10 +31,10 @@ from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, actor_name
 from runtime.plan.assignment import Assignment, EmbeddedRanks
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.worker_spec import WorkerSpec
-from runtime.processes import spawn
-from runtime.processes.channel import Channel, Kind
-from runtime.processes.jobdir import choose_job_dir, remove_job_dir, spec_file
-from runtime.processes.watch import Watch
+from runtime.processes import proctable, spawn
+from runtime.processes.channel import Channel, FrameKind
+from runtime.processes.jobdir import choose_job_dir, locate_spec_file, remove_job_dir
+from runtime.processes.watch import ChildWatcher
 from runtime.transport.address import parse
 from runtime.transport.security import Security
 from runtime.transport.zmq_transport import generate_keys
@@ -113,7 +113,7 @@ def init(
         outer = _outer()
         if outer is None:
             return current_worker()
-        if unfit := spawn.why_unsupported():
+        if unfit := spawn.explain_unsupported_system():
             raise ConfigError(unfit)
         meeting = StoreRendezvous(outer, timeout)
         spec = _join(outer, settings, meeting)
@@ -139,7 +139,7 @@ def _close(*, leave: bool) -> None:
         if not leave:
             joined.meeting.linger()
         _slot.joined = None
-        if spawn.is_gone(joined.spec.agent_pid):  # killed: else the folder is its business
+        if proctable.is_gone(joined.spec.agent_pid):  # killed: else the folder is its business
             remove_job_dir(os.path.dirname(parse(joined.spec.address).target))
 
 
@@ -193,7 +193,7 @@ def _join(outer: ExternalRank, settings: _Settings, meeting: StoreRendezvous) ->
         for index, node in enumerate(nodes)
     ]
     meeting.finish()
-    return _read_spec(spec_file(folders[mine], local_rank))
+    return _read_spec(locate_spec_file(folders[mine], local_rank))
 
 
 def _about_us(outer: ExternalRank, keys: Security | None, way: tuple[str, str]) -> dict[str, Any]:
@@ -344,17 +344,17 @@ def _lead(assignment: Assignment, meeting: StoreRendezvous) -> None:
 
 async def _start_agent(assignment: Assignment, meeting: StoreRendezvous) -> None:
     """Until it is ready for the ranks of this host."""
-    agent = spawn.start_agent(spawn.ADOPTING_AGENT)
+    agent = spawn.start_agent(spawn.ADOPTING_AGENT_CODE)
     ended = asyncio.Event()
-    watch = Watch(agent.pid, lambda watch, exit: ended.set())
+    watch = ChildWatcher(agent.pid, lambda watch, exit: ended.set())
     channel = await Channel.open(agent.read_fd, agent.write_fd)
     try:
-        channel.send(Kind.JOB, pickle.dumps(assignment, protocol=5))
+        channel.send(FrameKind.JOB, pickle.dumps(assignment, protocol=5))
         if assignment.node_rank > 0:
             look = partial(meeting.look, "control", "the control plane was not there")
             while (control := look()) is None:  # noqa: ASYNC110 - the store tells nobody
                 await asyncio.sleep(_POLL_S)
-            channel.send_message(Kind.COMMAND, {"op": "control", **control})
+            channel.send_message(FrameKind.COMMAND, {"op": "control", **control})
         async with asyncio.timeout(_AGENT_S):
             await _ready(channel, meeting)
     except BaseException as error:
@@ -371,9 +371,9 @@ async def _start_agent(assignment: Assignment, meeting: StoreRendezvous) -> None
 
 async def _ready(channel: Channel, meeting: StoreRendezvous) -> None:
     while (frame := await channel.receive()) is not None:
-        if frame.kind is not Kind.EVENT:
+        if frame.kind is not FrameKind.EVENT:
             continue
-        event = frame.message()
+        event = frame.unpack()
         match event["event"]:
             case "listening":
                 where = {"peer": event["peer"], "address": event["address"]}

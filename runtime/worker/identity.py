@@ -12,7 +12,7 @@ from runtime.base.checks import whole
 from runtime.calls import context
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo, JobInfo
-from runtime.processes.jobdir import deadline_link
+from runtime.processes.jobdir import locate_stop_note
 from runtime.worker import rank_setup
 from runtime.worker.signals import StopRequest
 
@@ -37,7 +37,7 @@ class Worker:
 
     def __init__(self, spec: WorkerSpec) -> None:
         self._spec = spec
-        self._stop_request = StopRequest(spec.shutdown_timeout_s, deadline_link(spec.address))
+        self._stop_request = StopRequest(spec.shutdown_timeout_s, locate_stop_note(spec.address))
         self._job_info: JobInfo | None = None
         self._progress: ReportedProgress | None = None
         self._progress_file: ProgressFile | None = None

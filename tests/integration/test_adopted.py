@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from runtime.agent.adopted import how_it_ended
+from runtime.agent.adopted import read_exit_status
 from runtime.base import syscalls
-from runtime.processes.spawn import Exit
+from runtime.processes.spawn import ExitStatus
 
 
 def _ended(code: str) -> tuple[subprocess.Popen[bytes], int]:
@@ -26,25 +26,25 @@ def _ended(code: str) -> tuple[subprocess.Popen[bytes], int]:
 @pytest.mark.parametrize(
     ("code", "exit"),
     [
-        ("raise SystemExit(3)", Exit(3)),
-        ("pass", Exit()),
-        ("import os; os.kill(os.getpid(), 9)", Exit(signal=signal.SIGKILL)),
+        ("raise SystemExit(3)", ExitStatus(3)),
+        ("pass", ExitStatus()),
+        ("import os; os.kill(os.getpid(), 9)", ExitStatus(signal=signal.SIGKILL)),
     ],
 )
 def test_the_end_is_known_before_and_after_the_parent_has_collected_it(
-    code: str, exit: Exit
+    code: str, exit: ExitStatus
 ) -> None:
     process, pidfd = _ended(code)
     try:
-        assert how_it_ended(process.pid, pidfd) == exit
+        assert read_exit_status(process.pid, pidfd) == exit
         process.wait()
         major, minor = map(int, Path("/proc/sys/kernel/osrelease").read_text().split(".")[:2])
         knows = (major, minor) >= (6, 15)
-        assert how_it_ended(process.pid, pidfd) == (exit if knows else None)
+        assert read_exit_status(process.pid, pidfd) == (exit if knows else None)
     finally:
         process.wait()
         os.close(pidfd)
 
 
 def test_a_process_that_runs_or_was_never_seen_has_not_ended_in_any_way() -> None:
-    assert how_it_ended(os.getpid(), -1) is None
+    assert read_exit_status(os.getpid(), -1) is None

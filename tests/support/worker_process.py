@@ -71,17 +71,17 @@ class WorkerProcess:
     env: Mapping[str, str] = field(default_factory=dict)
 
     def __enter__(self) -> WorkerProcess:
-        order = child.Order(
+        order = child.ChildSpec(
             "runtime.worker.main:main",
             pickle.dumps(self.spec),
             {**self.spec.env, **self.env},
             self.spec.workdir,
             os.getpid(),
         )
-        fd = child.pack_order(order)
+        fd = child.pack_spec(order)
         try:
             self.process = subprocess.Popen(
-                child.command(sys.executable, fd),
+                child.make_command(sys.executable, fd),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,

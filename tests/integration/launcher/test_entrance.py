@@ -13,7 +13,7 @@ import pytest
 from runtime.base.version import VERSION
 from runtime.launcher import job_client
 from runtime.launcher.host_search import find_admin_host
-from runtime.processes import spawn
+from runtime.processes import proctable
 from runtime.status import jobs
 from runtime.status.records import JobHost, JobRecord, RemoteShell
 
@@ -30,7 +30,7 @@ class Cluster:
             JobHost(
                 name,
                 "~/logs",
-                process=spawn.own_process() if name == runs_on else (os.getpid(), 1),
+                process=proctable.identify_own_process() if name == runs_on else (os.getpid(), 1),
                 way=RemoteShell(
                     sys.executable, ("sh", "-c", LOG_IN.format(self._folder), "--", name)
                 ),

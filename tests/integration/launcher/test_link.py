@@ -8,7 +8,7 @@ import sys
 from runtime.launcher.link import AgentLink
 from runtime.plan.plan import Host
 from runtime.processes import spawn
-from runtime.processes.channel import Kind
+from runtime.processes.channel import FrameKind
 
 
 async def test_what_another_host_says_cannot_steer_our_terminal() -> None:
@@ -20,13 +20,13 @@ async def test_what_another_host_says_cannot_steer_our_terminal() -> None:
 
 
 async def test_an_agent_whose_job_does_not_come_in_time_ends() -> None:
-    argv = [sys.executable, "-c", spawn.guarded_agent(1)]
+    argv = [sys.executable, "-c", spawn.make_agent_code(1)]
     link = await AgentLink.start_through(Host("h1", local=False), argv)
-    link.channel.send_message(Kind.COMMAND, {"op": "greet"})
+    link.channel.send_message(FrameKind.COMMAND, {"op": "greet"})
     async with asyncio.timeout(20):
         hello = await link.channel.receive()
         assert hello is not None
-        assert hello.message()["event"] == "hello"
+        assert hello.unpack()["event"] == "hello"
         assert await link.channel.receive() is None
-    assert await link.wait_for_exit(5) == spawn.Exit()
+    assert await link.wait_for_exit(5) == spawn.ExitStatus()
     await link.close()

@@ -17,7 +17,7 @@ from runtime.launcher import addresses
 from runtime.launcher.addresses import choose_addresses
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.plan.plan import Host
-from runtime.processes.channel import Channel, Frame, Kind
+from runtime.processes.channel import Channel, Frame, FrameKind
 
 NOBODYS = "127.9.9.9"
 
@@ -37,13 +37,13 @@ async def dying(channel: Channel) -> None:
     """An agent that dies in the midst of it: it listens and is gone."""
     frame = await channel.receive()
     assert frame is not None
-    channel.send_message(Kind.EVENT, {"event": "log", "text": "not what was asked"})
+    channel.send_message(FrameKind.EVENT, {"event": "log", "text": "not what was asked"})
 
 
 async def raving(channel: Channel) -> None:
     """An agent whose answer is none."""
     await channel.receive()
-    channel.send(Kind.EVENT, b"\xc1")
+    channel.send(FrameKind.EVENT, b"\xc1")
 
 
 @asynccontextmanager
@@ -176,10 +176,10 @@ async def listening(address: str = "127.0.1.1") -> AsyncIterator[tuple[int, byte
     async with linked(Host("h1"), [address]) as link:
         secret = os.urandom(32)
         message = {"op": "listen", "secret": secret, "addresses": [address], "ports": None}
-        link.channel.send_message(Kind.COMMAND, message)
+        link.channel.send_message(FrameKind.COMMAND, message)
         frame = await link.channel.receive()
         assert isinstance(frame, Frame)
-        yield frame.message()["opened"][address], secret
+        yield frame.unpack()["opened"][address], secret
 
 
 @pytest.mark.parametrize("said", [b"", b"GET / HTTP/1.1\r\n\r\n", bytes(4096)])

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from runtime.launcher import admin_client, job_client
-from runtime.processes import spawn
+from runtime.processes import proctable, spawn
 from runtime.status import admin
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.outcome import store_outcome
@@ -73,7 +73,9 @@ async def test_a_host_without_an_outcome_says_whether_the_agent_lives(tmp_path: 
     found = await job_client.query_state(job(gone))
     assert isinstance(found, MissingJob)
     assert (found.stage, "h1" in found.reason) == ("lost", True)
-    found = await job_client.query_state(job(gone._replace(process=spawn.own_process())))
+    found = await job_client.query_state(
+        job(gone._replace(process=proctable.identify_own_process()))
+    )
     assert isinstance(found, MissingJob)
     assert found.stage == "unknown"
     assert f"process {os.getpid()} on h1) lives" in found.reason
@@ -130,7 +132,7 @@ async def test_an_agent_that_hangs_is_killed_with_what_it_started(
 ) -> None:
     monkeypatch.setattr(admin, "_DIES_S", 0.1)  # for who cleans up after it: here nobody
     agent = await asyncio.to_thread(stopped, child)
-    (below,) = spawn.children(agent.pid)
+    (below,) = proctable.list_children(agent.pid)
     made = job(
         JobHost("h1", "", (agent.pid, agent.started), (), SHELL, os.uname().nodename * local)
     )
@@ -138,7 +140,7 @@ async def test_an_agent_that_hangs_is_killed_with_what_it_started(
     left, (_, status) = await asyncio.gather(job_client.stop(made, "", force=True), reaped)
     assert left == {"h1": []}
     assert os.WTERMSIG(status) == signal.SIGKILL
-    assert not any(info.state != "Z" for info in [spawn.look_at(below)] if info)
+    assert not any(info.state != "Z" for info in [proctable.read_process(below)] if info)
     assert await job_client.stop(made, "", force=True) == {"h1": []}, (
         "there is nothing to kill any more"
     )
@@ -158,16 +160,16 @@ async def test_another_process_of_that_number_is_left_alone() -> None:
     agent = await asyncio.to_thread(stopped, "goes")
     made = job(JobHost("h1", "", (agent.pid, agent.started - 1), (), SHELL))
     assert await job_client.stop(made, "", force=True) == {"h1": []}
-    info = spawn.look_at(agent.pid)
+    info = proctable.read_process(agent.pid)
     assert info is not None
     assert info.state == "T"
     os.kill(agent.pid, signal.SIGKILL)
     await asyncio.to_thread(os.waitpid, agent.pid, 0)
 
 
-def stopped(child: str) -> spawn.ProcessInfo:
+def stopped(child: str) -> proctable.ProcessInfo:
     """A process that has been stopped. Its child "stays" without it, or "goes"."""
     pid = spawn.start([sys.executable, "-c", TREE, child])
-    while (info := spawn.look_at(pid)) is None or info.state != "T":
+    while (info := proctable.read_process(pid)) is None or info.state != "T":
         time.sleep(0.01)
     return info

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from runtime.processes import child, spawn, zygote
-from runtime.processes.spawn import Exit
+from runtime.processes import child, proctable, spawn, zygote
+from runtime.processes.spawn import ExitStatus
 from runtime.processes.starter import NewWorker, Starter
-from runtime.processes.tunables import tunables
-from runtime.processes.watch import Watch
+from runtime.processes.tunables import make_tunables
+from runtime.processes.watch import ChildWatcher
 from tests.integration.launcher.waiting import until
 
 ROOT = str(Path(__file__).resolve().parents[3])
@@ -39,13 +39,13 @@ class Group:
     """Workers that are started together, with their output."""
 
     def __init__(self, folder: Path, count: int, function: str, **env: str) -> None:
-        self.folder, self.exits = folder, dict[int, Exit]()
+        self.folder, self.exits = folder, dict[int, ExitStatus]()
         self.outputs: list[tuple[int, int]] = []
         self.workers: list[NewWorker] = []
         for number in range(count):
             (out, stdout), (err, stderr) = os.pipe(), os.pipe()
             self.outputs.append((out, err))
-            order = child.Order(
+            order = child.ChildSpec(
                 f"{TARGETS}:{function}",
                 pickle.dumps(str(folder / f"{number}.json")),
                 {**os.environ, "PYTHONPATH": ROOT, "RANK": str(number), **env},
@@ -59,9 +59,10 @@ class Group:
         self.workers = [w._replace(order=w.order._replace(preload=modules)) for w in self.workers]
         return self
 
-    def watch(self, pids: list[int]) -> list[Watch]:
+    def watch(self, pids: list[int]) -> list[ChildWatcher]:
         return [
-            Watch(pid, lambda watch, exit: self.exits.update({watch.pid: exit})) for pid in pids
+            ChildWatcher(pid, lambda watch, exit: self.exits.update({watch.pid: exit}))
+            for pid in pids
         ]
 
     async def ends(self, pids: list[int]) -> list[dict[str, Any]]:
@@ -89,7 +90,7 @@ async def test_workers_are_our_children_with_all_that_was_ordered(
     group.watch(pids)
     facts = await group.ends(pids)
     assert [fact["pid"] for fact in facts] == pids
-    assert set(group.exits.values()) == {Exit(code=7)}
+    assert set(group.exits.values()) == {ExitStatus(code=7)}
     assert group.printed() == [("to stdout\n", "to stderr\n")] * 3
     for rank, fact in enumerate(facts):
         assert (fact["ppid"], fact["sid"]) == (os.getpid(), fact["pid"])
@@ -127,7 +128,7 @@ async def test_a_zygote_that_was_started_before_is_used_if_it_fits(
             del os.environ["PYTHONPATH"]
         else:
             os.environ["PYTHONPATH"] = before
-    group = Group(tmp_path, 1, "describe", OMP_NUM_THREADS="2", **tunables(os.environ))
+    group = Group(tmp_path, 1, "describe", OMP_NUM_THREADS="2", **make_tunables(os.environ))
     pids = await starter.fork(group.workers)
     group.watch(pids)
     await group.ends(pids)
@@ -153,7 +154,7 @@ async def test_a_killed_zygote_is_replaced_and_its_workers_live_on(
     for group in (first, second):
         group.printed()
     await until(lambda: watch.exit is not None)
-    assert watch.exit == Exit(signal=9)
+    assert watch.exit == ExitStatus(signal=9)
 
 
 async def test_a_preload_that_hangs_is_given_up_and_workers_are_exec(
@@ -199,13 +200,13 @@ import asyncio, os, pickle, sys
 sys.path.insert(0, {ROOT!r})
 from runtime.processes import child, spawn
 from runtime.processes.starter import NewWorker, Starter
-from runtime.processes.tunables import tunables
+from runtime.processes.tunables import make_tunables
 
 async def main():
     spawn.become_subreaper()
     starter = Starter()
     for method in (starter.fork, lambda w: starter.exec(sys.executable, w)):
-        order = child.Order("{TARGETS}:sleep", pickle.dumps(0), dict(os.environ), "/", os.getpid())
+        order = child.ChildSpec("{TARGETS}:sleep", pickle.dumps(0), dict(os.environ), "/", os.getpid())
         pids = await method([NewWorker(order, os.dup(1), os.dup(2))])
         print(*pids, flush=True)
     await asyncio.sleep(60)
@@ -217,14 +218,14 @@ asyncio.run(main())
     pid = spawn.start(
         [sys.executable, "-c", code],
         env={**os.environ, "PYTHONPATH": ROOT},
-        streams=spawn.Streams(stdout=write_end),
+        streams=spawn.StandardStreams(stdout=write_end),
     )
     os.close(write_end)
     printed = b""
     while printed.count(b"\n") < 2:
         printed += os.read(read_end, 100)
     os.close(read_end)
-    await until(lambda: all(spawn.look_at(int(worker)) for worker in printed.split()))
+    await until(lambda: all(proctable.read_process(int(worker)) for worker in printed.split()))
     os.kill(pid, signal.SIGKILL)
-    await until(lambda: not spawn.descendants())
+    await until(lambda: not proctable.list_descendants())
     spawn.reap_orphans()

@@ -9,15 +9,21 @@ import msgpack
 import pytest
 
 from runtime import __version__
-from runtime.agent.handshake import Hello, ahead_s, check, describe, read_hello
+from runtime.agent.handshake import (
+    Hello,
+    describe_host,
+    estimate_clock_offset,
+    find_mismatches,
+    read_hello,
+)
 from runtime.errors import WireError
-from runtime.processes.channel import Frame, Kind
+from runtime.processes.channel import Frame, FrameKind
 
 OWN = Hello("here", "3.11.7", "2.9.0", "0.1.0", 2, 8, 0)
 
 
 def problems(own: Hello = OWN, **there: object) -> str:
-    failures = check({"h1": OWN._replace(**there)}, own)  # type: ignore[arg-type]
+    failures = find_mismatches({"h1": OWN._replace(**there)}, own)  # type: ignore[arg-type]
     assert [failure.host for failure in failures] == ["h1"] * len(failures)
     assert not any(failure.unreachable for failure in failures)
     return " / ".join(failure.reason for failure in failures)
@@ -42,20 +48,20 @@ def test_what_differs_from_the_launcher_is_named(there: dict[str, object], reaso
 def test_without_torch_here_the_hosts_must_agree_among_themselves() -> None:
     own = OWN._replace(torch=None)
     hellos = {"h1": OWN, "h2": OWN, "h3": OWN._replace(torch=None)}
-    assert [failure.host for failure in check(hellos, own)] == ["h3"]
-    assert check({"h1": own, "h2": own}, own) == []
+    assert [failure.host for failure in find_mismatches(hellos, own)] == ["h3"]
+    assert find_mismatches({"h1": own, "h2": own}, own) == []
 
 
 def test_a_machine_by_two_names_is_told_of_the_second() -> None:
     there = OWN._replace(addresses=(("eth0", "10.0.0.7"),))
     other = OWN._replace(addresses=(("eth0", "10.0.0.8"),))
-    (failure,) = check({"h1": there, "h2": other, "10.0.0.7": there}, OWN)
+    (failure,) = find_mismatches({"h1": there, "h2": other, "10.0.0.7": there}, OWN)
     assert failure == ("10.0.0.7", "it is the same machine as h1: name it once", False)
 
 
 def test_this_machine_describes_itself_without_importing_torch() -> None:
     had = "torch" in sys.modules
-    hello = describe({})
+    hello = describe_host({})
     assert (hello.python, hello.runtime) == (sys.version.split()[0], __version__)
     assert hello.cpu_count >= 1
     assert not hello.problems
@@ -66,21 +72,21 @@ def test_this_machine_describes_itself_without_importing_torch() -> None:
 def test_what_is_asked_for_and_lacks_is_named(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")
     there = {"workdir": str(tmp_path), "python": [sys.executable, "sh"], "paths": ["train.py"]}
-    assert describe(there).problems == ()
+    assert describe_host(there).problems == ()
     lacking = {
         "workdir": str(tmp_path),
         "python": ["/no/python", str(tmp_path)],
         "paths": ["x.py", "/no/dir"],
     }
-    assert describe(lacking).problems == (
+    assert describe_host(lacking).problems == (
         "no interpreter /no/python",
         f"no interpreter {tmp_path}",
         "no such file or directory: x.py",
         "no such file or directory: /no/dir",
     )
-    assert describe({"workdir": "/no/dir"}).problems == ("no such file or directory: /no/dir",)
-    assert describe({"workdir": "/dev/null"}).problems == ("no directory: /dev/null",)
-    assert describe({"paths": ["/dev/null/x"]}).problems == ("not a directory: /dev/null/x",)
+    assert describe_host({"workdir": "/no/dir"}).problems == ("no such file or directory: /no/dir",)
+    assert describe_host({"workdir": "/dev/null"}).problems == ("no directory: /dev/null",)
+    assert describe_host({"paths": ["/dev/null/x"]}).problems == ("not a directory: /dev/null/x",)
 
 
 @pytest.mark.parametrize(
@@ -89,22 +95,24 @@ def test_what_is_asked_for_and_lacks_is_named(tmp_path: Path) -> None:
 def test_a_clock_that_cannot_be_right_is_told_by_how_much_at_least(
     clock: float, ahead: float
 ) -> None:
-    assert ahead_s(clock, 100.0, 100.5) == ahead
+    assert estimate_clock_offset(clock, 100.0, 100.5) == ahead
 
 
 def test_a_hello_comes_back_from_its_frame() -> None:
     hello = OWN._replace(addresses=(("eth0", "10.0.0.1"),), problems=("p",))
     body = msgpack.packb({"event": "hello", **hello._asdict()})
-    assert read_hello(Frame(Kind.EVENT, body)) == hello
+    assert read_hello(Frame(FrameKind.EVENT, body)) == hello
 
 
 @pytest.mark.parametrize(
     "frame",
     [
-        Frame(Kind.STDOUT, b"hello"),
-        Frame(Kind.EVENT, msgpack.packb({"event": "end"})),
-        Frame(Kind.EVENT, msgpack.packb({"event": "hello", "hostname": "x"})),
-        Frame(Kind.EVENT, msgpack.packb({"event": "hello", **OWN._asdict(), "addresses": [1]})),
+        Frame(FrameKind.STDOUT, b"hello"),
+        Frame(FrameKind.EVENT, msgpack.packb({"event": "end"})),
+        Frame(FrameKind.EVENT, msgpack.packb({"event": "hello", "hostname": "x"})),
+        Frame(
+            FrameKind.EVENT, msgpack.packb({"event": "hello", **OWN._asdict(), "addresses": [1]})
+        ),
     ],
 )
 def test_what_is_no_greeting_is_refused(frame: Frame) -> None:

@@ -3,7 +3,7 @@
 from runtime.agent import leftovers
 from runtime.base import aio
 from runtime.job import ActorInfo
-from runtime.processes.spawn import ProcessInfo
+from runtime.processes.proctable import ProcessInfo
 
 
 class StuckFamily:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from runtime.agent.session import Tie
+from runtime.agent.session import AgentSession
 from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, Coordinator
 from runtime.control.membership.admission import AGENT_TIMEOUT_S
@@ -89,17 +89,17 @@ class Several:
         self.assignments = [_assignment(rank, hosts, policy) for rank in range(hosts)]
         self.hands = [Hands(rank) for rank in range(hosts)]
         self.peers = [f"@agent-{rank}.x" for rank in range(hosts)]
-        self.followers: dict[int, Tie] = {}
+        self.followers: dict[int, AgentSession] = {}
         self.events: list[dict[str, Any]] = []
         """What the launcher is told."""
-        self.conductor: Tie
+        self.conductor: AgentSession
 
     @asynccontextmanager
     async def running(self, *ranks: int, apart: bool = False) -> AsyncIterator[None]:
         """With the followers of these node ranks, and the conductor; `apart`: which they do not reach."""
         async with AsyncExitStack() as stack:
             endpoint = await stack.enter_async_context(self._endpoint(0))
-            self.conductor = Tie(self.assignments[0], endpoint, None, self.events.append)
+            self.conductor = AgentSession(self.assignments[0], endpoint, None, self.events.append)
             await stack.enter_async_context(self.conductor)
             self.conductor.spawn(self.conductor.run(self.hands[0]), "run")
             for rank in ranks:
@@ -114,7 +114,9 @@ class Several:
 
     async def _follow(self, stack: AsyncExitStack, rank: int, control: Endpoint) -> None:
         endpoint = await stack.enter_async_context(self._endpoint(rank))
-        follower = self.followers[rank] = Tie(self.assignments[rank], endpoint, control.address)
+        follower = self.followers[rank] = AgentSession(
+            self.assignments[rank], endpoint, control.address
+        )
         await stack.enter_async_context(follower)
         follower.spawn(follower.run(self.hands[rank]), "run")
 

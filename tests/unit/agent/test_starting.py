@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runtime.agent.starting import Control, basic_spec
+from runtime.agent.starting import ControlAccess, make_basic_spec
 from runtime.calls.context import PeerAddress
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
 from runtime.plan.assignment import Assignment
@@ -27,9 +27,9 @@ def spec() -> WorkerSpec:
         security=KEYS,
     )  # fmt: skip
     first = PeerAddress("@agent-0.x", "tcp://10.0.0.1:4000", host="h1")
-    return basic_spec(
+    return make_basic_spec(
         assignment,
-        Control(lambda: first, _ask),
+        ControlAccess(lambda: first, _ask),
         {"name": "w-3", "peer": "w-3.2", "incarnation": 2},
         [INFO],
         {"version": 0, "lost": []},

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime.agent.rendezvous import sealed, unsealed
+from runtime.agent.rendezvous import seal_line, unseal_line
 from runtime.errors import ConfigError
 from runtime.launcher import per_node
 from runtime.launcher.options import parse_options
@@ -43,8 +43,8 @@ def test_it_does_not_start_with_too_few(line):
 
 @given(st.integers(0, 84), st.binary(max_size=4))
 def test_a_line_that_was_changed_is_refused(at, noise):
-    line = sealed(1, {"key": "ab"}, "secret")
-    assert unsealed(1, line, "secret\n") == {"key": "ab"}
+    line = seal_line(1, {"key": "ab"}, "secret")
+    assert unseal_line(1, line, "secret\n") == {"key": "ab"}
     changed = line[:at] + noise + line[at + 1 :]
     for arguments in [
         (2, line, "secret"),
@@ -52,7 +52,7 @@ def test_a_line_that_was_changed_is_refused(at, noise):
         *[(1, changed, "secret")] * (changed != line),
     ]:
         with pytest.raises((ConfigError, ConnectionError)):
-            unsealed(*arguments)
+            unseal_line(*arguments)
 
 
 @pytest.mark.parametrize(
@@ -79,4 +79,4 @@ def test_what_would_not_become_one_job_is_refused_on_every_node(line, words):
 )
 def test_it_is_said_which_node_lacks_the_key(first, here, words):
     with pytest.raises(ConfigError, match=words):
-        unsealed(1, sealed(1, {}, first), here)
+        unseal_line(1, seal_line(1, {}, first), here)

@@ -18,8 +18,8 @@ from runtime.job import JobSpec
 from runtime.launcher.session import LaunchSession
 from runtime.plan.assignment import Assignment
 from runtime.plan.plan import Host
-from runtime.processes.channel import Frame, Kind
-from runtime.processes.spawn import Exit
+from runtime.processes.channel import Frame, FrameKind
+from runtime.processes.spawn import ExitStatus
 from runtime.status import jobs
 from runtime.status.outcome import build_outcome
 from runtime.status.records import JobHost, JobRecord
@@ -43,18 +43,18 @@ class FakeAgent:
         self.channel, self.hello, self.way = self, None, None
         self.told: list[dict[str, Any]] = []
         self.job: Assignment | None = None
-        self.exit: asyncio.Future[Exit] = asyncio.get_running_loop().create_future()
+        self.exit: asyncio.Future[ExitStatus] = asyncio.get_running_loop().create_future()
         self.words = ""
         self._frames: asyncio.Queue[Frame | None] = asyncio.Queue()
         self.answers: Callable[[dict[str, Any]], None] = lambda message: None
 
     def says(self, event: str, **values: Any) -> None:
-        self._frames.put_nowait(Frame(Kind.EVENT, msgpack.packb({"event": event, **values})))
+        self._frames.put_nowait(Frame(FrameKind.EVENT, msgpack.packb({"event": event, **values})))
 
-    def dies(self, exit: Exit | None = None, words: str = "") -> None:
+    def dies(self, exit: ExitStatus | None = None, words: str = "") -> None:
         if not self.exit.done():
             self.words = words
-            self.exit.set_result(exit or Exit())
+            self.exit.set_result(exit or ExitStatus())
             self._frames.put_nowait(None)
 
     def ops(self, without: Sequence[str] = ("ping", "register")) -> list[str]:
@@ -62,11 +62,11 @@ class FakeAgent:
 
     # -- as a link and its channel ------------------------------------------------------------
 
-    def send(self, kind: Kind, body: bytes) -> None:
-        if kind is Kind.JOB:
+    def send(self, kind: FrameKind, body: bytes) -> None:
+        if kind is FrameKind.JOB:
             self.job = pickle.loads(body)
 
-    def send_message(self, kind: Kind, message: dict[str, Any]) -> None:
+    def send_message(self, kind: FrameKind, message: dict[str, Any]) -> None:
         self.told.append(message)
         self.answers(message)
 
@@ -81,11 +81,11 @@ class FakeAgent:
         return self.words
 
     def kill(self) -> None:
-        self.dies(Exit(signal=9))
+        self.dies(ExitStatus(signal=9))
 
     disown = kill
 
-    async def wait_for_exit(self, timeout: float = 2.0) -> Exit:
+    async def wait_for_exit(self, timeout: float = 2.0) -> ExitStatus:
         await asyncio.wait({self.exit}, timeout=timeout)
         self.kill()
         return await self.exit
@@ -235,7 +235,7 @@ async def test_a_link_that_ends_is_told_to_the_first_agent_with_its_reason() -> 
     async with play("h1", "h2", "h3") as job:
         _obliging(job.agents[0])
         _obliging(job.agents[2])
-        job.agents[1].dies(Exit(255), "Connection to h2 closed by remote host.")
+        job.agents[1].dies(ExitStatus(255), "Connection to h2 closed by remote host.")
         await asyncio.sleep(0.1)
         (lost,) = [m for m in job.agents[0].told if m["op"] == "gone"]
         assert lost["node"] == 1
@@ -262,7 +262,7 @@ async def test_the_loss_of_the_first_host_ends_the_job_with_its_own_message() ->
     async with play("h1", "h2", "h3") as job:
         for agent in job.agents[1:]:
             _obliging(agent)
-        job.agents[0].dies(Exit(255), "Connection reset")
+        job.agents[0].dies(ExitStatus(255), "Connection reset")
     assert job.code == 69
     assert (
         "host h1, which held the control plane, was lost: its connection ended with exit 255"
@@ -275,7 +275,7 @@ async def test_the_loss_of_the_first_host_ends_the_job_with_its_own_message() ->
 async def test_an_agent_of_this_machine_that_is_killed_is_named_with_the_signal() -> None:
     async with play("here", "there", local=True) as job:
         _obliging(job.agents[1])
-        job.agents[0].dies(Exit(signal=9))
+        job.agents[0].dies(ExitStatus(signal=9))
     assert "its agent was killed by SIGKILL" in job.box
 
 
@@ -300,7 +300,7 @@ async def test_a_master_that_lost_its_quorum_is_named_after_the_hosts_that_faile
         master.says("end", lost="h1 lost its place as master")
         master.dies()
         for agent in others:
-            agent.dies(Exit(signal=9))
+            agent.dies(ExitStatus(signal=9))
     assert "QuorumLost" in job.box
     words = " ".join(job.box.split())
     assert words.index("host h2") < words.index("host h1")
@@ -310,7 +310,7 @@ async def test_a_host_of_which_nonsense_comes_is_given_up() -> None:
     async with play("h1", "h2") as job:
         for agent in job.agents:
             _obliging(agent)
-        job.agents[1]._frames.put_nowait(Frame(Kind.EVENT, b"nonsense"))
+        job.agents[1]._frames.put_nowait(Frame(FrameKind.EVENT, b"nonsense"))
         await asyncio.sleep(0.1)
         (lost,) = [m for m in job.agents[0].told if m["op"] == "gone"]
         assert (lost["node"], "is not msgpack" in lost["cause"]) == (1, True)
@@ -340,7 +340,7 @@ async def test_an_agent_that_does_not_go_is_not_waited_for() -> None:
         job.ends_with(0)
     assert job.code == 0
     assert asyncio.get_running_loop().time() - began < 8
-    assert job.agents[1].exit.result() == Exit(signal=9)
+    assert job.agents[1].exit.result() == ExitStatus(signal=9)
 
 
 async def test_a_host_that_the_first_agent_has_lost_is_not_waited_for() -> None:
@@ -386,6 +386,6 @@ async def test_a_job_that_may_go_on_at_hosts_that_joined_is_not_written_down_as_
         await asyncio.to_thread(jobs.register, job.session.job)
         job.agents[0].says("hosts", nodes=nodes, placed={})
         for agent in job.agents:
-            agent.dies(Exit(code=255))
+            agent.dies(ExitStatus(code=255))
     assert "The job may go on at h3, h4" in " ".join(job.box.split())
     assert await asyncio.to_thread(jobs.read_outcome, job.session.job) is None

@@ -14,14 +14,14 @@ from runtime.launcher.flags import StreamSelection, select_console_streams
 from runtime.processes.disks import make_log_folder
 from runtime.processes.output import (
     LONGEST_LINE,
-    Lines,
+    LineFormatter,
     OutputSettings,
-    Tail,
+    OutputTail,
 )
 
 
-def lines() -> Lines:
-    return Lines(lambda: b"[a 0] ")
+def lines() -> LineFormatter:
+    return LineFormatter(lambda: b"[a 0] ")
 
 
 def test_a_line_is_shown_once_it_is_complete() -> None:
@@ -109,7 +109,7 @@ def test_no_byte_is_lost_however_the_stream_is_cut(pieces: list[bytes]) -> None:
 
 
 def test_a_tail_leaves_out_the_c_stack_of_a_crash() -> None:
-    tail = Tail()
+    tail = OutputTail()
     tail.feed(
         b'  File "t.py", line 4\n\nCurrent thread\'s C stack trace (most recent call first):\n'
     )
@@ -118,7 +118,7 @@ def test_a_tail_leaves_out_the_c_stack_of_a_crash() -> None:
 
 
 def test_a_tail_keeps_the_last_lines_and_little_memory() -> None:
-    tail = Tail()
+    tail = OutputTail()
     for number in range(100_000):
         tail.feed(b"line %d\n" % number)
     assert tail.lines(3) == ["line 99997", "line 99998", "line 99999"]
@@ -126,13 +126,13 @@ def test_a_tail_keeps_the_last_lines_and_little_memory() -> None:
 
 
 def test_a_tail_shows_undecodable_bytes_as_escapes_and_a_bar_at_its_last_state() -> None:
-    tail = Tail()
+    tail = OutputTail()
     tail.feed(b"caf\xe9\n 10%\r 20%\n\n")
     assert tail.lines() == ["caf\\xe9", " 20%"]
 
 
 def test_a_tail_keeps_lines_that_end_with_a_carriage_return() -> None:
-    tail = Tail()
+    tail = OutputTail()
     tail.feed(b"first\r\n 10%\r 20%\r\nlast\r\n")
     assert tail.lines() == ["first", " 20%", "last"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from runtime.processes.tunables import tunables
+from runtime.processes.tunables import make_tunables
 
 
 @pytest.mark.parametrize(
@@ -19,5 +19,7 @@ from runtime.processes.tunables import tunables
 )
 def test_large_pages_are_asked_for_unless_the_user_has_decided(said: str | None, then: str) -> None:
     env = {"A": "b"} if said is None else {"GLIBC_TUNABLES": said}
-    assert tunables(env) == {"GLIBC_TUNABLES": then}
-    assert tunables(tunables(env)) == {"GLIBC_TUNABLES": then}, "a job within a job says it once"
+    assert make_tunables(env) == {"GLIBC_TUNABLES": then}
+    assert make_tunables(make_tunables(env)) == {"GLIBC_TUNABLES": then}, (
+        "a job within a job says it once"
+    )

@@ -11,8 +11,8 @@ import pytest
 from runtime.processes import child, starter, tunables, zygote
 
 
-def order(**env: str) -> child.Order:
-    return child.Order("m:f", b"", env, "/", 1)
+def order(**env: str) -> child.ChildSpec:
+    return child.ChildSpec("m:f", b"", env, "/", 1)
 
 
 def test_a_zygote_sees_what_its_workers_have_in_common_but_not_who_they_are() -> None:
@@ -29,9 +29,9 @@ def test_variables_that_every_worker_follows_itself_do_not_part_zygotes() -> Non
 
 
 def test_an_order_comes_back_from_its_descriptor() -> None:
-    given = child.Order("m:f", b"\x00" * 300_000, {"A": "ä"}, "/", 1, ("torch",), "w-0")
-    fd = child.pack_order(given)
-    assert child.open_order(fd) == given
+    given = child.ChildSpec("m:f", b"\x00" * 300_000, {"A": "ä"}, "/", 1, ("torch",), "w-0")
+    fd = child.pack_spec(given)
+    assert child.read_spec(fd) == given
     with pytest.raises(OSError, match="Bad file"):
         os.fstat(fd)
 

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.control.failures import Death
-from runtime.processes.spawn import Exit, signal_name
+from runtime.processes.spawn import ExitStatus, name_signal
 from runtime.status.report import (
     MAX_FOLLOW_ONS,
     Outcome,
@@ -33,7 +33,12 @@ ValueError: the loss is nan
 
 def died(role, rank, host="localhost", pid=1, when="", code=0, signal=0, **more):
     at = datetime.fromisoformat(f"2026-01-01 {when}").timestamp() if when else 0.0
-    more = {"code": code, "signal": signal, "cause": Exit(code, signal).cause, "at": at} | more
+    more = {
+        "code": code,
+        "signal": signal,
+        "cause": ExitStatus(code, signal).cause,
+        "at": at,
+    } | more
     return Death(f"{role}-{rank}", role, rank, host, pid, **more)
 
 
@@ -158,7 +163,7 @@ def test_restarted_attempts_are_counted() -> None:
 )
 def test_signals_have_names(number: int, name: str) -> None:
     assert signal.SIGRTMIN == 34
-    assert signal_name(number) == name
+    assert name_signal(number) == name
 
 
 def test_progress_names_who_is_waited_for() -> None:

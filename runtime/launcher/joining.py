@@ -223,7 +223,7 @@ async def build_session(
         (own,) = build_assignments(options, plan, common.settings, [link], chosen, facts)
         shared = (
             "job_id",
-            "first",
+            "first_host",
             "control",
             "security",
             "accept_from",

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, cast
 
+from runtime.calls.peer_loop import build_refusal
 from runtime.errors import Closed, MisuseError
 
 logger = logging.getLogger(__name__)
@@ -56,7 +57,7 @@ class Mailbox:
     def refuse_blocking(self, what: str, instead: str) -> None:
         """Raises `MisuseError` on the loop's own thread."""
         if self.on_loop_thread():
-            raise MisuseError(f"{what} would block the peer loop's own thread; use {instead} there")
+            raise build_refusal(what, instead)
 
     def waiting(self) -> int:
         """From any thread: how much was posted and is not done."""

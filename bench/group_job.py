@@ -71,7 +71,7 @@ async def main(way: str) -> dict[str, float]:
 
 def left_bytes() -> int:
     """What has left this process by TCP."""
-    transport: Any = context.current().endpoint._transport
+    transport: Any = context.get_current().endpoint._transport
     return int(transport._sockets.statistics().bytes_out)
 
 

@@ -104,7 +104,7 @@ class QueueConsumer(Consumer):
 def produce() -> None:
     consumer = RoleGroup("consumer")[0]
     beats = Beats()
-    loop = context.current().loop
+    loop = context.get_current().loop
 
     def measured(work: Callable[[], Any]) -> tuple[Any, list[float], list[float]]:
         consumer.call("begin").result(timeout=30)

@@ -17,7 +17,7 @@ from bench import timing
 from bench.rpc_job import LIMIT_S
 from bench.tensor_job import Sink, argument_figures
 from bench.timing import PAYLOAD
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_transport import ZmqTransport, generate_keys

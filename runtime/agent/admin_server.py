@@ -24,7 +24,7 @@ from runtime.agent.starting import ControlAccess, make_basic_spec
 from runtime.agent.supervisor import Supervisor
 from runtime.base import aio
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.failures import STOPPED
 from runtime.errors import MisuseError, RuntimeFault

@@ -26,7 +26,7 @@ from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession
 from runtime.agent.starting import ControlAccess, make_basic_spec
 from runtime.base import aio, syscalls
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment

@@ -34,7 +34,7 @@ from runtime.agent.session import AgentSession
 from runtime.agent.starting import ControlAccess
 from runtime.agent.supervisor import Supervisor
 from runtime.base.logs import LogSpec, configure_logging
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.state_machine import Message
 from runtime.errors import ConfigError, RuntimeFault

@@ -25,7 +25,7 @@ from runtime.agent import applicants
 from runtime.agent.applicants import Applicant
 from runtime.base import aio
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import ConfigError, RendezvousError, RuntimeFault
 from runtime.plan.assignment import Assignment

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 from runtime.agent import death_notice
 from runtime.agent.starting import Ask, ControlAccess
 from runtime.base.aio import Service
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.failures import HOST_LOST, STOPPED

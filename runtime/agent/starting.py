@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from runtime.base import aio
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.job import ActorInfo, Entry, RoleSpec
 from runtime.plan.assignment import Assignment
 from runtime.plan.devices import compute_masks

@@ -81,7 +81,7 @@ class Attachment:
                 await self._take_part(host, ask)
             raise Closed(f"job {self._job.job_id} has ended")
         except Exception as error:
-            context.on_first_use(None, str(error))
+            context.start_on_first_use(None, str(error))
             raise
 
     async def _take_part(self, host: JobHost, ask: AdminConnection) -> None:

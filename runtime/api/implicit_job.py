@@ -27,7 +27,7 @@ _AGENT_S = 10.0
 
 def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
     """Start the job, unless this program has one."""
-    if (spec := context.identity()) is None:
+    if (spec := context.get_identity()) is None:
         if clusters:
             raise MisuseError(
                 "the job of this program's clusters has ended: shut them down before making a new one"
@@ -83,7 +83,7 @@ def agent_of(node: Mapping[str, Any]) -> context.PeerAddress:
 
 def ask_agent(agent: context.PeerAddress, method: str, *args: Any) -> Any:
     async def call(_: object) -> Any:
-        return await context.current().endpoint.call(
+        return await context.get_current().endpoint.call(
             agent, f"agent.{method}", args, timeout=_AGENT_S
         )
 

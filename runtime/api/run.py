@@ -279,13 +279,13 @@ class Run:
     async def _finish_calls(self, control: ControlClient, *, at_exit: bool = False) -> bool:
         """Wait for the program's open calls. If some are cut off, return False and fail the program."""
         timeout_s = self._job.shutdown_timeout_s
-        endpoint = context.current().endpoint
+        endpoint = context.get_current().endpoint
         cause = f"the call was cut off, since its job was ended after {timeout_s:g} s"
         late = await unfinished.finish_calls(
             endpoint, control.roles(), timeout_s, cause, at_exit=at_exit
         )
         if late:
-            calls = unfinished.name_calls(late)
+            calls = unfinished.describe_calls(late)
             problem = (
                 f"the end of job {self.job_id} has cut off {calls} after {timeout_s:g} s: wait "
                 "for a call's result first, or cancel a call that never ends"
@@ -438,7 +438,7 @@ def _refuse_second() -> None:
             )
         if run._attachment is not None:
             run._attachment.close()
-    if context.installed() is not None or context.held() is not None:
+    if context.get_installed() is not None or context.get_unclaimed_spec() is not None:
         raise MisuseError(
             "this process is a worker of a job already; if its module starts a job when it is imported, put that "
             'under `if __name__ == "__main__":`'

@@ -1,5 +1,5 @@
 """Make and serve calls between processes.
 
 Begin with `endpoint.py`, which joins the calling side (`caller.py`) and the serving side
-(`serving.py`).
+(`callee.py`).
 """

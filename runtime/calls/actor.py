@@ -10,12 +10,12 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from runtime.calls import context, gather, holds
+from runtime.calls import context, role_owners, submit
 from runtime.calls.endpoint import PING, Endpoint
-from runtime.calls.feed import Feed, Source, Stream
 from runtime.calls.future import Future
-from runtime.calls.gather import Method
-from runtime.calls.outgoing import DEFAULT, CallOptions, Outgoing
+from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
+from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource
+from runtime.calls.submit import MethodRef
 from runtime.job import ActorInfo
 
 
@@ -28,11 +28,13 @@ def no_attribute(self: object, name: str) -> NoReturn:
 class RoleActor:
     """One member of a role: `name` ("actor-3"), `role`, `rank`, and `info` with all the plan says."""
 
-    def __init__(self, info: ActorInfo, endpoint: Endpoint, options: CallOptions = DEFAULT) -> None:
+    def __init__(
+        self, info: ActorInfo, endpoint: Endpoint, options: CallOptions = DEFAULT_OPTIONS
+    ) -> None:
         self.info = info
         self._endpoint = endpoint
         self._options = options
-        self._owner = holds.find_owner(info.role)
+        self._owner = role_owners.find_owner(info.role)
         """The worker group that this keeps alive, if the role is one."""
 
     @property
@@ -52,10 +54,10 @@ class RoleActor:
     ) -> RoleActor:
         """The same member, called with a deadline of `timeout` seconds. An `idempotent` call is sent
         again up to `retry` times, to the member's next start, when it dies before it answers."""
-        options = gather.checked_options(timeout, retry, idempotent)
+        options = submit.check_options(timeout, retry, idempotent)
         return RoleActor(self.info, self._endpoint, options)
 
-    def call(self, method: Method, /, *args: Any, **kwargs: Any) -> Future[Any]:
+    def call(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call `method` (a name or a function). A member that is still starting is waited for.
 
         Raises `MisuseError` for arguments that cannot be sent. The future fails with `RemoteError`
@@ -63,36 +65,42 @@ class RoleActor:
         `PeerLostError` or `Timeout`.
         """
         endpoint, target = self._endpoint, self.info.name
-        request = gather.request(endpoint, (target,), method, args, kwargs, self._options)
-        calls: list[Outgoing] = []
-        future = gather.future_of(endpoint, request.method, target, calls)
-        endpoint.mailbox.run(gather.start, endpoint, target, request, gather.one(future), calls)
+        request = submit.prepare_call(endpoint, (target,), method, args, kwargs, self._options)
+        calls: list[OutgoingCall] = []
+        future = submit.create_future(endpoint, request.method, target, calls)
+        endpoint.mailbox.run(
+            submit.start_call, endpoint, target, request, submit.make_settler(future), calls
+        )
         return future
 
-    def cast(self, method: Method, /, *args: Any, **kwargs: Any) -> None:
+    def cast(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> None:
         """Call `method` one way: nobody hears whether it arrived or what came of it. Waits while the
         member is behind with what it was sent; in an async handler that is `Full`."""
         name, parcel, options = self._request(method, args, kwargs)
         self._endpoint.check_room_for_cast((self.name,), name)
         caller = self._endpoint.caller
-        self._endpoint.mailbox.run(caller.cast, self.name, name, parcel, options.within)
+        self._endpoint.mailbox.run(caller.cast, self.name, name, parcel, options.parent)
 
-    def stream(self, method: Method, /, *args: Any, **kwargs: Any) -> Stream[Any]:
+    def stream(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> CallStream[Any]:
         """Call a generator method: what it yields, item by item, for `for` or `async for`. Closing or
         dropping the stream closes the generator; a deadline holds for the whole stream. A method that
         is no generator gives its result as the one item."""
         request = self._request(method, args, kwargs)
-        feed = Feed[Any](self._endpoint, request.method, self.name, 1, lambda errors: errors[0])
-        Source(feed, 0).open(self.name, request)
-        return Stream(feed)
+        feed = StreamBuffer[Any](
+            self._endpoint, request.method, self.name, 1, lambda errors: errors[0]
+        )
+        StreamSource(feed, 0).open(self.name, request)
+        return CallStream(feed)
 
     def ping(self) -> Future[float]:
         """The seconds that a call there and back takes; waits while the member starts."""
         begun = time.monotonic()
         return self.call(PING).then(lambda _: time.monotonic() - begun)
 
-    def _request(self, method: Method, args: Any, kwargs: Any) -> gather.Request:
-        return gather.request(self._endpoint, (self.name,), method, args, kwargs, self._options)
+    def _request(self, method: MethodRef, args: Any, kwargs: Any) -> submit.PreparedCall:
+        return submit.prepare_call(
+            self._endpoint, (self.name,), method, args, kwargs, self._options
+        )
 
     if not TYPE_CHECKING:  # or type checkers would accept every attribute
         __getattr__ = no_attribute
@@ -102,9 +110,9 @@ class RoleActor:
 
     def __reduce__(self) -> Any:
         """Where it arrives, it is called from there."""
-        holds.pin(self.info.role)
+        role_owners.pin(self.info.role)
         return RoleActor._here, (self.info, self._options)
 
     @classmethod
     def _here(cls, info: ActorInfo, options: CallOptions) -> RoleActor:
-        return cls(info, context.current().endpoint, options)
+        return cls(info, context.get_current().endpoint, options)

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from runtime.calls import gather
+from runtime.calls import submit
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
-from runtime.calls.outgoing import Outgoing
+from runtime.calls.outgoing import OutgoingCall
 from runtime.errors import PeerLostError, RemoteError
 
 
@@ -23,9 +23,9 @@ class Balanced:
         self,
         endpoint: Endpoint,
         targets: Sequence[str],
-        request: gather.Request,
+        request: submit.PreparedCall,
         future: Future[Any],
-        calls: list[Outgoing],
+        calls: list[OutgoingCall],
     ) -> None:
         self._endpoint = endpoint
         self._left = list(targets)
@@ -46,11 +46,15 @@ class Balanced:
         if self._left:  # another member is sooner there than its next start
             options = options._replace(retry=0)
         self._calls.clear()
-        gather.start(
-            self._endpoint, target, gather.Request(method, parcel, options), self._told, self._calls
+        submit.start_call(
+            self._endpoint,
+            target,
+            submit.PreparedCall(method, parcel, options),
+            self._told,
+            self._calls,
         )
 
-    def _told(self, call: Outgoing, value: Any, error: Exception | None) -> None:
+    def _told(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
         """On the loop."""
         lost = isinstance(error, PeerLostError) and not isinstance(error, RemoteError)
         may_move = self._request[2].idempotent or call.link is None

@@ -24,7 +24,7 @@ class Whole(Generic[T]):
     value: T
 
 
-class Piece(NamedTuple):
+class BatchPiece(NamedTuple):
     """Items `start` to `stop` of a batch, and the arguments of the member that gets them."""
 
     start: int
@@ -33,7 +33,7 @@ class Piece(NamedTuple):
     kwargs: dict[str, Any]
 
 
-def items_of(value: Any) -> int | None:
+def count_items(value: Any) -> int | None:
     """How many items `value` can be cut into; None: it goes whole."""
     if isinstance(value, str | bytes | bytearray | memoryview | Whole):
         return None
@@ -54,28 +54,32 @@ def cut(value: Any, start: int, stop: int) -> Any:
     return value[start:stop] if slicer is None else slicer(start, stop)
 
 
-def item(value: Any, index: int) -> Any:
+def get_item(value: Any, index: int) -> Any:
     """One item of a value that has items."""
     slicer = getattr(value, "slice", None)
     return value[index] if slicer is None else slicer(index, index + 1)
 
 
-def common_size(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
+def find_common_size(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
     """How many items the arguments have that can be cut. `MisuseError`: none can, or they differ."""
-    sizes = {name: n for name, value in _named(args, kwargs) if (n := items_of(value)) is not None}
+    sizes = {
+        name: n for name, value in _named(args, kwargs) if (n := count_items(value)) is not None
+    }
     if len(set(sizes.values())) != 1:
         found = ", ".join(f"{name}: {size}" for name, size in sizes.items()) or "none can be cut"
         raise MisuseError(f"a batch needs arguments of one common length; found: {found}")
     return next(iter(sizes.values()))
 
 
-def pieces(size: int, members: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Piece]:
+def split_batch(
+    size: int, members: int, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> list[BatchPiece]:
     """Cut a batch of `size` items for `members` into pieces of ceil(size / members), in order; members
     that would get nothing have none. `MisuseError` for arguments of another length."""
     if type(size) is not int or size < 0:
         raise MisuseError(f"size={size!r}: allowed are whole numbers from 0")
     for name, value in _named(args, kwargs):
-        found = items_of(value)
+        found = count_items(value)
         if found not in (None, size):
             raise MisuseError(
                 f"{name} ({type(value).__name__}) has {found} items, the batch {size}; what is to go "
@@ -87,11 +91,11 @@ def pieces(size: int, members: int, args: Sequence[Any], kwargs: Mapping[str, An
         stop = min(start + each, size)
         own = [_part(value, start, stop) for value in args]
         named = {name: _part(value, start, stop) for name, value in kwargs.items()}
-        made.append(Piece(start, stop, own, named))
+        made.append(BatchPiece(start, stop, own, named))
     return made
 
 
-def scattered(
+def scatter_arguments(
     members: int, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> list[tuple[list[Any], dict[str, Any]]]:
     """The arguments of each member: one item of each list. `MisuseError` for what is no list of one item
@@ -115,7 +119,7 @@ def scattered(
 def _part(value: Any, start: int, stop: int) -> Any:
     if isinstance(value, Whole):
         return value.value
-    return value if items_of(value) is None else cut(value, start, stop)
+    return value if count_items(value) is None else cut(value, start, stop)
 
 
 def _named(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

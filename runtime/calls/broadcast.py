@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from runtime.calls import gather
+from runtime.calls import gather, submit
 from runtime.calls.endpoint import PING, Endpoint
 from runtime.calls.future import Future
-from runtime.calls.outgoing import CallOptions, Outgoing, size_of
+from runtime.calls.outgoing import CallOptions, OutgoingCall, measure_size
 from runtime.calls.relay import RELAY
 from runtime.errors import Closed, PeerLostError, RemoteError, RuntimeFault
 from runtime.job import ActorInfo
@@ -33,13 +33,13 @@ class Broadcast:
     def __init__(
         self,
         endpoint: Endpoint,
-        together: gather.All,
-        request: gather.Request,
-        calls: list[Outgoing],
+        together: gather.GroupAnswers,
+        request: submit.PreparedCall,
+        calls: list[OutgoingCall],
     ) -> None:
         self._endpoint, self._together = endpoint, together
         self._request, self._calls = request, calls
-        self._held: list[Outgoing] = []
+        self._held: list[OutgoingCall] = []
         self._begun = endpoint.mailbox.loop.time()
 
     def start(self, infos: Sequence[ActorInfo]) -> None:
@@ -56,7 +56,11 @@ class Broadcast:
 
     def _worth_it(self, host: str, members: dict[int, ActorInfo]) -> bool:
         endpoint = self._endpoint
-        if len(members) == 1 or size_of(*self._request[1]) < LEAST_BYTES or not endpoint.directory:
+        if (
+            len(members) == 1
+            or measure_size(*self._request[1]) < LEAST_BYTES
+            or not endpoint.directory
+        ):
             return False
         ours = endpoint.directory.roles().get(endpoint.role, [])
         here = next((info.host for info in ours if info.rank == endpoint.rank), host)
@@ -67,7 +71,9 @@ class Broadcast:
     def _call(self, place: int, info: ActorInfo) -> None:
         """Call one member directly."""
         request = self._request._replace(options=self.options)
-        gather.start(self._endpoint, info.name, request, self._together.member(place), self._calls)
+        submit.start_call(
+            self._endpoint, info.name, request, self._together.member(place), self._calls
+        )
 
     @property
     def options(self) -> CallOptions:
@@ -83,7 +89,7 @@ class Broadcast:
         with contextlib.suppress(Closed):
             self._endpoint.mailbox.run(self._lift, self._held, {})
 
-    def _lift(self, held: Sequence[Outgoing], again: dict[str, Outgoing]) -> None:
+    def _lift(self, held: Sequence[OutgoingCall], again: dict[str, OutgoingCall]) -> None:
         """What comes after it may leave, behind the calls that were made `again`."""
         for one in held:
             one.route.over(one, again.get(one.route.name))
@@ -95,7 +101,7 @@ class Broadcast:
         says that they are there, while their handlers may go on for long.
         """
         caller = self._endpoint.caller
-        within = self.options.within
+        within = self.options.parent
         first, *others = [info.name for info in members.values()]
         behind = {name for name in others if caller.load(name)}
         held = [caller.hold(name, within) for name in others]
@@ -107,45 +113,45 @@ class Broadcast:
         held.append(caller.hold(first, within))
         self._held.append(held[-1])
 
-        def arrived(ping: Outgoing, value: Any, error: Exception | None) -> None:
+        def arrived(ping: OutgoingCall, value: Any, error: Exception | None) -> None:
             # What a ping has failed with, the broadcast will meet too.
             behind.remove(ping.target)
             if not behind:
                 self._relay(members, held)
 
         # A member that is behind with its calls holds the broadcast back: the ping waits for room.
-        options = CallOptions(self.options.timeout, within=within)
-        ping = gather.Request(PING, _NO_ARGUMENTS, options)
+        options = CallOptions(self.options.timeout, parent=within)
+        ping = submit.PreparedCall(PING, _NO_ARGUMENTS, options)
         for name in list(behind):
-            gather.start(self._endpoint, name, ping, arrived, self._calls)
+            submit.start_call(self._endpoint, name, ping, arrived, self._calls)
 
-    def _relay(self, members: dict[int, ActorInfo], held: list[Outgoing]) -> None:
+    def _relay(self, members: dict[int, ActorInfo], held: list[OutgoingCall]) -> None:
         """Have the first member of a host call all of them. Then let go of `held`."""
         method, parcel, _ = self._request
         options = self.options
         names = [info.name for info in members.values()]
 
-        def told(call: Outgoing, value: Any, error: Exception | None) -> None:
+        def told(call: OutgoingCall, value: Any, error: Exception | None) -> None:
             again = {}
             if error is None:
                 for place, (result, failure) in zip(members, value, strict=True):
-                    self._together.take(place, result, failure)
+                    self._together.record(place, result, failure)
             elif isinstance(error, PeerLostError) and not isinstance(error, RemoteError):
                 others = list(members.items())
                 if not options.retry:
-                    self._together.take(others.pop(0)[0], None, error)
+                    self._together.record(others.pop(0)[0], None, error)
                 for place, info in others:
                     self._call(place, info)
                 again = {call.target: call for call in self._calls}
             else:
                 for place in members:
-                    self._together.take(place, None, error)
+                    self._together.record(place, None, error)
             self._lift(held, again)
 
         head = [method, names, options.retry, options.idempotent]
         relay_options = options._replace(retry=0, unpack=partial(_unpack_answers, members))
-        request = gather.Request(RELAY, codec.join_payloads(head, [parcel]), relay_options)
-        gather.start(self._endpoint, names[0], request, told, self._calls)
+        request = submit.PreparedCall(RELAY, codec.join_payloads(head, [parcel]), relay_options)
+        submit.start_call(self._endpoint, names[0], request, told, self._calls)
 
 
 def _unpack_answers(

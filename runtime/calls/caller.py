@@ -20,15 +20,15 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from runtime.calls import pending
-from runtime.calls.decoding import Decoder
+from runtime.calls import gpu_staging
+from runtime.calls.decoding import AnswerDecoder
 from runtime.calls.directory import PeerAddress
-from runtime.calls.finding import FATE_S, PING, Finder
+from runtime.calls.handler_context import current_handler
+from runtime.calls.locator import FATE_S, PING, Locator
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import is_internal
-from runtime.calls.outgoing import DEFAULT, CallOptions, Outgoing, Waiter
+from runtime.calls.outgoing import DEFAULT_OPTIONS, AnswerCallback, CallOptions, OutgoingCall
 from runtime.calls.routes import Connect, Route, Routes, Spawn, Target
-from runtime.calls.running import current_handler
 from runtime.calls.timers import Timers
 from runtime.errors import (
     Closed,
@@ -57,7 +57,7 @@ class CallFuture(asyncio.Future[Any]):
     __slots__ = ("call", "caller")
 
     caller: Caller
-    call: Outgoing
+    call: OutgoingCall
 
     def cancel(self, msg: Any = None) -> bool:
         if not super().cancel(msg):
@@ -65,7 +65,7 @@ class CallFuture(asyncio.Future[Any]):
         self.caller.abandon(self.call)
         return True
 
-    def told(self, call: Outgoing, value: Any, error: Exception | None) -> None:
+    def told(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
         if self.done():
             return
         if error is None:
@@ -74,7 +74,7 @@ class CallFuture(asyncio.Future[Any]):
             self.set_exception(error)
 
 
-def _one_way(call: Outgoing, value: Any, error: Exception | None) -> None:
+def _one_way(call: OutgoingCall, value: Any, error: Exception | None) -> None:
     """Nobody waits for the answer: a cast that cannot be delivered is told to the log."""
     if error is not None:
         logger.warning("one-way call %r was not delivered: %s", call, error)
@@ -87,28 +87,28 @@ class Caller:
         self,
         connect: Connect,
         mailbox: Mailbox,
-        finder: Finder,
+        finder: Locator,
         spawn: Spawn,
         *,
         control_only: bool,
-        decoder: Decoder | None = None,
+        decoder: AnswerDecoder | None = None,
     ) -> None:
         """Without a `decoder`, all answers are decoded on the loop."""
         self.decoder = decoder
-        self._decoding: dict[Outgoing, None] = {}
+        self._decoding: dict[OutgoingCall, None] = {}
         """The calls whose answers are with the decoder."""
-        self._in_doubt: set[Outgoing] = set()
+        self._in_doubt: set[OutgoingCall] = set()
         """The calls that wait for the verdict on their callee."""
         self._mailbox = mailbox
         self._loop = mailbox.loop
         self._finder = finder
         self._fence = finder.fence
         self._spawn = spawn
-        self._timers = Timers[Outgoing](mailbox.loop, self._due)
+        self._timers = Timers[OutgoingCall](mailbox.loop, self._due)
         self.routes = Routes(
             connect, finder, spawn, self._transmit, self._fail, control_only=control_only
         )
-        self._calls: dict[int, Outgoing] = {}
+        self._calls: dict[int, OutgoingCall] = {}
         """Those that the callee may still say something about, and those that were not sent."""
         self._load: defaultdict[str, int] = defaultdict(int)
         self._ids = count(1)
@@ -122,17 +122,17 @@ class Caller:
         target: Target,
         method: str,
         parcel: Encoded,
-        waiter: Waiter,
-        options: CallOptions = DEFAULT,
-    ) -> Outgoing:
+        waiter: AnswerCallback,
+        options: CallOptions = DEFAULT_OPTIONS,
+    ) -> OutgoingCall:
         """Send a call, or keep it until its callee is found and has room. Raises `MisuseError` and
         `Closed`."""
         route = self._routed(target)
         if not method.isascii() or not 0 < len(method) <= messages.MAX_NAME_LENGTH:
             messages.check_method_name(method)
-        if options.within is None and (within := current_handler.get()) is not None:
-            options = options._replace(within=within)
-        call = Outgoing(next(self._ids), route.name, method, parcel, options)
+        if options.parent is None and (within := current_handler.get()) is not None:
+            options = options._replace(parent=within)
+        call = OutgoingCall(next(self._ids), route.name, method, parcel, options)
         call.waiter, call.route, call.started = waiter, route, self._loop.time()
         if options.timeout is not None:
             call.deadline = call.started + options.timeout
@@ -147,7 +147,7 @@ class Caller:
             call.staging.add_done_callback(partial(self._staged, route))
         return call
 
-    def _staged(self, route: Route, _staging: pending.Staging) -> None:
+    def _staged(self, route: Route, _staging: gpu_staging.Staging) -> None:
         """Let calls leave whose GPU tensors have been copied. Called on any thread."""
         with suppress(Closed):
             self._mailbox.post(route.send_staged)
@@ -155,14 +155,14 @@ class Caller:
     def _reach(self, route: Route) -> None:
         """Find the way, or say that there is none to a process that is dead."""
         address = route.address
-        if address is not None and route.fixed and self.died(address.peer):
+        if address is not None and route.fixed and self.is_dead(address.peer):
             fail = self._bury(address.peer, [route], [], "")
             route.task = self._spawn(fail, f"calls of {address.peer}")
         else:
             self.routes.reach(route)
 
     def future(
-        self, target: Target, method: str, parcel: Encoded, options: CallOptions = DEFAULT
+        self, target: Target, method: str, parcel: Encoded, options: CallOptions = DEFAULT_OPTIONS
     ) -> CallFuture:
         """The answer to a call that is made now."""
         future = CallFuture(loop=self._loop)
@@ -170,10 +170,12 @@ class Caller:
         future.call = self.call(target, method, parcel, future.told, options)
         return future
 
-    def hold(self, target: Target, within: Any) -> Outgoing:
+    def hold(self, target: Target, within: Any) -> OutgoingCall:
         """What the same caller calls of `target` from now on waits until `Route.over`."""
-        options = CallOptions(within=within, first=True)
-        call = Outgoing(0, "", "a broadcast by way of another member", Encoded(b"", []), options)
+        options = CallOptions(parent=within, first=True)
+        call = OutgoingCall(
+            0, "", "a broadcast by way of another member", Encoded(b"", []), options
+        )
         call.route = self._routed(target)
         call.route.hold(call)
         return call
@@ -185,9 +187,9 @@ class Caller:
         if not self._mailbox.delivering and route.full():
             who = f"{route.name}.{method}()"
             raise Full(f"{who}: {route.name} is behind with what it was sent: {route}")
-        self.call(target, method, parcel, _one_way, CallOptions(within=within, how=messages.CAST))
+        self.call(target, method, parcel, _one_way, CallOptions(parent=within, how=messages.CAST))
 
-    def abandon(self, call: Outgoing) -> None:
+    def abandon(self, call: OutgoingCall) -> None:
         """Nobody waits for `call` any more. Nothing, when it is over."""
         if call.waiter is None:
             return
@@ -199,17 +201,17 @@ class Caller:
         else:  # it counts until its callee has heard of it
             call.link.send(messages.encode(messages.CancelRecord(call.id)))
 
-    def abandon_all(self, calls: Iterable[Outgoing]) -> None:
+    def abandon_all(self, calls: Iterable[OutgoingCall]) -> None:
         """See `abandon`."""
         for call in calls:
             self.abandon(call)
 
-    def dismiss(self, call: Outgoing) -> None:
+    def dismiss(self, call: OutgoingCall) -> None:
         """Of the stream that `call` has begun, nobody wants more items."""
         if call.link is not None:
             call.link.send(messages.encode(messages.CancelRecord(call.id)))
 
-    def _due(self, call: Outgoing) -> None:
+    def _due(self, call: OutgoingCall) -> None:
         """Its deadline has passed."""
         waiter, timeout = call.waiter, call.options.timeout or 0.0
         reason = f"{call!r} was not answered within {timeout:g} s: {self.why(call)}"
@@ -218,7 +220,7 @@ class Caller:
         if waiter is not None:
             waiter(call, None, Timeout(reason, self._loop.time() - call.started))
 
-    def why(self, call: Outgoing) -> str:
+    def why(self, call: OutgoingCall) -> str:
         """What an unanswered call waits for, in words."""
         if call in self._decoding:
             return (
@@ -236,7 +238,7 @@ class Caller:
             f"it was made {for_s:.1f} s ago; {call.target} runs it, or has it queued behind others"
         )
 
-    def died(self, peer: str) -> bool:
+    def is_dead(self, peer: str) -> bool:
         """Is that process known to be dead?"""
         return self._finder.is_dead(peer)
 
@@ -248,7 +250,7 @@ class Caller:
         """Calls that somebody awaits the answer of."""
         return sum(call.waiter is not _one_way for call in self.open_calls())
 
-    def open_calls(self) -> list[Outgoing]:
+    def open_calls(self) -> list[OutgoingCall]:
         """Return the calls that are neither answered nor given up. Any thread may ask."""
         calls = [*self._calls.copy().values(), *self._decoding.copy()]
         return [call for call in calls if call.waiter is not None]
@@ -258,7 +260,7 @@ class Caller:
             raise Closed("this process has closed its endpoint")
         return self.routes.to(target)
 
-    def _transmit(self, call: Outgoing, link: Link) -> None:
+    def _transmit(self, call: OutgoingCall, link: Link) -> None:
         deadline, parcel = call.deadline, call.parcel
         assert parcel is not None
         left = None if deadline is None else max(0.0, deadline - self._loop.time())
@@ -267,7 +269,7 @@ class Caller:
         options = call.options
         try:
             if call.staging is not None:
-                parcel = pending.complete(parcel)  # blocks only for casts that `close` sends
+                parcel = gpu_staging.complete(parcel)  # blocks only for casts that `close` sends
             message = messages.CallRecord(
                 call.id, call.method, left, options.how, options.origin, *parcel
             )
@@ -313,7 +315,7 @@ class Caller:
             call.route.release(call)
             self._take_answer(call, message, link.peer)
 
-    def _take_answer(self, call: Outgoing, message: Answer, peer: str) -> None:
+    def _take_answer(self, call: OutgoingCall, message: Answer, peer: str) -> None:
         """Decode an answer here if that is quick, else on a thread."""
         route = call.route
         decoder = self.decoder
@@ -331,7 +333,7 @@ class Caller:
         decode = partial(_decode_answer, call, message, peer, route.address)
         decoder.submit(route, decode, partial(self._deliver, call))
 
-    def _deliver(self, call: Outgoing, outcome: Outcome | None) -> None:
+    def _deliver(self, call: OutgoingCall, outcome: Outcome | None) -> None:
         assert outcome is not None
         self._decoding.pop(call, None)
         waiter = call.waiter
@@ -358,7 +360,7 @@ class Caller:
             route.close()
             route.task = task
 
-    def lose(self, peer: str, cause: str) -> None:
+    def mark_dead(self, peer: str, cause: str) -> None:
         """The process `peer` is dead, for certain."""
         self._finder.died(peer, cause)
         for link in {r.link for r in self.routes.all() if r.link and r.link.peer == peer}:
@@ -366,10 +368,10 @@ class Caller:
             self.on_link_lost(link, cause)
 
     async def _bury(
-        self, peer: str, routes: list[Route], calls: list[Outgoing], reason: str
+        self, peer: str, routes: list[Route], calls: list[OutgoingCall], reason: str
     ) -> None:
         """Settle the `calls` whose connection has ended, and let their `routes` go on."""
-        cause = await self._finder.fate(peer)
+        cause = await self._finder.fetch_exit_cause(peer)
         in_doubt = [call for call in calls if cause is None and _depends_on_verdict(call)]
         if not in_doubt:
             self._resume(peer, routes, calls, cause, reason)
@@ -403,7 +405,7 @@ class Caller:
         self,
         peer: str,
         routes: Iterable[Route],
-        calls: list[Outgoing],
+        calls: list[OutgoingCall],
         cause: str | None,
         reason: str,
     ) -> None:
@@ -432,7 +434,7 @@ class Caller:
         for call in lost:
             self._fail(call, _lost(call, peer, cause, reason))
 
-    def _renew(self, call: Outgoing) -> None:
+    def _renew(self, call: OutgoingCall) -> None:
         """Spend one retry of `call`, which then counts as not sent."""
         del self._calls[call.id]
         call.id = next(self._ids)
@@ -440,7 +442,7 @@ class Caller:
         call.retry -= 1
         self._calls[call.id] = call
 
-    def _fail(self, call: Outgoing, error: Exception) -> None:
+    def _fail(self, call: OutgoingCall, error: Exception) -> None:
         waiter = call.waiter
         if waiter is None:
             self._calls.pop(call.id, None)
@@ -449,19 +451,19 @@ class Caller:
         self.errors += 1
         waiter(call, None, error)
 
-    def _end(self, call: Outgoing) -> None:
+    def _end(self, call: OutgoingCall) -> None:
         """Nothing will be heard of `call` any more."""
         del self._calls[call.id]
         call.route.release(call)
         self._settle(call)
 
-    def _settle(self, call: Outgoing) -> None:
+    def _settle(self, call: OutgoingCall) -> None:
         """A settled call holds on to nobody."""
         self._timers.forget(call)
         self._load[call.target] -= 1
         call.waiter = call.parcel = call.staging = None
-        if call.options.within is not None:
-            call.options = call.options._replace(within=None)
+        if call.options.parent is not None:
+            call.options = call.options._replace(parent=None)
         call.route.over(call)
 
     def close(self) -> None:
@@ -484,17 +486,17 @@ class Caller:
             link.close()
 
 
-def _may_retry(call: Outgoing) -> bool:
+def _may_retry(call: OutgoingCall) -> bool:
     """Tell whether `call` goes to the next process if its callee has died."""
     return call.retry > 0 and call.waiter is not None and not call.route.fixed
 
 
-def _depends_on_verdict(call: Outgoing) -> bool:
+def _depends_on_verdict(call: OutgoingCall) -> bool:
     return _may_retry(call) or (call.options.awaits_verdict and call.waiter is not None)
 
 
 def _decode_answer(
-    call: Outgoing, message: Answer, peer: str, address: PeerAddress, may_import: bool = True
+    call: OutgoingCall, message: Answer, peer: str, address: PeerAddress, may_import: bool = True
 ) -> Outcome | None:
     """Return the error or the value of an answer. Return None if that would take an import."""
     body: Any = message.body
@@ -521,7 +523,7 @@ def _decode_answer(
         return fault, None
 
 
-def _lost(call: Outgoing, peer: str, cause: str | None, reason: str) -> PeerLostError:
+def _lost(call: OutgoingCall, peer: str, cause: str | None, reason: str) -> PeerLostError:
     """`cause`: of the process's death; None if only the connection has ended, for that `reason`."""
     address = call.route.address
     who = f"{address.role} rank {address.rank} ({peer})" if address.role else peer

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from runtime.calls.directory import Directory as Directory
 from runtime.calls.directory import PeerAddress as PeerAddress
-from runtime.calls.method import listen
+from runtime.calls.method import set_export_listener
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo
 
@@ -54,42 +54,42 @@ def install(context: Context | None) -> None:
     """Make `context` the process's own; None removes it. Functions declared with `@rpc(export=True)`
     are exposed by it, also those of modules that are imported later."""
     _slot.current = context
-    listen(context.endpoint.export_function if context is not None else None)
+    set_export_listener(context.endpoint.export_function if context is not None else None)
 
 
-def installed() -> Context | None:
+def get_installed() -> Context | None:
     """The running node of this process, or None."""
     return _slot.current
 
 
-def on_first_use(starter: Callable[[], None] | None, absent: str = _OUTSIDE) -> None:
-    """Call `starter` when `current` is first asked for and no node runs: it must start one and
+def start_on_first_use(starter: Callable[[], None] | None, absent: str = _OUTSIDE) -> None:
+    """Call `starter` when `get_current` is first asked for and no node runs: it must start one and
     install its context. None: there is none to start, and `absent` says why."""
     _slot.starter, _slot.absent = starter, absent
 
 
-def hold(spec: Any) -> None:
+def set_unclaimed_spec(spec: Any) -> None:
     """Keep what this process was started as (a `plan.plan.WorkerSpec`) for a node that the program
     makes itself; None: it may not make one (any more)."""
     _slot.held = spec
 
 
-def held() -> Any:
-    """What `hold` kept; None in a process that has no node to make."""
+def get_unclaimed_spec() -> Any:
+    """What `set_unclaimed_spec` kept; None in a process that has no node to make."""
     return _slot.held
 
 
-def identify(spec: Any) -> None:
+def set_identity(spec: Any) -> None:
     """Keep who this process is in its job (a `plan.plan.WorkerSpec`), whether or not its node runs."""
     _slot.identity = spec
 
 
-def identity() -> Any:
-    """What `identify` kept; None outside of a job."""
+def get_identity() -> Any:
+    """What `set_identity` kept; None outside of a job."""
     return _slot.identity
 
 
-def current() -> Context:
+def get_current() -> Context:
     """The running node of this process, started now where it starts on first use; `MisuseError`
     outside of a job."""
     if _slot.current is None and _slot.starter is not None:
@@ -99,13 +99,13 @@ def current() -> Context:
     return _slot.current
 
 
-def roles(wanted: str) -> Mapping[str, list[ActorInfo]]:
+def fetch_roles(wanted: str) -> Mapping[str, list[ActorInfo]]:
     """The job's actors by role. The master is asked if the role `wanted` is not known, unless that would block the loop."""
-    here = current()
+    here = get_current()
     if (
         wanted not in here.directory.roles()
         and here.control
-        and not here.endpoint.mailbox.on_loop_thread()
+        and not here.endpoint.mailbox.is_loop_thread()
     ):
         from runtime.base import futures  # It imports asyncio, which a script may never need.
 

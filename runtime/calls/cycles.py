@@ -12,13 +12,13 @@ import asyncio
 from collections.abc import Callable
 
 from runtime.calls.caller import Caller
-from runtime.calls.incoming import OVER, RUNNING, Incoming, Lane
+from runtime.calls.incoming import OVER, RUNNING, ConcurrencyLimit, IncomingCall
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.method import RESERVED
+from runtime.calls.method import RESERVED_PREFIX
 from runtime.errors import MisuseError
 from runtime.wire.codec import encode_arguments
 
-ASK = RESERVED + "waits"
+ASK = RESERVED_PREFIX + "waits"
 
 FIRST_S = 0.1
 """After so long a wait is asked about, and again after twice the time, up to `AGAIN_S`."""
@@ -33,21 +33,21 @@ class CycleWatch:
     def __init__(
         self,
         owner: str,
-        plain: Lane,
+        plain: ConcurrencyLimit,
         caller: Caller,
         mailbox: Mailbox,
-        fail: Callable[[Incoming, MisuseError], None],
+        fail: Callable[[IncomingCall, MisuseError], None],
     ) -> None:
         self._owner, self._plain, self._caller, self._fail = owner, plain, caller, fail
         self._mailbox, self._loop = mailbox, mailbox.loop
         self._timer: asyncio.TimerHandle | None = None
 
-    def blocked(self, call: Incoming) -> None:
+    def blocked(self, call: IncomingCall) -> None:
         """From any thread: the handler of `call` has begun to wait."""
         if call.lane is self._plain:
             self._mailbox.run(self._blocked, call)
 
-    def _blocked(self, call: Incoming) -> None:
+    def _blocked(self, call: IncomingCall) -> None:
         if self._plain.holder is call and self._timer is None:
             self._look_later(call, FIRST_S)
 
@@ -56,10 +56,10 @@ class CycleWatch:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look_later(self, call: Incoming, wait_s: float) -> None:
+    def _look_later(self, call: IncomingCall, wait_s: float) -> None:
         self._timer = self._loop.call_later(wait_s, self._look, call, wait_s)
 
-    def _look(self, call: Incoming, waited_s: float) -> None:
+    def _look(self, call: IncomingCall, waited_s: float) -> None:
         self._timer = None
         holder = self._plain.holder
         if holder is None or not holder.waits:
@@ -71,7 +71,7 @@ class CycleWatch:
             self._ask(call, _token(call), [self._label(call)])
         self._look_later(call, min(2 * waited_s, AGAIN_S))
 
-    def asked(self, call: Incoming, token: str, path: list[str]) -> None:
+    def asked(self, call: IncomingCall, token: str, path: list[str]) -> None:
         """What does `call` wait for? `token`: whom the question is about; `path`: whom it has passed."""
         holder = call if call.state == RUNNING else call.lane.holder if call.lane else None
         if holder is None or call.state == OVER or len(path) > MOST_HANDLERS:
@@ -90,17 +90,17 @@ class CycleWatch:
             label += f" (queued behind {self._label(holder)})"
         self._ask(holder, token, [*path, label])
 
-    def _ask(self, handler: Incoming, token: str, path: list[str]) -> None:
+    def _ask(self, handler: IncomingCall, token: str, path: list[str]) -> None:
         for calls in handler.waits:
             for awaited in list(calls):
                 if awaited.link is not None and awaited.waiter is not None:
                     question = encode_arguments([token, path, awaited.id])
-                    self._caller.cast(awaited.target, ASK, question, within=handler)
+                    self._caller.cast(awaited.target, ASK, question, handler)
 
-    def _label(self, call: Incoming) -> str:
+    def _label(self, call: IncomingCall) -> str:
         return f"{self._owner}.{call.exported.name}"[:200]
 
 
-def _token(call: Incoming) -> str:
+def _token(call: IncomingCall) -> str:
     """Tells handlers apart: no caller uses an id twice."""
     return f"{call.link.peer} {call.id}"

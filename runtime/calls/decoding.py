@@ -22,7 +22,7 @@ Decode = Callable[[], Any]
 Deliver = Callable[[Any], None]
 
 
-class Decoder:
+class AnswerDecoder:
     """Runs `decode` functions on threads, in order for each source. Used on the peer loop."""
 
     def __init__(self, mailbox: Mailbox) -> None:

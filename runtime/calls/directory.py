@@ -32,7 +32,7 @@ class Directory(Protocol):
         is gone for good, `MisuseError` (listing what there is) when the job has no such actor."""
         ...
 
-    async def fate(self, peer: str) -> str | None:
+    async def fetch_exit_cause(self, peer: str) -> str | None:
         """After a link broke: the cause of that process's death in words ("SIGKILL", "exit 1"), once it
         is known (bounded by about two seconds), or None if it is alive as far as anybody knows."""
         ...

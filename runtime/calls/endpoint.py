@@ -20,24 +20,23 @@ from typing import Any, NamedTuple
 from runtime.base.aio import Service
 from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import user_loop
-from runtime.calls.admission import wait_for_room
+from runtime.calls.backpressure import wait_for_room
+from runtime.calls.callee import Callee
 from runtime.calls.caller import Caller
-from runtime.calls.decoding import Decoder
+from runtime.calls.decoding import AnswerDecoder
 from runtime.calls.directory import Directory, PeerAddress
-from runtime.calls.execution import Venues
+from runtime.calls.execution import ExecutionSettings
 from runtime.calls.fence import Fence
-from runtime.calls.finding import PING as PING
-from runtime.calls.finding import Finder
+from runtime.calls.gpu_staging import Stager
+from runtime.calls.handler_context import current_handler
+from runtime.calls.locator import PING as PING
+from runtime.calls.locator import Locator
 from runtime.calls.loopback import Loopback
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.method import Exports, method_of, rpc_methods
-from runtime.calls.outgoing import DEFAULT, CallOptions
-from runtime.calls.pending import Stager
+from runtime.calls.method import Exports, find_rpc_methods, get_rpc_options
+from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions
 from runtime.calls.relay import RELAY, Relay
 from runtime.calls.routes import Target
-from runtime.calls.running import current_call as current_call
-from runtime.calls.running import current_handler
-from runtime.calls.serving import Serving
 from runtime.errors import Full, MisuseError, WireError
 from runtime.transport.base import Link, Record, TrafficClass, Transport
 from runtime.wire import codec, messages
@@ -95,8 +94,8 @@ class Endpoint(Service):
         self._transport = transport
         self._stager = Stager(transport.stage)
         self._exports = Exports(transport.peer.rpartition(".")[0] or transport.peer)
-        self.export, self.retract = self._exports.add, self._exports.remove
-        self.exported = self._exports.names
+        self.export, self.unexport = self._exports.add, self._exports.remove
+        self.list_exports = self._exports.names
         self.export(PING, _ping)
         self._own_runner = None if runner else ThreadRunner("rpc-handlers")
         self._plain_runner: SyncRunner = runner or self._own_runner  # type: ignore[assignment]
@@ -112,7 +111,7 @@ class Endpoint(Service):
         self._mailbox: Mailbox | None = None
         self._mourners: list[Callable[[str, str], None]] = []
         self._caller: Caller
-        self._serving: Serving
+        self._serving: Callee
 
     # -- life ---------------------------------------------------------------------------------
 
@@ -139,13 +138,13 @@ class Endpoint(Service):
         self._caller = Caller(
             self._connect,
             self._mailbox,
-            Finder(self.directory, self.lose, self._fence, self.verdict_s),
+            Locator(self.directory, self.mark_dead, self._fence, self.verdict_s),
             self.spawn,
             control_only=self.peer.startswith("@"),
-            decoder=Decoder(self._mailbox) if self.has_user_loop else None,
+            decoder=AnswerDecoder(self._mailbox) if self.has_user_loop else None,
         )
-        venues = Venues(self._plain_runner, self._prepare, self.has_user_loop)
-        self._serving = Serving(
+        venues = ExecutionSettings(self._plain_runner, self._prepare, self.has_user_loop)
+        self._serving = Callee(
             self._exports, self._mailbox, self._caller, venues, self.stage, self._fence
         )
         self._exports.add(RELAY, Relay(self._caller, self.stage).relay, raw=True)
@@ -182,7 +181,7 @@ class Endpoint(Service):
         for arguments that cannot be sent; then nothing is sent.
         """
         encoded = self.stage(codec.encode_arguments(args, kwargs, wait_for_gpu=False))
-        options = DEFAULT if timeout is None else CallOptions(timeout)
+        options = DEFAULT_OPTIONS if timeout is None else CallOptions(timeout)
         return self.caller.future(target, method, encoded, options)
 
     def cast(
@@ -230,10 +229,10 @@ class Endpoint(Service):
         if behind:
             raise Full(f"{behind[0]}.{method}(): {behind[0]} is behind with what it was sent")
 
-    def lose(self, peer: str, cause: str) -> None:
+    def mark_dead(self, peer: str, cause: str) -> None:
         """The process `peer` is dead, says the control plane: calls to it fail now, with `PeerLostError`;
         calls from it are cancelled."""
-        self.caller.lose(peer, cause)
+        self.caller.mark_dead(peer, cause)
         self._serving.gone(peer)
         for mourner in self._mourners:
             mourner(peer, cause)
@@ -244,7 +243,7 @@ class Endpoint(Service):
         if is_news and self._mailbox is not None:
             self._serving.drop_calls_of_lost()
 
-    def on_lost(self, mourner: Callable[[str, str], None]) -> None:
+    def add_death_callback(self, mourner: Callable[[str, str], None]) -> None:
         """Call `mourner(peer, cause)` on the loop for each process that `lose` is told of. From any thread."""
         self._mourners.append(mourner)
 
@@ -252,7 +251,7 @@ class Endpoint(Service):
 
     def export_function(self, function: Callable[..., Any]) -> None:
         """Expose an `@rpc` function under its own name."""
-        method = method_of(function)
+        method = get_rpc_options(function)
         if method is None:
             raise MisuseError(
                 f"{function!r} is not marked with @rpc; give it a name: export(name, f)"
@@ -261,7 +260,7 @@ class Endpoint(Service):
 
     def export_instance(self, namespace: str | None, instance: object) -> None:
         """Expose every `@rpc` method of `instance`, as "namespace.method" (or "method")."""
-        methods = rpc_methods(type(instance))
+        methods = find_rpc_methods(type(instance))
         if not methods:
             raise MisuseError(f"{type(instance).__qualname__} has no method marked with @rpc")
         for attribute, method in methods.items():

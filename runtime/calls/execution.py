@@ -23,12 +23,12 @@ from typing import Any, NamedTuple, Protocol
 
 from runtime.base import futures, gpu, limits
 from runtime.base.threads import SyncRunner, ThreadRunner
-from runtime.calls import pending, user_loop
-from runtime.calls.incoming import OVER, QUEUED, RUNNING, Incoming, Lane
+from runtime.calls import gpu_staging, user_loop
+from runtime.calls.handler_context import current_handler
+from runtime.calls.incoming import OVER, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.method import Exported, misfit
-from runtime.calls.running import current_handler
-from runtime.calls.streams import END
+from runtime.calls.method import ExportedMethod, check_arguments
+from runtime.calls.stream_producer import END
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
 from runtime.wire import codec
 
@@ -39,7 +39,7 @@ _BLOCKED_S = 10.0
 _WIND_UP_S = 1.0
 
 
-class Venues(NamedTuple):
+class ExecutionSettings(NamedTuple):
     """Where handlers run. See `Endpoint` for the fields."""
 
     runner: SyncRunner
@@ -48,30 +48,30 @@ class Venues(NamedTuple):
 
 
 class Callers(Protocol):
-    """Whom `Execution` tells what happens to calls (`serving`)."""
+    """Whom `HandlerExecutor` tells what happens to calls (`serving`)."""
 
-    def begun(self, call: Incoming) -> None:
+    def begun(self, call: IncomingCall) -> None:
         """The handler of `call`, which may have a long way to go, has begun."""
 
-    def ended(self, call: Incoming, value: Any, error: BaseException | None) -> None:
+    def ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """It gave `value`, or raised `error`."""
 
-    def reply_from_thread(self, call: Incoming, value: Any) -> bool:
+    def reply_from_thread(self, call: IncomingCall, value: Any) -> bool:
         """Answer from outside the peer loop, instead of `ended`. Return whether it could."""
         ...
 
-    def give_up(self, call: Incoming) -> None:
+    def give_up(self, call: IncomingCall) -> None:
         """`call` is past its deadline."""
 
 
-class Execution:
+class HandlerExecutor:
     """Starts calls in their lanes. Its methods run on the peer loop, unless they say otherwise."""
 
     def __init__(
         self,
         owner: str,
         mailbox: Mailbox,
-        venues: Venues,
+        venues: ExecutionSettings,
         stage: Callable[[codec.Encoded], codec.Encoded],
         callers: Callers,
     ) -> None:
@@ -83,22 +83,22 @@ class Execution:
         self._has_user_loop = venues.has_user_loop
         self._user_loop: user_loop.UserLoop | None = None
         """None until the first call for it has come."""
-        self._handed_over: dict[Incoming, float] = {}
+        self._handed_over: dict[IncomingCall, float] = {}
         """The calls that the user loop has not begun yet, and since when they wait."""
         self._watch: asyncio.TimerHandle | None = None
         self._stage = stage
         self._callers = callers
-        self.plain = Lane(1)
-        self._lanes: dict[str, Lane] = {}
+        self.plain = ConcurrencyLimit(1)
+        self._lanes: dict[str, ConcurrencyLimit] = {}
         self._pools: dict[str, ThreadRunner] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
         """The handlers on the peer loop."""
         self._user_tasks: dict[asyncio.Task[None], None] = {}
         self._closed = False
 
-    def take(self, call: Incoming) -> None:
+    def take(self, call: IncomingCall) -> None:
         """Run `call`, in its turn."""
-        exported: Exported = call.exported
+        exported: ExportedMethod = call.exported
         if not exported.is_async and exported.thread:
             self._queue_plain(call)
         elif exported.concurrency is None:
@@ -106,11 +106,11 @@ class Execution:
         else:
             lane = self._lanes.get(exported.name)
             if lane is None:
-                lane = self._lanes[exported.name] = Lane(exported.concurrency)
+                lane = self._lanes[exported.name] = ConcurrencyLimit(exported.concurrency)
             lane.queue(call)
             self._advance(lane)
 
-    def stop(self, call: Incoming) -> None:
+    def stop(self, call: IncomingCall) -> None:
         """`call` is over: if it queues it never starts, if it runs and is async it is cancelled."""
         started = call.lane is None or not call.lane.claim(call)
         if call.stream is not None and call.stream.generator is not None:
@@ -122,11 +122,11 @@ class Execution:
         elif started:
             _cancel_task(call)
 
-    def has_begun(self, call: Incoming) -> bool:
+    def has_begun(self, call: IncomingCall) -> bool:
         """Tell whether the handler of `call` runs."""
         return call.state == RUNNING and call not in self._handed_over
 
-    def go_on(self, call: Incoming) -> None:
+    def go_on(self, call: IncomingCall) -> None:
         """Items of the stream `call` were taken: a plain generator that waited for that makes more."""
         if call.stream.idle and call.stream.open:
             call.stream.idle = False
@@ -137,9 +137,9 @@ class Execution:
         in_lanes = len(self.plain) + sum(map(len, self._lanes.values()))
         return in_lanes + len(self._handed_over)
 
-    def encode(self, call: Incoming, value: Any, wait_for_gpu: bool = True) -> codec.Encoded:
+    def encode(self, call: IncomingCall, value: Any, wait_for_gpu: bool = True) -> codec.Encoded:
         """On any thread: a copy of what a handler gave, ready to be sent; the handler may change it afterwards. Raises
-        `Refused` for what cannot be sent."""
+        `CallRefused` for what cannot be sent."""
         if call.exported.raw and type(value) is codec.Encoded:
             return value
         try:
@@ -154,22 +154,22 @@ class Execution:
         except MisuseError as error:
             raise self._refuse_result(call, error) from error
 
-    async def _encode_on_loop(self, call: Incoming, value: Any) -> codec.Encoded:
+    async def _encode_on_loop(self, call: IncomingCall, value: Any) -> codec.Encoded:
         """Encode `value` as it is now, and let the loop go on until its GPU tensors are copied."""
         encoded = self.encode(call, value, wait_for_gpu=False)
-        staging = pending.find_staging(encoded.buffers) if encoded.buffers else None
+        staging = gpu_staging.find_staging(encoded.buffers) if encoded.buffers else None
         if staging is None:
             return encoded
         try:
             await asyncio.wrap_future(staging)
         except MisuseError as error:
             raise self._refuse_result(call, error) from error
-        return pending.complete(encoded)
+        return gpu_staging.complete(encoded)
 
-    def _refuse_result(self, call: Incoming, error: MisuseError) -> Refused:
-        return Refused(MisuseError(f"{self.label(call)}(): {error}"))
+    def _refuse_result(self, call: IncomingCall, error: MisuseError) -> CallRefused:
+        return CallRefused(MisuseError(f"{self.label(call)}(): {error}"))
 
-    def label(self, call: Incoming) -> str:
+    def label(self, call: IncomingCall) -> str:
         """The name of a handler in texts."""
         return f"{self.owner}.{call.exported.name}"
 
@@ -191,12 +191,12 @@ class Execution:
             await asyncio.wait([ended], timeout=_WIND_UP_S)
             ended.cancel()
 
-    def _prepare_thread(self, call: Incoming) -> None:
+    def _prepare_thread(self, call: IncomingCall) -> None:
         """Prepare the calling thread for the user's code of `call`."""
         if self._prepare is not None and not call.exported.on_peer_loop:
             self._prepare()
 
-    def _enter(self, call: Incoming) -> Any:
+    def _enter(self, call: IncomingCall) -> Any:
         """Call the handler, on the thread and in the context that it runs in."""
         (body, buffers), call.parcel = call.parcel, None
         if call.exported.raw:
@@ -205,7 +205,7 @@ class Execution:
             args, kwargs = codec.decode_arguments(body, buffers, pickle=call.exported.pickle)
         except WireError as error:
             text = f"{self.label(call)}(): its arguments cannot be read there: {error}"
-            raise Refused(ArgumentError(text)) from error
+            raise CallRefused(ArgumentError(text)) from error
         try:
             return call.exported.function(*args, **kwargs)
         except TypeError as error:
@@ -213,23 +213,23 @@ class Execution:
             # call. When nothing of the function ran, the traceback ends here.
             if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
                 raise
-            wrong = misfit(self.owner, call.exported, args, kwargs)
+            wrong = check_arguments(self.owner, call.exported, args, kwargs)
             if wrong is None:
                 raise
-            raise Refused(wrong) from None
+            raise CallRefused(wrong) from None
 
     # -- on the way to an event loop ----------------------------------------------------------
 
-    def _is_for_user_loop(self, exported: Exported) -> bool:
+    def _is_for_user_loop(self, exported: ExportedMethod) -> bool:
         is_for_loop = exported.is_async or not exported.thread
         return self._has_user_loop and is_for_loop and not exported.on_peer_loop
 
-    def _advance(self, lane: Lane) -> None:
+    def _advance(self, lane: ConcurrencyLimit) -> None:
         while not self._closed and (call := lane.next()) is not None:
             if lane.start(call):
                 self._step(call)
 
-    def _step(self, call: Incoming) -> None:
+    def _step(self, call: IncomingCall) -> None:
         call.state = RUNNING
         if not self._is_for_user_loop(call.exported):
             self._start(call, self._loop, self._tasks)
@@ -242,11 +242,11 @@ class Execution:
                 call.lane.finish(call)
             self._fail_to_start(call, error)
 
-    def _fail_to_start(self, call: Incoming, error: Exception) -> None:
+    def _fail_to_start(self, call: IncomingCall, error: Exception) -> None:
         fault = RuntimeFault(f"{self.label(call)}() cannot begin: {limits.explain(error)}")
-        self._callers.ended(call, None, Refused(fault))
+        self._callers.ended(call, None, CallRefused(fault))
 
-    def _hand_over(self, call: Incoming) -> None:
+    def _hand_over(self, call: IncomingCall) -> None:
         if self._user_loop is None:
             self._user_loop = user_loop.get()
         if self._watch is None:
@@ -274,7 +274,7 @@ class Execution:
             self._user_loop.format_stack().rstrip(),
         )
 
-    def _free_place(self, call: Incoming, lane: Lane) -> None:
+    def _free_place(self, call: IncomingCall, lane: ConcurrencyLimit) -> None:
         lane.finish(call)
         self._advance(lane)
 
@@ -284,7 +284,7 @@ class Execution:
         with suppress(Closed):  # The handler has outlived its endpoint.
             self._mailbox.run(work, *args)
 
-    def _start_on_user_loop(self, call: Incoming) -> None:
+    def _start_on_user_loop(self, call: IncomingCall) -> None:
         assert self._user_loop is not None
         if self._user_loop.is_lent and gpu.get_selected() is None:
             # An async `run` may have set a device, and the handler's `to_thread` has to follow.
@@ -296,7 +296,7 @@ class Execution:
 
     def _start(
         self,
-        call: Incoming,
+        call: IncomingCall,
         loop: asyncio.AbstractEventLoop,
         tasks: dict[asyncio.Task[None], None],
     ) -> None:
@@ -311,13 +311,13 @@ class Execution:
         tasks[task] = None
         task.add_done_callback(partial(self._task_ended, call, tasks))
 
-    def _begin(self, call: Incoming) -> None:
+    def _begin(self, call: IncomingCall) -> None:
         self._handed_over.pop(call, None)
         current_handler.set(call)
         if call.tells:
             self._on_peer_loop(self._callers.begun, call)
 
-    async def _run(self, call: Incoming) -> None:
+    async def _run(self, call: IncomingCall) -> None:
         value: Any = None
         error: BaseException | None = None
         self._begin(call)
@@ -335,7 +335,7 @@ class Execution:
         self._answer(call, value, error)
         del error  # Its traceback has this frame, and with it the arguments: a cycle.
 
-    def _run_here(self, call: Incoming) -> None:
+    def _run_here(self, call: IncomingCall) -> None:
         """Run a plain handler on an event loop."""
         self._begin(call)
         value: Any = None
@@ -351,8 +351,8 @@ class Execution:
         del error
         self._ended(call)
 
-    def _answer(self, call: Incoming, value: Any, error: BaseException | None) -> None:
-        if self._mailbox.on_loop_thread():
+    def _answer(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        if self._mailbox.is_loop_thread():
             self._callers.ended(call, value, error)
             return
         # A lone answer is quicker without the peer loop. Many are quicker in one message of it.
@@ -362,14 +362,14 @@ class Execution:
         self._on_peer_loop(self._callers.ended, call, value, error)
 
     def _task_ended(
-        self, call: Incoming, tasks: dict[asyncio.Task[None], None], task: asyncio.Task[None]
+        self, call: IncomingCall, tasks: dict[asyncio.Task[None], None], task: asyncio.Task[None]
     ) -> None:
         del tasks[task]
         if not task.cancelled():
             task.exception()  # It can only be the request to stop, which has left the loop already.
         self._ended(call)
 
-    def _ended(self, call: Incoming) -> None:
+    def _ended(self, call: IncomingCall) -> None:
         """Let the next call in the lane of `call` begin."""
         call.task = None
         self._handed_over.pop(call, None)  # It may have been given up before it began.
@@ -378,7 +378,7 @@ class Execution:
 
     # -- on handler threads -------------------------------------------------------------------
 
-    def _queue_plain(self, call: Incoming) -> None:
+    def _queue_plain(self, call: IncomingCall) -> None:
         lane, runner = self._plain_lane(call.exported)
         if call.state == OVER:
             return
@@ -390,16 +390,16 @@ class Execution:
             lane.claim(call)
             self._fail_to_start(call, error)
 
-    def _plain_lane(self, exported: Exported) -> tuple[Lane, SyncRunner]:
+    def _plain_lane(self, exported: ExportedMethod) -> tuple[ConcurrencyLimit, SyncRunner]:
         name, count = exported.name, exported.concurrency
         if count is None or count == 1:
             return self.plain, self._runner
         if name not in self._pools:
-            self._lanes[name] = Lane(count)
+            self._lanes[name] = ConcurrencyLimit(count)
             self._pools[name] = ThreadRunner(f"rpc-{name}", threads=count)
         return self._lanes[name], self._pools[name]
 
-    def _run_plain(self, lane: Lane, call: Incoming) -> None:
+    def _run_plain(self, lane: ConcurrencyLimit, call: IncomingCall) -> None:
         """On a handler thread: run one call (of a stream: to the next item), unless it was removed
         from the queue."""
         if not lane.start(call):
@@ -429,7 +429,7 @@ class Execution:
         finally:
             del error
 
-    def _execute(self, call: Incoming) -> Any:
+    def _execute(self, call: IncomingCall) -> Any:
         current_handler.set(call)
         # Also for each item of a generator, since any thread of a pool may make the next one.
         self._prepare_thread(call)
@@ -437,7 +437,7 @@ class Execution:
             return call.stream.step(partial(self._enter, call), partial(self.encode, call))
         return self.encode(call, self._enter(call))
 
-    def _plain_done(self, call: Incoming, value: Any, error: BaseException | None) -> None:
+    def _plain_done(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         stream = call.stream
         if stream is None or error is not None or value is END:
             self._callers.ended(call, None if value is END else value, error)
@@ -451,15 +451,15 @@ class Execution:
         else:
             stream.idle = True
 
-    def _too_late(self, call: Incoming, value: Any, error: BaseException | None) -> None:
+    def _too_late(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         self._callers.give_up(call)
 
-    def _close_generator(self, call: Incoming) -> None:
+    def _close_generator(self, call: IncomingCall) -> None:
         call.stream.idle = False
         _, runner = self._plain_lane(call.exported)
         runner.submit(partial(self._close_on_thread, call))
 
-    def _close_on_thread(self, call: Incoming) -> None:
+    def _close_on_thread(self, call: IncomingCall) -> None:
         try:
             self._prepare_thread(call)
             call.stream.context.run(call.stream.generator.close)
@@ -467,7 +467,7 @@ class Execution:
             logger.exception("closing the generator of %s failed", self.label(call))
 
 
-def _cancel_task(call: Incoming) -> None:
+def _cancel_task(call: IncomingCall) -> None:
     if call.task is not None:
         call.task.cancel()
 
@@ -480,7 +480,7 @@ def _is_from_signal(error: BaseException) -> bool:
     return futures.is_main_thread() and user_loop.is_running_here()
 
 
-class Refused(RuntimeFault):
+class CallRefused(RuntimeFault):
     """The call failed by a fault of ours to tell, not by what a handler raised."""
 
     def __init__(self, fault: RuntimeFault) -> None:

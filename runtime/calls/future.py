@@ -20,9 +20,9 @@ from typing import Any, NoReturn, TypeVar
 
 from runtime.base import gpu
 from runtime.base.futures import SafeFuture, cancel_all
+from runtime.calls.handler_context import current_handler
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.outgoing import Outgoing
-from runtime.calls.running import current_handler
+from runtime.calls.outgoing import OutgoingCall
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 
 logger = logging.getLogger(__name__)
@@ -88,9 +88,9 @@ class Future(SafeFuture[T], Pending[T]):
     def __init__(
         self,
         mailbox: Mailbox,
-        calls: Sequence[Outgoing],
+        calls: Sequence[OutgoingCall],
         describe: Callable[[], str],
-        abandon: Callable[[Sequence[Outgoing]], None],
+        abandon: Callable[[Sequence[OutgoingCall]], None],
     ) -> None:
         """`calls` are those whose result it is, said in words by `describe` and given up by `abandon`."""
         super().__init__()
@@ -184,7 +184,7 @@ class Future(SafeFuture[T], Pending[T]):
         self.add_done_callback(start_clock)
 
     def _hand_to_loop(self, work: Callable[[], None]) -> bool:
-        if self._mailbox.on_loop_thread():
+        if self._mailbox.is_loop_thread():
             return False
         try:
             self._mailbox.post(work)
@@ -198,10 +198,10 @@ class Future(SafeFuture[T], Pending[T]):
             self._mailbox.post(self._abandon, self._calls)
 
     def _may_be_signal(self, error: BaseException) -> bool:
-        return super()._may_be_signal(error) and not self._mailbox.on_loop_thread()
+        return super()._may_be_signal(error) and not self._mailbox.is_loop_thread()
 
     def _call_back(self, callback: Callable[[Any], object]) -> None:
-        if self._mailbox.on_loop_thread():
+        if self._mailbox.is_loop_thread():
             super()._call_back(partial(_call_on_own_gpu, callback))
         else:
             super()._call_back(callback)
@@ -227,7 +227,7 @@ class Future(SafeFuture[T], Pending[T]):
                     )
             changed.settle(value, error)
 
-        def abandon(_: Sequence[Outgoing]) -> None:
+        def abandon(_: Sequence[OutgoingCall]) -> None:
             self.cancel()
 
         changed: Future[U] = Future(self._mailbox, self._calls, self._describe, abandon)
@@ -237,7 +237,7 @@ class Future(SafeFuture[T], Pending[T]):
     # -- waiting ------------------------------------------------------------------------------
 
     def _wait(self, timeout: float | None) -> None:
-        if self._mailbox.on_loop_thread():
+        if self._mailbox.is_loop_thread():
             raise MisuseError(
                 f"{self._describe()}: a blocking wait on the peer loop's own thread would never end; "
                 "use `await` there (an `async def` method of a proxy, or `await group.call(...)`)"
@@ -272,7 +272,7 @@ class Future(SafeFuture[T], Pending[T]):
                 woken.set_result(None)
 
         def wake_from_afar(_: Any) -> None:
-            if loop is self._mailbox.loop and self._mailbox.on_loop_thread():
+            if loop is self._mailbox.loop and self._mailbox.is_loop_thread():
                 wake()
                 return
             try:

@@ -6,20 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from runtime.calls.future import Future
-from runtime.calls.outgoing import Waiter
-from runtime.calls.submit import Method as Method
-from runtime.calls.submit import Request as Request
-from runtime.calls.submit import checked_options as checked_options
-from runtime.calls.submit import future_of as future_of
-from runtime.calls.submit import one as one
-from runtime.calls.submit import request as request
-from runtime.calls.submit import start as start
-from runtime.calls.submit import waits_for as waits_for
+from runtime.calls.outgoing import AnswerCallback
 from runtime.errors import CallGroupError, Failure, PeerLostError
 from runtime.job import ActorInfo
 
 
-class All:
+class GroupAnswers:
     """The answers of all `members`, one future."""
 
     def __init__(
@@ -39,11 +31,11 @@ class All:
         if not members:
             self._finish()
 
-    def member(self, index: int) -> Waiter:
+    def member(self, index: int) -> AnswerCallback:
         """Who waits for member `index`."""
-        return lambda _, value, error: self.take(index, value, error)
+        return lambda _, value, error: self.record(index, value, error)
 
-    def take(self, index: int, value: Any, error: Exception | None = None) -> None:
+    def record(self, index: int, value: Any, error: Exception | None = None) -> None:
         if error is None or self._return_exceptions:
             self._results[index] = value if error is None else error
         else:
@@ -58,11 +50,11 @@ class All:
             self._future.settle(self._results)
             return
         partial = {i: r for i, r in enumerate(self._results) if i not in self._errors}
-        error = group_error(self._method, self._members, self._errors, partial)
+        error = build_group_error(self._method, self._members, self._errors, partial)
         self._future.settle(error=error)
 
 
-def group_error(
+def build_group_error(
     method: str,
     members: Sequence[ActorInfo],
     errors: Mapping[int, Exception],

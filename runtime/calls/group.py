@@ -11,16 +11,16 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, overload
 
-from runtime.calls import batch, broadcast, context, gather
+from runtime.calls import batch, broadcast, context, gather, submit
 from runtime.calls.actor import RoleActor, no_attribute
 from runtime.calls.balance import Balanced
 from runtime.calls.endpoint import PING
-from runtime.calls.feed import Feed, Source, Stream
 from runtime.calls.future import Future
-from runtime.calls.gather import Method
-from runtime.calls.method import rpc_name
-from runtime.calls.outgoing import DEFAULT, Outgoing
+from runtime.calls.method import get_rpc_name
+from runtime.calls.outgoing import DEFAULT_OPTIONS, OutgoingCall
 from runtime.calls.sequence import FutureSequence, Part, piece_check
+from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource
+from runtime.calls.submit import MethodRef
 from runtime.errors import CallGroupError, MisuseError, RuntimeFault, Timeout, nearest
 from runtime.job import ActorInfo
 
@@ -44,13 +44,13 @@ class RoleGroup(Sequence[RoleActor]):
         wanted = [name] if roles is None and name is not None else list(roles or ())
         if not wanted:
             raise MisuseError("RoleGroup() needs the name of a role, or roles=[...]")
-        here = context.current()
+        here = context.get_current()
         self.name = name or "+".join(wanted)
         self._endpoint = here.endpoint
         self._actors = [
             RoleActor(info, here.endpoint) for role in wanted for info in _members(role, optional)
         ]
-        self._options = DEFAULT
+        self._options = DEFAULT_OPTIONS
         self._return_exceptions = False
         self._turn = itertools.count(here.endpoint.caller.sent)
 
@@ -66,7 +66,7 @@ class RoleGroup(Sequence[RoleActor]):
         sent again up to `retry` times when a member dies before it answers, to its next start.
         `return_exceptions`: failures stand among the results instead of being raised together."""
         group = copy.copy(self)
-        group._options = gather.checked_options(timeout, retry, idempotent)
+        group._options = submit.check_options(timeout, retry, idempotent)
         group._actors = [
             RoleActor(actor.info, self._endpoint, group._options) for actor in self._actors
         ]
@@ -116,13 +116,13 @@ class RoleGroup(Sequence[RoleActor]):
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Where it arrives, its members are called from there."""
         vars(self).update(state)
-        self._endpoint = context.current().endpoint
+        self._endpoint = context.get_current().endpoint
         self._turn = itertools.count(self._endpoint.caller.sent)
 
     # -- calling all --------------------------------------------------------------------------
 
     def call(
-        self, method: Method, /, *args: Any, _scatter: bool = False, **kwargs: Any
+        self, method: MethodRef, /, *args: Any, _scatter: bool = False, **kwargs: Any
     ) -> Future[list[Any]]:
         """Call `method` of every member with the same arguments; results in order. `_scatter`: each
         argument is a list of as many items as there are members, one for each.
@@ -131,13 +131,13 @@ class RoleGroup(Sequence[RoleActor]):
         each member (or stand in the list, see `options`). An empty group gives [].
         """
         if _scatter:
-            given = batch.scattered(len(self), args, kwargs)
+            given = batch.scatter_arguments(len(self), args, kwargs)
             requests = [
                 self._request([actor], method, *own) for actor, own in zip(self, given, strict=True)
             ]
         else:
             requests = [self._request(self._actors, method, args, kwargs)] * len(self)
-        future, together, calls = self._gathering(rpc_name(method))
+        future, together, calls = self._gathering(get_rpc_name(method))
         starts = [
             (actor.name, request, together.member(place), calls)
             for place, (actor, request) in enumerate(zip(self, requests, strict=True))
@@ -148,7 +148,7 @@ class RoleGroup(Sequence[RoleActor]):
     def broadcast(
         self,
         state_dict: Mapping[str, Any],
-        method: Method = "load_weights",
+        method: MethodRef = "load_weights",
         *,
         version: int | None = None,
     ) -> Future[list[Any]]:
@@ -168,25 +168,29 @@ class RoleGroup(Sequence[RoleActor]):
         named = {} if version is None else {"version": version}
         names = [actor.name for actor in self._actors]
         options = self._options._replace(first=True)
-        request = gather.request(self._endpoint, names, method, [dict(state_dict)], named, options)
+        request = submit.prepare_call(
+            self._endpoint, names, method, [dict(state_dict)], named, options
+        )
         future, together, calls = self._gathering(request.method)
         relays = broadcast.Broadcast(self._endpoint, together, request, calls)
         self._endpoint.mailbox.run(relays.start, [actor.info for actor in self._actors])
         future.add_done_callback(relays.over)
         return future
 
-    def cast(self, method: Method, /, *args: Any, **kwargs: Any) -> None:
+    def cast(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> None:
         """Call `method` of every member one way."""
         name, parcel, options = self._request(self._actors, method, args, kwargs)
         self._endpoint.check_room_for_cast([actor.name for actor in self._actors], name)
 
         def send() -> None:
             for actor in self._actors:
-                self._endpoint.caller.cast(actor.name, name, parcel, options.within)
+                self._endpoint.caller.cast(actor.name, name, parcel, options.parent)
 
         self._endpoint.mailbox.run(send)
 
-    def stream(self, method: Method, /, *args: Any, **kwargs: Any) -> Stream[tuple[int, Any]]:
+    def stream(
+        self, method: MethodRef, /, *args: Any, **kwargs: Any
+    ) -> CallStream[tuple[int, Any]]:
         """Call `method` of every member: (rank, result) as they arrive, for `for` or `async for`; of a
         generator method (rank, item) for each item. The rank is the member's place in this group.
 
@@ -195,40 +199,40 @@ class RoleGroup(Sequence[RoleActor]):
         """
         request = self._request(self._actors, method, args, kwargs)
         infos = [actor.info for actor in self._actors]
-        feed = Feed[tuple[int, Any]](
+        feed = StreamBuffer[tuple[int, Any]](
             self._endpoint,
             request.method,
             f"role {self.name}",
             len(infos),
-            lambda errors: gather.group_error(request.method, infos, errors, {}),
+            lambda errors: gather.build_group_error(request.method, infos, errors, {}),
         )
         for rank, info in enumerate(infos):
-            source = Source(feed, rank, self._wrap(rank), self._return_exceptions)
+            source = StreamSource(feed, rank, self._wrap(rank), self._return_exceptions)
             source.open(info.name, request)
-        return Stream(feed)
+        return CallStream(feed)
 
     # -- calling some -------------------------------------------------------------------------
 
-    def call_rank0(self, method: Method, /, *args: Any, **kwargs: Any) -> Future[Any]:
+    def call_rank0(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call `method` of the first member only."""
         self._refuse_empty("call_rank0", method)
         return self[0].call(method, *args, **kwargs)
 
-    def call_any(self, method: Method, /, *args: Any, **kwargs: Any) -> Future[Any]:
+    def call_any(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call `method` of the member that has the fewest calls of this process to answer; equals take
         turns. An `idempotent` call (see `options`) moves on when its member is lost."""
         self._refuse_empty("call_any", method)
         first = next(self._turn) % len(self)
         names = [actor.name for actor in (*self._actors[first:], *self._actors[:first])]
         likely = min(names, key=self._endpoint.caller.load)
-        request = gather.request(self._endpoint, [likely], method, args, kwargs, self._options)
-        calls: list[Outgoing] = []
-        future = gather.future_of(self._endpoint, request.method, f"any of {self.name}", calls)
+        request = submit.prepare_call(self._endpoint, [likely], method, args, kwargs, self._options)
+        calls: list[OutgoingCall] = []
+        future = submit.create_future(self._endpoint, request.method, f"any of {self.name}", calls)
         self._endpoint.mailbox.run(Balanced(self._endpoint, names, request, future, calls).start)
         return future
 
     def call_batch(
-        self, method: Method, size: int, /, *args: Any, **kwargs: Any
+        self, method: MethodRef, size: int, /, *args: Any, **kwargs: Any
     ) -> FutureSequence[Any]:
         """Cut a batch of `size` items into pieces of ceil(size / members), and call each member that
         gets one with its piece; the results are one sequence of `size` items.
@@ -238,8 +242,8 @@ class RoleGroup(Sequence[RoleActor]):
         returns a sequence as long as its piece.
         """
         self._refuse_empty("call_batch", method)
-        name = rpc_name(method)
-        pieces = batch.pieces(size, len(self), args, kwargs)
+        name = get_rpc_name(method)
+        pieces = batch.split_batch(size, len(self), args, kwargs)
         members = self._actors[: len(pieces)]
         requests = [
             self._request([actor], method, piece.args, piece.kwargs)
@@ -247,12 +251,12 @@ class RoleGroup(Sequence[RoleActor]):
         ]
         parts, starts = [], []
         for actor, piece, request in zip(members, pieces, requests, strict=True):
-            calls: list[Outgoing] = []
-            future = gather.future_of(self._endpoint, name, actor.name, calls)
+            calls: list[OutgoingCall] = []
+            future = submit.create_future(self._endpoint, name, actor.name, calls)
             parts.append(Part(piece.start, piece.stop, actor.info, future))
             waiter = piece_check(name, actor.info, piece, future)
             starts.append((actor.name, request, waiter, calls))
-        together: list[Outgoing] = []
+        together: list[OutgoingCall] = []
         self._endpoint.mailbox.run(self._start, starts, together)
         return FutureSequence(self._endpoint, name, parts, together, self._return_exceptions)
 
@@ -281,30 +285,32 @@ class RoleGroup(Sequence[RoleActor]):
         late = ", ".join(f"{failure.role}-{failure.rank}" for failure in error.failures)
         return Timeout(f"{self!r} is not ready after {timeout:g} s; no answer from {late}", timeout)
 
-    def _refuse_empty(self, form: str, method: Method) -> None:
+    def _refuse_empty(self, form: str, method: MethodRef) -> None:
         if not self._actors:
-            raise MisuseError(f"{self!r}.{form}({rpc_name(method)!r}): the group is empty")
+            raise MisuseError(f"{self!r}.{form}({get_rpc_name(method)!r}): the group is empty")
 
     def _request(
-        self, actors: Sequence[RoleActor], method: Method, args: Any, kwargs: Any
-    ) -> gather.Request:
+        self, actors: Sequence[RoleActor], method: MethodRef, args: Any, kwargs: Any
+    ) -> submit.PreparedCall:
         names = [actor.name for actor in actors]
-        return gather.request(self._endpoint, names, method, args, kwargs, self._options)
+        return submit.prepare_call(self._endpoint, names, method, args, kwargs, self._options)
 
-    def _gathering(self, name: str) -> tuple[Future[list[Any]], gather.All, list[Outgoing]]:
+    def _gathering(
+        self, name: str
+    ) -> tuple[Future[list[Any]], gather.GroupAnswers, list[OutgoingCall]]:
         """The results of all, who takes them, and the calls behind them, which are still to be made."""
-        calls: list[Outgoing] = []
-        future = gather.future_of(self._endpoint, name, f"role {self.name}", calls)
+        calls: list[OutgoingCall] = []
+        future = submit.create_future(self._endpoint, name, f"role {self.name}", calls)
         infos = [actor.info for actor in self._actors]
-        return future, gather.All(future, infos, name, self._return_exceptions), calls
+        return future, gather.GroupAnswers(future, infos, name, self._return_exceptions), calls
 
     def _start(
         self,
-        starts: Sequence[tuple[str, gather.Request, Any, list[Outgoing]]],
-        together: list[Outgoing] | None = None,
+        starts: Sequence[tuple[str, submit.PreparedCall, Any, list[OutgoingCall]]],
+        together: list[OutgoingCall] | None = None,
     ) -> None:
         for target, request, waiter, calls in starts:
-            gather.start(self._endpoint, target, request, waiter, calls)
+            submit.start_call(self._endpoint, target, request, waiter, calls)
             if together is not None:
                 together += calls
 
@@ -313,7 +319,7 @@ class RoleGroup(Sequence[RoleActor]):
 
 
 def _members(role: str, optional: bool) -> list[ActorInfo]:
-    roles = context.roles(role)
+    roles = context.fetch_roles(role)
     found = roles.get(role)
     if not found and not optional:
         known = ", ".join(roles) or "none"

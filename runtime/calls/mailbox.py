@@ -20,7 +20,7 @@ from runtime.errors import Closed, MisuseError
 
 logger = logging.getLogger(__name__)
 
-FORKED = (
+FORKED_MESSAGE = (
     "this process was forked from a worker (as DataLoader workers are) and has no connections of its "
     "own: call other workers from the worker itself"
 )
@@ -31,7 +31,7 @@ class _ParentsLoop:
     """What a forked child has for the loop of its parent."""
 
     def __getattr__(self, name: str) -> Any:
-        raise MisuseError(FORKED)
+        raise MisuseError(FORKED_MESSAGE)
 
 
 class Mailbox:
@@ -50,13 +50,13 @@ class Mailbox:
         self.delivering = False
         """Does what runs on the loop now come from another thread?"""
 
-    def on_loop_thread(self) -> bool:
+    def is_loop_thread(self) -> bool:
         """Is the caller on the loop's own thread?"""
         return threading.get_ident() == self._thread
 
     def refuse_blocking(self, what: str, instead: str) -> None:
         """Raises `MisuseError` on the loop's own thread."""
-        if self.on_loop_thread():
+        if self.is_loop_thread():
             raise build_refusal(what, instead)
 
     def waiting(self) -> int:
@@ -79,7 +79,7 @@ class Mailbox:
 
     def run(self, work: Callable[..., None], *args: Any) -> None:
         """From any thread: at once where this is the loop's, else as `post`."""
-        if self.on_loop_thread():
+        if self.is_loop_thread():
             work(*args)
         else:
             self.post(work, *args)

@@ -1,7 +1,7 @@
 """What `@rpc` records, and the table of methods that a process exposes.
 
 `@rpc` runs when a module is imported, long before there is a node, so it only writes down what was
-said (`Method`). `Exports` is the table that calls are looked up in; its refusals name what exists,
+said (`RpcOptions`). `Exports` is the table that calls are looked up in; its refusals name what exists,
 what was probably meant, and the signature that arguments did not fit. Who runs the methods, and
 where, is decided in `execution`.
 """
@@ -14,22 +14,22 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, overload
 
-from runtime.calls import plain_stubs
+from runtime.calls import empty_stubs
 from runtime.errors import ArgumentError, MisuseError, NotExposedError, nearest
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-RESERVED = "runtime."
+RESERVED_PREFIX = "runtime."
 """Prefix of the methods that every endpoint has."""
 
-_HIDDEN = (RESERVED, "control.")
+_HIDDEN = (RESERVED_PREFIX, "control.")
 """What is not listed to users: our own methods."""
 
 _MARK = "__rpc__"
 _LISTED = 40
 
 
-class Method(NamedTuple):
+class RpcOptions(NamedTuple):
     """What was said to `@rpc`. `concurrency` None: the default of its kind (see `rpc`)."""
 
     name: str
@@ -39,11 +39,11 @@ class Method(NamedTuple):
     thread: bool = True
 
 
-class _PeerLoopMethod(Method):
+class _PeerLoopMethod(RpcOptions):
     """The mark of `peer_loop_rpc`."""
 
 
-class Named:
+class StubBase:
     """Base of stubs (see `stub`): `function` has the name and the signature of what providers are to
     export."""
 
@@ -66,20 +66,20 @@ class _Declared:
 _declared = _Declared()
 
 
-def listen(listener: Callable[[Callable[..., Any]], None] | None) -> None:
+def set_export_listener(listener: Callable[[Callable[..., Any]], None] | None) -> None:
     """Tell `listener` of every function that is exported by itself (declared with `export=True`, or
     at the top level of the script that runs), past and future; None: nobody."""
     _declared.listener = listener
-    plain_stubs.watch(listener is not None)
+    empty_stubs.watch(listener is not None)
     if listener is not None:
         for function in _declared.functions:
             made = _defined(function)  # with the decorators that stand above `@rpc`
-            listener(made if method_of(made) is method_of(function) else function)
+            listener(made if get_rpc_options(made) is get_rpc_options(function) else function)
 
 
 @overload
 def rpc(
-    name: str | Named | None = None,
+    name: str | StubBase | None = None,
     /,
     *,
     export: bool = False,
@@ -118,9 +118,9 @@ def rpc(
 
     Raises `MisuseError` for options that make no sense, and for a signature that is not the stub's.
     """
-    stub = name if isinstance(name, Named) else None
+    stub = name if isinstance(name, StubBase) else None
     if callable(name) and stub is None and (inspect.isclass(name) or _defined(name) is not name):
-        return _mark(name, Method(_own_name(name)))  # a bare `@rpc`, and what stands below it
+        return _mark(name, RpcOptions(_own_name(name)))  # a bare `@rpc`, and what stands below it
     if not callable(name) and name is not None and (not isinstance(name, str) or not name):
         raise MisuseError(f"@rpc({name!r}): the name must be a text that is not empty")
     if concurrency is not None and (
@@ -131,11 +131,11 @@ def rpc(
     def decorate(function: F) -> F:
         if stub is not None:
             _check_like(stub, function)
-        plain_stubs.guard(name)
+        empty_stubs.guard(name)
         if not thread:
             _check_quick(function, concurrency)
-        called = _own_name(function) if name is None else rpc_name(name)
-        return _mark(function, Method(called, export, concurrency, pickle, thread))
+        called = _own_name(function) if name is None else get_rpc_name(name)
+        return _mark(function, RpcOptions(called, export, concurrency, pickle, thread))
 
     return decorate
 
@@ -166,7 +166,7 @@ def _check_quick(function: Any, concurrency: int | None) -> None:
         )
 
 
-def _check_like(stub: Named, function: Any) -> None:
+def _check_like(stub: StubBase, function: Any) -> None:
     """Every call that fits the stub must fit `function`, and mean the same."""
     inner = getattr(function, "__func__", function)
     wanted, found = inspect.signature(stub.function), inspect.signature(inner)
@@ -200,7 +200,7 @@ def _takes_all(found: inspect.Signature, wanted: list[inspect.Parameter]) -> boo
     return True
 
 
-def _mark(function: F, method: Method) -> F:
+def _mark(function: F, method: RpcOptions) -> F:
     if inspect.isclass(function):
         raise MisuseError(
             f"@rpc on the class {function.__name__}: it belongs on the methods that are to be called"
@@ -232,30 +232,30 @@ def _redefines(new: Any, old: Any) -> bool:
     return named and _where(new) == _where(old)
 
 
-def copy_mark(source: Any, target: F) -> F:
+def copy_rpc_options(source: Any, target: F) -> F:
     """Give `target` the options that `@rpc` has recorded on `source`, and return it."""
-    method = method_of(source)
+    method = get_rpc_options(source)
     if method is not None:
         setattr(target, _MARK, method)
     return target
 
 
-def method_of(function: Any) -> Method | None:
+def get_rpc_options(function: Any) -> RpcOptions | None:
     """What `@rpc` recorded on `function`; None when it is not marked."""
     found = getattr(function, _MARK, None)
-    return found if isinstance(found, Method) else None
+    return found if isinstance(found, RpcOptions) else None
 
 
-def rpc_name(method: str | Callable[..., Any] | Named) -> str:
+def get_rpc_name(method: str | Callable[..., Any] | StubBase) -> str:
     """The name to call `method` by: itself, its name as given to `@rpc`, or its `__name__`; of a stub,
     that of its function."""
     if isinstance(method, str):
         if not method:
             raise MisuseError("the method to call is an empty text; give its name")
         return method
-    if isinstance(method, Named):
+    if isinstance(method, StubBase):
         return _own_name(method.function)
-    recorded = method_of(method)
+    recorded = get_rpc_options(method)
     return recorded.name if recorded is not None else _own_name(method)
 
 
@@ -269,13 +269,13 @@ def _own_name(function: Any) -> str:
     return name
 
 
-def rpc_methods(cls: type) -> dict[str, Method]:
+def find_rpc_methods(cls: type) -> dict[str, RpcOptions]:
     """The `@rpc` methods of a class by attribute. A method that overrides a marked one is marked
     like it, so that a subclass need not say `@rpc` again."""
-    found: dict[str, Method] = {}
+    found: dict[str, RpcOptions] = {}
     for base in reversed(cls.__mro__):
         for attribute, value in vars(base).items():
-            method = method_of(getattr(value, "__func__", value))
+            method = get_rpc_options(getattr(value, "__func__", value))
             if method is not None:
                 found[attribute] = method
             elif attribute in found and not callable(getattr(value, "__func__", value)):
@@ -283,13 +283,13 @@ def rpc_methods(cls: type) -> dict[str, Method]:
     return found
 
 
-def rpc_functions(module: Any) -> list[Callable[..., Any]]:
+def list_rpc_functions(module: Any) -> list[Callable[..., Any]]:
     """The `@rpc` functions that `module` itself defines, in the order they stand there."""
     return [
         value
         for value in vars(module).values()
         if inspect.isfunction(value)
-        and method_of(value) is not None
+        and get_rpc_options(value) is not None
         and value.__module__ == module.__name__
     ]
 
@@ -299,7 +299,7 @@ def is_internal(name: str) -> bool:
     return name.startswith(_HIDDEN)
 
 
-class Exported(NamedTuple):
+class ExportedMethod(NamedTuple):
     """One exposed method."""
 
     name: str
@@ -325,7 +325,7 @@ class Exports:
 
     def __init__(self, owner: str) -> None:
         self.owner = owner
-        self._methods: dict[str, Exported] = {}
+        self._methods: dict[str, ExportedMethod] = {}
 
     def add(
         self,
@@ -335,8 +335,8 @@ class Exports:
         concurrency: int | None = None,
         pickle: bool | None = None,
         raw: bool = False,
-        said: Method | None = None,
-    ) -> Exported:
+        said: RpcOptions | None = None,
+    ) -> ExportedMethod:
         """From any thread: expose `function` as `name`. What is not given is taken from `said`, by default its `@rpc`. A `raw` one is called
         with the `Encoded` of its arguments as it came in, and may return the `Encoded` to answer.
 
@@ -355,10 +355,10 @@ class Exports:
                 f"{self.owner} exposes {name!r} already, as {_where(taken.function)}; "
                 f"{_where(function)} needs another name"
             )
-        said = said or method_of(function) or Method(name)
+        said = said or get_rpc_options(function) or RpcOptions(name)
         call = getattr(function, "__call__", None)  # noqa: B004 - an object may have an async one
         is_async_stream = inspect.isasyncgenfunction(function)
-        exported = Exported(
+        exported = ExportedMethod(
             name,
             function,
             is_async_stream
@@ -378,7 +378,7 @@ class Exports:
         """Expose `name` no longer."""
         self._methods.pop(name, None)
 
-    def find(self, name: str) -> Exported:
+    def find(self, name: str) -> ExportedMethod:
         """The method of that name. Raises `NotExposedError` saying what there is."""
         try:
             return self._methods[name]
@@ -398,8 +398,8 @@ class Exports:
         )
 
 
-def misfit(
-    owner: str, exported: Exported, args: Iterable[Any], kwargs: dict[str, Any]
+def check_arguments(
+    owner: str, exported: ExportedMethod, args: Iterable[Any], kwargs: dict[str, Any]
 ) -> ArgumentError | None:
     """The error for arguments that do not fit the method's signature; None if they do fit."""
     try:

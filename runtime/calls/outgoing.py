@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from runtime.calls.pending import find_staging
+from runtime.calls.gpu_staging import find_staging
 from runtime.transport.base import Link
 from runtime.wire import messages
 from runtime.wire.codec import Encoded
 from runtime.wire.frames import Buffer
 
-RECORD_BYTES = 256
+CALL_OVERHEAD_BYTES = 256
 """What a call counts beside its arguments: what a queued one costs its receiver."""
 
 
@@ -31,7 +31,7 @@ class CallOptions(NamedTuple):
     timeout: float | None = None
     retry: int = 0
     idempotent: bool = False
-    within: Any = None
+    parent: Any = None
     first: bool = False
     how: int = messages.UNARY
     raw: bool = False
@@ -40,14 +40,14 @@ class CallOptions(NamedTuple):
     awaits_verdict: bool = False
 
 
-DEFAULT = CallOptions()
+DEFAULT_OPTIONS = CallOptions()
 
 
-Waiter = Callable[["Outgoing", Any, Exception | None], object]
+AnswerCallback = Callable[["OutgoingCall", Any, Exception | None], object]
 """Who waits for a call: is told its answer or its error, once, on the loop."""
 
 
-class Outgoing:
+class OutgoingCall:
     """One call of ours. `link` is what it was sent by, None before that. `parcel` is kept until the answer is here: it may
     have to be sent again. `counts`: its size is on the way. `waiter` None: nobody waits any more."""
 
@@ -64,20 +64,20 @@ class Outgoing:
     ) -> None:
         self.id, self.target, self.method, self.options = id, target, method, options
         self.parcel: Encoded | None = parcel
-        self.size = size_of(*parcel)
+        self.size = measure_size(*parcel)
         self.staging = find_staging(parcel.buffers) if parcel.buffers else None
         """Done when the GPU tensors among its arguments have been copied. None if there are none."""
         self.retry = options.retry if options.idempotent else 0
         self.counts = False
         self.started = 0.0
         self.deadline: float | None = None
-        self.waiter: Waiter | None = None
+        self.waiter: AnswerCallback | None = None
         self.link: Link | None = None
 
     def __repr__(self) -> str:
         return f"{self.target}.{self.method}()"
 
 
-def size_of(body: Buffer, buffers: Sequence[Buffer]) -> int:
+def measure_size(body: Buffer, buffers: Sequence[Buffer]) -> int:
     """What a call counts."""
-    return RECORD_BYTES + len(body) + (sum(map(len, buffers)) if buffers else 0)
+    return CALL_OVERHEAD_BYTES + len(body) + (sum(map(len, buffers)) if buffers else 0)

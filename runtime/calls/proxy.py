@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 from runtime.calls import context
 from runtime.calls.actor import RoleActor
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.method import rpc_methods
+from runtime.calls.method import find_rpc_methods
 from runtime.errors import MisuseError, NotExposedError, nearest
 from runtime.job import ActorInfo
 
@@ -27,7 +27,7 @@ class UserRpcProxy:
     def __init__(
         self, actor: RoleActor, namespace: str | None, cls: type, endpoint: Endpoint
     ) -> None:
-        methods = rpc_methods(cls)
+        methods = find_rpc_methods(cls)
         if not methods:
             raise MisuseError(f"{cls.__qualname__} has no method marked with @rpc")
         self._actor, self._namespace, self._cls, self._endpoint = actor, namespace, cls, endpoint
@@ -62,7 +62,7 @@ class UserRpcProxy:
     def __getattr__(self, attribute: str) -> Any:
         if attribute.startswith("__"):
             raise AttributeError(attribute)
-        names = sorted(rpc_methods(self._cls))
+        names = sorted(find_rpc_methods(self._cls))
         raise NotExposedError(
             f"{self._cls.__qualname__}.{attribute} is not marked with @rpc"
             f"{nearest(attribute, names, quoted=True)}; marked are: {', '.join(names)}",
@@ -81,13 +81,13 @@ def create_rpc_proxy(owner: str | RoleActor | ActorInfo, name: str | None, cls: 
 
     Raises `MisuseError` for an unknown owner, or a class without `@rpc` methods.
     """
-    here = context.current()
+    here = context.get_current()
     if isinstance(owner, RoleActor):
         actor = owner
     elif isinstance(owner, ActorInfo):
         actor = RoleActor(owner, here.endpoint)
     else:
-        context.roles(re.sub(r"-\d+$", "", str(owner)))  # its role may be new
+        context.fetch_roles(re.sub(r"-\d+$", "", str(owner)))  # its role may be new
         actor = RoleActor(find_actor(here.directory, owner), here.endpoint)
     return cast(C, UserRpcProxy(actor, name, cls, here.endpoint))
 
@@ -109,10 +109,10 @@ def find_actor(directory: context.Directory, name: str) -> ActorInfo:
 def export_rpc_method(name: str, func: Callable[..., Any]) -> None:
     """Let other processes call `func` as `name`. Again for the same function: nothing. Raises
     `MisuseError` when the name belongs to another one."""
-    context.current().endpoint.export(name, func)
+    context.get_current().endpoint.export(name, func)
 
 
 def export_rpc_instance(namespace: str | None, instance: object) -> None:
     """Let other processes call every `@rpc` method of `instance`, as "namespace.method" (or "method").
     Raises `MisuseError` as `export_rpc_method` does, and for an object without such methods."""
-    context.current().endpoint.export_instance(namespace, instance)
+    context.get_current().endpoint.export_instance(namespace, instance)

@@ -12,15 +12,15 @@ import asyncio
 from collections.abc import Callable
 
 from runtime.calls.caller import Caller, CallFuture
-from runtime.calls.method import RESERVED
+from runtime.calls.handler_context import get_current_call
+from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import CallOptions
-from runtime.calls.running import current_call
 from runtime.errors import RemoteError, RuntimeFault
 from runtime.transport import shared_memory
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
-RELAY = RESERVED + "relay"
+RELAY = RESERVED_PREFIX + "relay"
 
 
 class Relay:
@@ -32,11 +32,11 @@ class Relay:
     async def relay(self, request: Encoded) -> Encoded:
         """Call others with what came, and give what they answered; for each the process that it failed in, or ""."""
         (method, names, retry, idempotent), [parcel] = codec.split_payloads(request)
-        deadline, clock = current_call().deadline, asyncio.get_running_loop().time
+        deadline, clock = get_current_call().deadline, asyncio.get_running_loop().time
         del request  # or the buffers that are replaced by shared ones would stay
         parcel = await self._share(parcel)
         left = None if deadline is None else max(0.0, deadline - clock())
-        options = CallOptions(left, retry, idempotent, raw=True, origin=current_call().peer)
+        options = CallOptions(left, retry, idempotent, raw=True, origin=get_current_call().peer)
         calls = [self._caller.future(name, method, parcel, options) for name in names]
         try:
             await asyncio.wait(calls)

@@ -13,9 +13,9 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
 from runtime.calls.directory import PeerAddress
-from runtime.calls.finding import Finder
-from runtime.calls.method import RESERVED
-from runtime.calls.outgoing import Outgoing
+from runtime.calls.locator import Locator
+from runtime.calls.method import RESERVED_PREFIX
+from runtime.calls.outgoing import OutgoingCall
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.transport.base import Link, TrafficClass
 from runtime.wire import messages
@@ -28,7 +28,7 @@ Target = str | PeerAddress
 Connect = Callable[[PeerAddress, TrafficClass], Link]
 Spawn = Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
 
-LIMIT_BYTES = 16 * 1024**2
+SEND_WINDOW_BYTES = 16 * 1024**2
 """No call leaves while so much is on the way to its actor.
 
 The size of the call itself plays no part. Small calls count until they are answered, and their
@@ -43,7 +43,7 @@ class Route:
     def __init__(
         self,
         name: str,
-        transmit: Callable[[Outgoing, Link], None],
+        transmit: Callable[[OutgoingCall, Link], None],
         address: PeerAddress | None = None,
     ) -> None:
         """`address`: where `name` is, if it is one process and no actor."""
@@ -58,13 +58,13 @@ class Route:
         self.losses_told = 0
         """How many of the fence's lost processes were named on `link`."""
         self._transmit = transmit
-        self._limit: float = LIMIT_BYTES
-        self._queue: dict[Outgoing, None] = {}
-        self._broadcasts: dict[Outgoing, None] = {}
+        self._limit: float = SEND_WINDOW_BYTES
+        self._queue: dict[OutgoingCall, None] = {}
+        self._broadcasts: dict[OutgoingCall, None] = {}
         """Those that are not answered."""
-        self._later: dict[Outgoing, None] = {}
+        self._later: dict[OutgoingCall, None] = {}
         """What was called after them."""
-        self._staging: dict[Outgoing, None] = {}
+        self._staging: dict[OutgoingCall, None] = {}
         """The first call whose GPU tensors are not copied yet, and all that were made after it."""
         self._gates: list[Callable[[], None]] = []
 
@@ -75,11 +75,11 @@ class Route:
         """Send by `link` from now on."""
         self.link = link
         self.losses_told = 0
-        self._limit = LIMIT_BYTES if limited else float("inf")
+        self._limit = SEND_WINDOW_BYTES if limited else float("inf")
         self._pump()
         # A handler's calls do not wait for room, or its later ones would overtake these.
         for call in list(self._queue):
-            if call.options.within is not None and self.link is link and call in self._queue:
+            if call.options.parent is not None and self.link is link and call in self._queue:
                 self.withdraw(call)
                 self._leave(call, link)
 
@@ -89,7 +89,7 @@ class Route:
 
     # -- sending --------------------------------------------------------------------------------
 
-    def send(self, call: Outgoing) -> None:
+    def send(self, call: OutgoingCall) -> None:
         """`call` leaves now or when it may."""
         if self._staging or call.staging is not None:
             self._staging[call] = None
@@ -106,8 +106,8 @@ class Route:
             self.withdraw(call)
             self._send(call)
 
-    def _send(self, call: Outgoing) -> None:
-        overdraws = call.options.within is not None
+    def _send(self, call: OutgoingCall) -> None:
+        overdraws = call.options.parent is not None
         if self._is_behind(call):
             self._later[call] = None
             self.waiting += call.size
@@ -120,7 +120,7 @@ class Route:
             self._queue[call] = None
             self.waiting += call.size
 
-    def hold(self, broadcast: Outgoing) -> None:
+    def hold(self, broadcast: OutgoingCall) -> None:
         """`broadcast` goes another way; what comes after it waits here until it is over."""
         self._broadcasts[broadcast] = None
 
@@ -128,17 +128,17 @@ class Route:
         """Tell whether all calls have left, and all broadcasts are answered."""
         return not self.waiting and not self._broadcasts
 
-    def _is_behind(self, call: Outgoing) -> bool:
+    def _is_behind(self, call: OutgoingCall) -> bool:
         """Does it come after a broadcast? Not what queues and the like ask: a handler may wait for it."""
-        if not self._broadcasts or call.method.startswith(RESERVED):
+        if not self._broadcasts or call.method.startswith(RESERVED_PREFIX):
             return False
-        within = call.options.within
-        return within is None or any(b.options.within is within for b in self._broadcasts)
+        within = call.options.parent
+        return within is None or any(b.options.parent is within for b in self._broadcasts)
 
     def _has_room(self) -> bool:
         return self.on_way < self._limit
 
-    def _leave(self, call: Outgoing, link: Link) -> None:
+    def _leave(self, call: OutgoingCall, link: Link) -> None:
         call.counts = True
         self.on_way += call.size
         self._transmit(call, link)
@@ -154,7 +154,7 @@ class Route:
         if self._gates and self.on_way * 2 <= self._limit:
             self._open_gates()  # not at each answer: who is woken is to get something done
 
-    def over(self, call: Outgoing, again: Outgoing | None = None) -> None:
+    def over(self, call: OutgoingCall, again: OutgoingCall | None = None) -> None:
         """`call` is answered, has failed, or was given up: if it was a broadcast, what waits for that may leave, but first
         the call that takes its place."""
         if call in self._broadcasts:
@@ -172,7 +172,7 @@ class Route:
                 self.waiting -= held.size
                 self._send(held)
 
-    def release(self, call: Outgoing) -> None:
+    def release(self, call: OutgoingCall) -> None:
         """`call` takes up no room any more: it has begun, ended, or was never sent."""
         if call.counts:
             call.counts = False
@@ -184,14 +184,14 @@ class Route:
 
     # -- what waits -----------------------------------------------------------------------------
 
-    def withdraw(self, call: Outgoing) -> None:
+    def withdraw(self, call: OutgoingCall) -> None:
         """Do not send `call`, if it waits here."""
         for calls in (self._queue, self._later, self._staging):
             if call in calls:
                 del calls[call]
                 self.waiting -= call.size
 
-    def withdraw_all(self) -> list[Outgoing]:
+    def withdraw_all(self) -> list[OutgoingCall]:
         """Everything that waits here, in order."""
         calls = self._list_waiting()
         self._queue = {}
@@ -201,16 +201,16 @@ class Route:
         self._open_gates()
         return calls
 
-    def _list_waiting(self) -> list[Outgoing]:
+    def _list_waiting(self) -> list[OutgoingCall]:
         return [*self._queue, *self._later, *self._staging]
 
-    def put_back(self, calls: Iterable[Outgoing]) -> None:
+    def put_back(self, calls: Iterable[OutgoingCall]) -> None:
         """These have been on their way to a process that is dead: they are the next to leave."""
         again = dict.fromkeys(calls)
         self.waiting += sum(call.size for call in again)
         self._queue = {**again, **self._queue}
 
-    def why(self, call: Outgoing) -> str:
+    def why(self, call: OutgoingCall) -> str:
         """What `call`, which waits here, waits for."""
         if call in self._staging:
             return "its tensors, or those of an earlier call, wait for work on this process's GPU"
@@ -220,7 +220,7 @@ class Route:
             return f"{self.name} is starting, restarting or not known yet"
         return f"{self.name} is behind with what it was sent before"
 
-    def casts(self) -> list[Outgoing]:
+    def casts(self) -> list[OutgoingCall]:
         """Of what waits here, what nobody waits for."""
         return [call for call in self._list_waiting() if call.options.how == messages.CAST]
 
@@ -250,10 +250,10 @@ class Routes:
     def __init__(
         self,
         connect: Connect,
-        finder: Finder,
+        finder: Locator,
         spawn: Spawn,
-        transmit: Callable[[Outgoing, Link], None],
-        fail: Callable[[Outgoing, Exception], None],
+        transmit: Callable[[OutgoingCall, Link], None],
+        fail: Callable[[OutgoingCall, Exception], None],
         *,
         control_only: bool,
     ) -> None:

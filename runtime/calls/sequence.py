@@ -16,10 +16,10 @@ from typing import Any, NamedTuple, TypeVar, cast, overload
 from runtime.base.futures import cancel_all
 from runtime.calls import batch
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.feed import Feed, Stream
 from runtime.calls.future import Future, Pending
-from runtime.calls.gather import group_error
-from runtime.calls.outgoing import Outgoing, Waiter
+from runtime.calls.gather import build_group_error
+from runtime.calls.outgoing import AnswerCallback, OutgoingCall
+from runtime.calls.stream_consumer import CallStream, StreamBuffer
 from runtime.errors import CallGroupError, MisuseError
 from runtime.job import ActorInfo
 
@@ -49,7 +49,7 @@ class FutureSequence(Pending[list[T]], Sequence[T]):
         endpoint: Endpoint,
         method: str,
         parts: list[Part],
-        calls: list[Outgoing],
+        calls: list[OutgoingCall],
         return_exceptions: bool,
     ) -> None:
         self._endpoint = endpoint
@@ -80,7 +80,7 @@ class FutureSequence(Pending[list[T]], Sequence[T]):
         if error is not None:
             return cast(T, error)
         try:
-            item: T = batch.item(part.future.result(), place - part.start)
+            item: T = batch.get_item(part.future.result(), place - part.start)
             return item
         finally:
             del self, part  # or the error, by its traceback, would hold on to itself
@@ -98,10 +98,10 @@ class FutureSequence(Pending[list[T]], Sequence[T]):
     def __await__(self) -> Generator[Any, None, list[T]]:
         return self._all().__await__()
 
-    def as_completed(self) -> Stream[tuple[int, T]]:
+    def as_completed(self) -> CallStream[tuple[int, T]]:
         """(index, item) of each item, as the pieces arrive: for `for` or `async for`. What pieces failed
         with is raised together after the items of all others."""
-        feed = Feed[tuple[int, T]](
+        feed = StreamBuffer[tuple[int, T]](
             self._endpoint, self._method, "a batch", len(self._parts), self._failure, self._calls
         )
         for place, part in enumerate(self._parts):
@@ -115,7 +115,7 @@ class FutureSequence(Pending[list[T]], Sequence[T]):
                 feed.end(place, error)
 
             part.future.add_done_callback(arrived)
-        return Stream(feed)
+        return CallStream(feed)
 
     def done(self) -> bool:
         """Has every piece arrived, failed, or been cancelled?"""
@@ -176,7 +176,7 @@ class FutureSequence(Pending[list[T]], Sequence[T]):
         for index in indices:
             place, inner = divmod(index, self._each)
             error = failed.get(place)
-            found.append(batch.item(results[place], inner) if error is None else error)
+            found.append(batch.get_item(results[place], inner) if error is None else error)
         return found
 
     def _error(self, part: Part) -> Exception | None:
@@ -193,15 +193,19 @@ class FutureSequence(Pending[list[T]], Sequence[T]):
             for place, part in enumerate(self._parts)
             if part.future.done() and self._error(part) is None
         }
-        return group_error(self._method, [part.member for part in self._parts], errors, partial)
+        return build_group_error(
+            self._method, [part.member for part in self._parts], errors, partial
+        )
 
 
-def piece_check(method: str, member: ActorInfo, piece: batch.Piece, future: Future[Any]) -> Waiter:
+def piece_check(
+    method: str, member: ActorInfo, piece: batch.BatchPiece, future: Future[Any]
+) -> AnswerCallback:
     """Settles `future`; refuses a result that is not one item for each of `piece`."""
     wanted = piece.stop - piece.start
 
-    def told(_: Outgoing, result: Any, error: Exception | None) -> None:
-        found = None if error else batch.items_of(result)
+    def told(_: OutgoingCall, result: Any, error: Exception | None) -> None:
+        found = None if error else batch.count_items(result)
         if error or found == wanted:
             future.settle(result, error)
             return

@@ -15,7 +15,7 @@ from typing import Any, Generic, Literal, ParamSpec, Protocol, TypeVar, cast, ov
 from runtime.calls import batch, context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
-from runtime.calls.method import Named
+from runtime.calls.method import StubBase
 from runtime.calls.sequence import FutureSequence
 from runtime.errors import MisuseError, nearest
 
@@ -27,7 +27,7 @@ W = TypeVar("W", covariant=True)
 _FORMS = ("call", "rank0", "batch", "any")
 
 
-class Stub(Named, Generic[P, V, W]):
+class Stub(StubBase, Generic[P, V, W]):
     """Made by `remote`. Calling it calls its role, and gives the value (an `async def` stub: something to
     await); `future(...)` gives the `Future` (how="batch": the `FutureSequence`) instead."""
 
@@ -48,7 +48,7 @@ class Stub(Named, Generic[P, V, W]):
         if self._awaited or self._how == "batch":
             return cast(V, self.future(*args, **kwargs))
         name = self.function.__name__
-        mailbox = context.current().endpoint.mailbox
+        mailbox = context.get_current().endpoint.mailbox
         mailbox.refuse_blocking(f"the stub {name}()", f"`await {name}.future(...)`")
         future: Any = self.future(*args, **kwargs)
         return cast(V, future.result())
@@ -65,7 +65,7 @@ class Stub(Named, Generic[P, V, W]):
         group: Any = self._members()
         made: Any
         if self._how == "batch":
-            size = batch.common_size(args, kwargs)
+            size = batch.find_common_size(args, kwargs)
             made = group.call_batch(name, size, *args, **kwargs)
         elif self._how == "call":
             made = group.call(name, *args, **kwargs)
@@ -93,7 +93,7 @@ class Stub(Named, Generic[P, V, W]):
         return Stub(self.function, self._role, self._how, options)
 
     def _members(self) -> RoleGroup:
-        endpoint = context.current().endpoint
+        endpoint = context.get_current().endpoint
         if self._group is None or self._group._endpoint is not endpoint:
             self._group = RoleGroup(self._role).options(**self._options)
         return self._group

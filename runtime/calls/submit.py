@@ -11,25 +11,25 @@ from runtime.base.checks import seconds, whole
 from runtime.calls.caller import Caller
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
-from runtime.calls.method import Named, rpc_name
-from runtime.calls.outgoing import CallOptions, Outgoing, Waiter, size_of
-from runtime.calls.pending import is_on_loop
-from runtime.calls.running import current_handler
+from runtime.calls.gpu_staging import is_in_event_loop
+from runtime.calls.handler_context import current_handler
+from runtime.calls.method import StubBase, get_rpc_name
+from runtime.calls.outgoing import AnswerCallback, CallOptions, OutgoingCall, measure_size
 from runtime.errors import RuntimeFault
 from runtime.wire.codec import Encoded, encode_arguments
 
 
-def checked_options(timeout: float | None, retry: int, idempotent: bool) -> CallOptions:
+def check_options(timeout: float | None, retry: int, idempotent: bool) -> CallOptions:
     """The options of a call, if they are any; else `MisuseError`."""
     limit, tries = seconds("timeout", timeout, above_0=True), whole("retry", retry, 0)
     return CallOptions(limit, tries, bool(idempotent))
 
 
-Method = str | Callable[..., Any] | Named
+MethodRef = str | Callable[..., Any] | StubBase
 """What to call: a name, a function that has one, or a stub."""
 
 
-class Request(NamedTuple):
+class PreparedCall(NamedTuple):
     """What is asked of a member: the method, its arguments, and how it is called."""
 
     method: str
@@ -40,35 +40,35 @@ class Request(NamedTuple):
 # the way there
 
 
-def request(
+def prepare_call(
     endpoint: Endpoint,
     targets: Sequence[str],
-    method: Method,
+    method: MethodRef,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: CallOptions,
-) -> Request:
+) -> PreparedCall:
     """On the caller's thread: a call to be sent to each of `targets`. What is changed after this does not travel. Waits
     while a target is behind with what it was sent. Raises `MisuseError`."""
-    name = rpc_name(method)
-    parcel = encode_arguments(args, kwargs, wait_for_gpu=not is_on_loop(), for_staging=True)
-    endpoint.admit(targets, size_of(*parcel), options.timeout)
+    name = get_rpc_name(method)
+    parcel = encode_arguments(args, kwargs, wait_for_gpu=not is_in_event_loop(), for_staging=True)
+    endpoint.admit(targets, measure_size(*parcel), options.timeout)
     within = current_handler.get()  # the handler that this code runs in
-    options = options if within is None else options._replace(within=within)
+    options = options if within is None else options._replace(parent=within)
     # `first` is what makes a call a broadcast.
-    return Request(name, endpoint.stage(parcel, broadcast=options.first), options)
+    return PreparedCall(name, endpoint.stage(parcel, broadcast=options.first), options)
 
 
-def future_of(
-    endpoint: Endpoint, method: str, target: str, calls: Sequence[Outgoing]
+def create_future(
+    endpoint: Endpoint, method: str, target: str, calls: Sequence[OutgoingCall]
 ) -> Future[Any]:
-    """The result of `calls`: empty now, `start` appends to it on the loop."""
+    """The result of `calls`: empty now, `start_call` appends to it on the loop."""
     caller = endpoint.caller
-    describe = partial(waits_for, caller, method, target, calls)
+    describe = partial(describe_wait, caller, method, target, calls)
     return Future(endpoint.mailbox, calls, describe, caller.abandon_all)
 
 
-def waits_for(caller: Caller, method: str, target: str, calls: Sequence[Outgoing]) -> str:
+def describe_wait(caller: Caller, method: str, target: str, calls: Sequence[OutgoingCall]) -> str:
     """In words, what the result of `calls` waits for."""
     open_calls = [call for call in list(calls) if call.waiter is not None]
     text = f"the result of {method}() of {target}"
@@ -79,25 +79,25 @@ def waits_for(caller: Caller, method: str, target: str, calls: Sequence[Outgoing
     return f"{text}: no answer yet from {waits}{more}"
 
 
-def start(
+def start_call(
     endpoint: Endpoint,
     target: str,
-    request: Request,
-    waiter: Waiter,
-    calls: list[Outgoing],
+    request: PreparedCall,
+    waiter: AnswerCallback,
+    calls: list[OutgoingCall],
 ) -> None:
     """On the loop: make one call, and note it in `calls`."""
     method, parcel, options = request
     try:
         calls.append(endpoint.caller.call(target, method, parcel, waiter, options))
     except RuntimeFault as error:
-        waiter(Outgoing(0, target, method, parcel, options), None, error)
+        waiter(OutgoingCall(0, target, method, parcel, options), None, error)
     except Exception as error:  # noqa: BLE001 - the caller waits on another thread
         fault = RuntimeFault(f"{target}.{method}() cannot be sent: {limits.explain(error)}")
         fault.__cause__ = error
-        waiter(Outgoing(0, target, method, parcel, options), None, fault)
+        waiter(OutgoingCall(0, target, method, parcel, options), None, fault)
 
 
-def one(future: Future[Any]) -> Waiter:
+def make_settler(future: Future[Any]) -> AnswerCallback:
     """Of a call whose answer is the future's."""
     return lambda _, value, error: future.settle(value, error)

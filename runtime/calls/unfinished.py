@@ -8,8 +8,8 @@ from collections.abc import Collection
 
 from runtime.base import program
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.method import RESERVED
-from runtime.calls.outgoing import Outgoing
+from runtime.calls.method import RESERVED_PREFIX
+from runtime.calls.outgoing import OutgoingCall
 from runtime.calls.relay import RELAY
 from runtime.errors import PeerLostError, listed
 from runtime.wire import messages
@@ -21,7 +21,7 @@ _NOTICE_S = 3.0
 _NAMED_CALLS = 4
 
 
-def list_calls(endpoint: Endpoint, roles: Collection[str]) -> list[Outgoing]:
+def list_calls(endpoint: Endpoint, roles: Collection[str]) -> list[OutgoingCall]:
     """Return this process's open calls to the user's methods in these roles."""
     return [
         call
@@ -37,7 +37,7 @@ async def finish_calls(
     cause: str,
     *,
     at_exit: bool = False,
-) -> list[Outgoing]:
+) -> list[OutgoingCall]:
     """Wait for the calls of `list_calls`, on the endpoint's loop, and return those that are late.
 
     Calls that are open after `timeout_s` seconds fail with `cause`. With `at_exit`, nobody is left
@@ -71,7 +71,7 @@ async def finish_calls(
     return late
 
 
-def name_calls(calls: Collection[Outgoing]) -> str:
+def describe_calls(calls: Collection[OutgoingCall]) -> str:
     """Name the first few of these calls, for a message."""
     return listed(sorted({repr(call) for call in calls}), _NAMED_CALLS)
 
@@ -79,16 +79,18 @@ def name_calls(calls: Collection[Outgoing]) -> str:
 def _announce_wait(endpoint: Endpoint, roles: Collection[str], timeout_s: float) -> None:
     calls = list_calls(endpoint, roles)
     if calls:
-        logger.warning("waiting for %s to finish, for at most %g s", name_calls(calls), timeout_s)
+        logger.warning(
+            "waiting for %s to finish, for at most %g s", describe_calls(calls), timeout_s
+        )
 
 
-def _fail_program_with(call: Outgoing, unless: str) -> None:
+def _fail_program_with(call: OutgoingCall, unless: str) -> None:
     """Let an error of `call` fail the program, unless it is the loss that has this cause."""
     waiter = call.waiter
     if waiter is None or call.options.how == messages.CAST:
         return
 
-    def note_error(call: Outgoing, value: object, error: Exception | None) -> object:
+    def note_error(call: OutgoingCall, value: object, error: Exception | None) -> object:
         is_cut_off = isinstance(error, PeerLostError) and error.cause == unless
         if error is not None and not is_cut_off:
             program.fail_at_exit(f"{call!r} has failed after the program's last line: {error}")
@@ -97,10 +99,10 @@ def _fail_program_with(call: Outgoing, unless: str) -> None:
     call.waiter = note_error
 
 
-def _is_work(call: Outgoing) -> bool:
+def _is_work(call: OutgoingCall) -> bool:
     """Return False for a stream or a read from a queue, which may wait for ever."""
     if call.options.how == messages.STREAM:
         return False
     if call.options.how == messages.CAST:
         return call.link is None  # once it is sent, nothing more is heard of it
-    return call.method == RELAY or not call.method.startswith(RESERVED)
+    return call.method == RELAY or not call.method.startswith(RESERVED_PREFIX)

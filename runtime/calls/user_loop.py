@@ -30,8 +30,8 @@ from runtime.base import futures, gpu, limits
 from runtime.base.executors import DaemonExecutor
 from runtime.base.threads import ElasticThreadPool
 from runtime.calls import asyncio_patches
+from runtime.calls.handler_context import current_handler
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.running import current_handler
 from runtime.errors import MisuseError
 
 logger = logging.getLogger(__name__)
@@ -473,7 +473,7 @@ def adopt_main_thread() -> UserLoop:
 
 
 @contextmanager
-def refusing_tasks() -> Iterator[None]:
+def refuse_tasks() -> Iterator[None]:
     """Let `asyncio.create_task` raise in plain code that lasts, where the task would never begin."""
     asyncio_patches.this_thread.may_create_tasks = False
     try:

@@ -177,12 +177,12 @@ class _Holder:
 
 def _use_own_device() -> torch.device:
     """Select the device as for a rank of any job. A host with one GPU has two workers on it."""
-    return torch.device(rank_setup.select_gpu(context.identity()))
+    return torch.device(rank_setup.select_gpu(context.get_identity()))
 
 
 def _checkpoint_folder() -> str:
     """Return a path in the job's own folder, which is removed however the job ends."""
-    spec = context.identity()
+    spec = context.get_identity()
     assert spec is not None
     job_folder = os.path.dirname(spec.address.removeprefix("ipc://"))
     return os.path.join(job_folder, "checkpoints")

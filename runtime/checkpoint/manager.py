@@ -362,7 +362,7 @@ class CheckpointManager:
         )
 
     def _refuse_on_loop(self, twin: str) -> None:
-        node = context.installed()
+        node = context.get_installed()
         try:
             running = asyncio.get_running_loop()
         except RuntimeError:

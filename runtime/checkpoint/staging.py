@@ -94,7 +94,7 @@ class SaverIdentity(NamedTuple):
 
 
 def identify_saver() -> SaverIdentity:
-    spec = context.identity()
+    spec = context.get_identity()
     if spec is None:
         return SaverIdentity("", "", config.own_rank(), config.own_world_size(), "")
     me = spec.info
@@ -106,7 +106,7 @@ def identify_saver() -> SaverIdentity:
 
 def _count_local_ranks() -> int:
     """Return how many ranks of this host may be saving at this moment."""
-    spec = context.identity()
+    spec = context.get_identity()
     if spec is not None:
         return int(spec.info.local_world_size)
     from_torchrun = os.environ.get("LOCAL_WORLD_SIZE", "")

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.api import implicit_job
-from runtime.calls import holds
+from runtime.calls import role_owners
 from runtime.control.membership.reservations import Release, Reserve, Vacate
 from runtime.control.membership.state import ReservedNode
 from runtime.errors import Closed, RuntimeFault
@@ -71,7 +71,7 @@ class Bundles:
         with implicit_job.lock:
             if supervisor in self.supervisors:
                 self.supervisors.remove(supervisor)
-                holds.unpin(supervisor.name)
+                role_owners.unpin(supervisor.name)
                 _give_back(Vacate(self.key, supervisor.name))
 
     def release(self) -> None:

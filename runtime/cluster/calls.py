@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 from runtime.base import futures
 from runtime.base.aio import first_done
-from runtime.calls import context, gather
+from runtime.calls import context, submit
 from runtime.calls.future import Future
-from runtime.calls.outgoing import DEFAULT, CallOptions, Outgoing
+from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
 from runtime.cluster import lockstep
 from runtime.cluster.lockstep import GroupStep, Lockstep
 from runtime.cluster.step_gate import TICKET
@@ -45,7 +45,7 @@ class _Call(NamedTuple):
     rank: int
     step: GroupStep | None
     future: Future[Any]
-    outgoing: list[Outgoing]
+    outgoing: list[OutgoingCall]
 
 
 class GroupCaller:
@@ -55,14 +55,14 @@ class GroupCaller:
     def __init__(self, role: str, agents: Sequence[context.PeerAddress]) -> None:
         self._role = role
         self._agents = agents
-        self._endpoint = context.current().endpoint
+        self._endpoint = context.get_current().endpoint
         self._names = [actor_name(role, rank) for rank in range(len(agents))]
         self.open: list[dict[Future[Any], float]] = [{} for _ in agents]
         self.lost: set[int] = set()
         self.lockstep = Lockstep(role, self._endpoint, self.open)
 
     def send(
-        self, method: str, parts: Sequence[CallPart], options: CallOptions = DEFAULT
+        self, method: str, parts: Sequence[CallPart], options: CallOptions = DEFAULT_OPTIONS
     ) -> list[tuple[int, Future[Any]]]:
         """Call the ranks of `parts`. Nothing leaves unless all can be serialized."""
         steps = self._divide_into_steps(method, parts)
@@ -74,7 +74,7 @@ class GroupCaller:
                 kwargs[TICKET] = tickets[step]
             names = [self._names[rank] for rank in part.ranks]
             args = tuple(part.args)
-            request = gather.request(self._endpoint, names, method, args, kwargs, options)
+            request = submit.prepare_call(self._endpoint, names, method, args, kwargs, options)
             calls += [(self._prepare_call(method, rank, step), request) for rank in part.ranks]
 
         sent = [(call.rank, call.future) for call, _ in calls]
@@ -108,25 +108,27 @@ class GroupCaller:
 
     def _prepare_call(self, method: str, rank: int, step: GroupStep | None) -> _Call:
         caller = self._endpoint.caller
-        outgoing: list[Outgoing] = []
-        describe = partial(gather.waits_for, caller, method, self._names[rank], outgoing)
+        outgoing: list[OutgoingCall] = []
+        describe = partial(submit.describe_wait, caller, method, self._names[rank], outgoing)
         abandon = caller.abandon_all if step is None else partial(self.lockstep.cancel, step, rank)
         future: Future[Any] = Future(self._endpoint.mailbox, outgoing, describe, abandon)
         future.add_done_callback(partial(self._forget, rank))
         return _Call(rank, step, future, outgoing)
 
-    def _start(self, calls: list[tuple[_Call, gather.Request]]) -> None:
+    def _start(self, calls: list[tuple[_Call, submit.PreparedCall]]) -> None:
         """On the loop: make the calls, all in one turn of it."""
         for call, request in calls:
             if call.step is not None and self.lockstep.fault and not call.step.is_rescue:
                 call.future.settle(error=self.lockstep.build_refusal())
                 continue
             waiter = partial(self._answered, request.method, call)
-            gather.start(self._endpoint, self._names[call.rank], request, waiter, call.outgoing)
+            submit.start_call(
+                self._endpoint, self._names[call.rank], request, waiter, call.outgoing
+            )
 
     def joined(self, method: str, some: list[Future[Any]]) -> Future[Any]:
         """The first one's result when all have answered, or the first error."""
-        whole = gather.future_of(self._endpoint, method, self._role, [])
+        whole = submit.create_future(self._endpoint, method, self._role, [])
 
         def one_done(future: Future[Any]) -> None:
             if whole.cancelled() or future.cancelled():

@@ -247,7 +247,7 @@ class WorkerGroup:
     def get_worker_status(self) -> list[WorkerStatus]:
         """By rank. `stuck_s`: how long its current call has run."""
         busy = {rank: seconds for rank, (seconds, _) in self._supervisor.busy().items()}
-        status = implicit_job.ask_agent(context.current().control.address, "status")
+        status = implicit_job.ask_agent(context.get_current().control.address, "status")
         workers = group_workers_by_role(status)[self.name]
         return [one._replace(stuck_s=busy.get(one.rank)) for one in workers]
 

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 
 from runtime.base import gpu
 from runtime.calls import context, user_loop
-from runtime.calls.method import copy_mark, peer_loop_rpc, rpc
+from runtime.calls.handler_context import current_handler
+from runtime.calls.method import copy_rpc_options, peer_loop_rpc, rpc
 from runtime.calls.proxy import export_rpc_method
-from runtime.calls.running import current_handler
 from runtime.cluster import compression
 from runtime.cluster.step_gate import StepGate
 from runtime.errors import Closed, MisuseError
@@ -179,7 +179,7 @@ class GroupWorker:
             call = self._call_async
         else:
             call = self._call
-        return copy_mark(method, functools.partial(call, name))
+        return copy_rpc_options(method, functools.partial(call, name))
 
     def _find(self, name: str) -> Any:
         if self._worker is None:
@@ -367,7 +367,7 @@ def _uses_nccl() -> bool:
 
 
 def _describe_self() -> str:
-    spec = context.identity()
+    spec = context.get_identity()
     if spec is None:  # `ddp` also works in a script that torchrun has started
         return f"rank {os.environ.get('RANK')}"
     return describe_rank(spec.info)
@@ -375,7 +375,7 @@ def _describe_self() -> str:
 
 def _may_use_gpus() -> bool:
     """Return False if the job or its host is known to compute on the CPU. This imports no torch."""
-    spec = context.identity()
+    spec = context.get_identity()
     return spec is None or find_device_type(spec.job) == "GPU"
 
 

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from runtime.api import implicit_job
 from runtime.base import program
-from runtime.calls import holds, unfinished
+from runtime.calls import role_owners, unfinished
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.supervisor import GroupSupervisor
 from runtime.control.public import run_with_client
@@ -97,7 +97,7 @@ def _finish_calls(
         return [f"the job has ended while {listed(sorted(roles))} was being shut down"]
     if not late:
         return []
-    calls = unfinished.name_calls(late)
+    calls = unfinished.describe_calls(late)
     return [
         f"the shutdown has cut off {calls} {when}: wait for a call's result first, or cancel "
         "a call that never ends"
@@ -111,7 +111,7 @@ def register(group: object, supervisor: GroupSupervisor) -> None:
     """Tie a supervisor to its cluster, and its life to the user's group."""
     supervisor.group = weakref.ref(group)
     supervisor.bundles.supervisors.append(supervisor)
-    holds.register(supervisor.name, group)
+    role_owners.register(supervisor.name, group)
     watch(group)
 
 

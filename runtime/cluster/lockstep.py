@@ -22,7 +22,7 @@ from typing import Any
 from runtime.base import futures as waiting
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
-from runtime.calls.outgoing import CallOptions, Outgoing
+from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.cluster.collectives import Counts
 from runtime.cluster.step_gate import METHOD_PREFIX, Ticket
 from runtime.errors import RuntimeFault, Timeout, WorkerFailureError
@@ -37,8 +37,8 @@ AFTER_ERROR_S = 5.0
 _FIRST_PAUSE_S = 0.005
 _LONGEST_PAUSE_S = 0.25
 # With `within`, these questions overtake calls that wait for room.
-_AT_ONCE = CallOptions(within="a step")
-_BRIEFLY = CallOptions(timeout=2.0, within="a step")
+_AT_ONCE = CallOptions(parent="a step")
+_BRIEFLY = CallOptions(timeout=2.0, parent="a step")
 
 
 class GroupStep:
@@ -55,7 +55,7 @@ class GroupStep:
         """The ranks whose answer is still to come."""
         self.failed: dict[int, str] = {}
         """By rank, what has happened to it."""
-        self.pauses: dict[int, tuple[asyncio.Future[Any], Sequence[Outgoing]]] = {}
+        self.pauses: dict[int, tuple[asyncio.Future[Any], Sequence[OutgoingCall]]] = {}
         """By rank whose future is cancelled: the question whether it has begun, and its calls."""
         self.unfinished: list[int] = []
         """The ranks for which a failed rank holds its later calls."""
@@ -138,7 +138,7 @@ class Lockstep:
             step.failed[rank] = failure
             self._watch(step)
 
-    def cancel(self, step: GroupStep, rank: int, calls: Sequence[Outgoing]) -> None:
+    def cancel(self, step: GroupStep, rank: int, calls: Sequence[OutgoingCall]) -> None:
         """Withdraw the step's `calls` to `rank`, as far as the other ranks allow."""
         if rank not in step.open:
             return

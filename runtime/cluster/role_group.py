@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any
 
 from runtime.base import futures as waiting
-from runtime.calls import batch, gather
+from runtime.calls import batch, gather, submit
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
-from runtime.calls.method import rpc_name
+from runtime.calls.method import get_rpc_name
 from runtime.cluster.calls import CallPart, GroupCaller
 from runtime.errors import WorkerFailureError
 
@@ -31,14 +31,14 @@ class LockstepRoleGroup(RoleGroup):
         return copy, (plain,)
 
     def call(
-        self, method: gather.Method, /, *args: Any, _scatter: bool = False, **kwargs: Any
+        self, method: submit.MethodRef, /, *args: Any, _scatter: bool = False, **kwargs: Any
     ) -> Future[list[Any]]:
-        name = rpc_name(method)
+        name = get_rpc_name(method)
         ranks = [actor.rank for actor in self]
         if len(ranks) < 2 or not self._caller.lockstep.is_guarded(name):
             return super().call(method, *args, _scatter=_scatter, **kwargs)
         if _scatter:
-            given = batch.scattered(len(ranks), args, kwargs)
+            given = batch.scatter_arguments(len(ranks), args, kwargs)
             parts = [CallPart([rank], *own) for rank, own in zip(ranks, given, strict=True)]
         else:
             parts = [CallPart(ranks, args, kwargs)]
@@ -52,25 +52,27 @@ class LockstepRoleGroup(RoleGroup):
 
         mailbox = self._endpoint.mailbox
         whole: Future[list[Any]] = Future(mailbox, (), describe, abandon)
-        answers = gather.All(whole, [actor.info for actor in self], name, self._return_exceptions)
+        answers = gather.GroupAnswers(
+            whole, [actor.info for actor in self], name, self._return_exceptions
+        )
         mailbox.run(_collect, futures, answers)
         return whole
 
 
-def _collect(futures: list[Future[Any]], answers: gather.All) -> None:
+def _collect(futures: list[Future[Any]], answers: gather.GroupAnswers) -> None:
     """On the loop: pass each rank's answer on when it comes."""
     for place, future in enumerate(futures):
         future.add_done_callback(partial(_pass_on, answers, place))
 
 
-def _pass_on(answers: gather.All, place: int, future: Future[Any]) -> None:
+def _pass_on(answers: gather.GroupAnswers, place: int, future: Future[Any]) -> None:
     """Pass on a result, or the error that a `RoleGroup` would have got."""
     try:
         error = future.exception()
     except CancelledError:
         return
     if error is None:
-        answers.take(place, future.result())
+        answers.record(place, future.result())
         return
     assert isinstance(error, WorkerFailureError)
-    answers.take(place, None, error.failures[0].error if error.failures else error)
+    answers.record(place, None, error.failures[0].error if error.failures else error)

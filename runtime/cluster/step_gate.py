@@ -22,7 +22,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from runtime.calls.method import RESERVED
+from runtime.calls.method import RESERVED_PREFIX
 from runtime.cluster.collectives import Counts, count_collectives
 from runtime.errors import WorkerFailureError
 
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 TICKET = "__step__"
 """The keyword argument that carries a call's `Ticket`."""
-METHOD_PREFIX = RESERVED + "steps."
+METHOD_PREFIX = RESERVED_PREFIX + "steps."
 """Reserved, so that these calls wait for no broadcast and a shutdown does not wait for them."""
 
 _LOOK_AGAIN_S = 0.002

@@ -87,7 +87,7 @@ class GroupSupervisor:
         self._builder = builder
         self._settings = settings
         self._restarts = restarts
-        self._node = context.current()
+        self._node = context.get_current()
         self.endpoint = self._node.endpoint
         placed = self._placed = bundles.placed
         self.places = [
@@ -343,7 +343,7 @@ class GroupSupervisor:
     @property
     def has_job(self) -> bool:
         """Tell whether the job in which the workers were started still runs."""
-        return context.installed() is self._node
+        return context.get_installed() is self._node
 
     @property
     def is_dropped(self) -> bool:
@@ -432,7 +432,7 @@ class GroupSupervisor:
 
 def _find_changed_variables() -> dict[str, str]:
     """Return the environment variables that this process has set since it became part of the job."""
-    spec = context.identity()
+    spec = context.get_identity()
     at_start = spec.env if spec else os.environ
     return {
         name: value

@@ -15,7 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.base.aio import Backoff, Service
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.control.requester import Requester
 from runtime.control.state_machine import Message
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
@@ -198,7 +198,7 @@ class ControlClient(Service):
             self._known[name] = address
         return address
 
-    async def fate(self, peer: str) -> str | None:
+    async def fetch_exit_cause(self, peer: str) -> str | None:
         """Why a process died, None when nobody knows that it did. See `Directory.fate`."""
         if peer == self._control.peer or peer.startswith("@agent"):
             return None  # only the ends of actors are kept
@@ -255,7 +255,7 @@ class ControlClient(Service):
             if name in self._known and self._known[name].peer == peer:
                 del self._known[name]
             if peer != self._peer:
-                self._endpoint.lose(peer, cause)
+                self._endpoint.mark_dead(peer, cause)
 
     # -- the way to the plane -----------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
 from runtime.base import futures
-from runtime.calls.context import current
+from runtime.calls.context import get_current
 from runtime.control.client import ControlClient, Member
 from runtime.control.state_machine import Message
 from runtime.errors import Closed, MisuseError, RuntimeFault
@@ -37,7 +37,7 @@ class KeyEntry(NamedTuple):
 
 
 def _client() -> ControlClient:
-    client: ControlClient | None = current().control
+    client: ControlClient | None = get_current().control
     if client is None:
         raise MisuseError("this process has no control plane: it was not started as part of a job")
     return client
@@ -45,7 +45,7 @@ def _client() -> ControlClient:
 
 def run_with_client(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str) -> T:
     """Run `work` on the node's loop while this thread waits."""
-    loop = current().loop
+    loop = get_current().loop
     if asyncio._get_running_loop() is loop:
         raise MisuseError(f"this would block the runtime's own loop: use `await {twin}(...)` here")
     try:
@@ -56,7 +56,7 @@ def run_with_client(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twi
 
 async def run_with_client_async(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
     """Run `work` on the node's loop, from whichever loop this is."""
-    loop = current().loop
+    loop = get_current().loop
     if asyncio.get_running_loop() is loop:
         return await work(_client())
     try:
@@ -121,7 +121,7 @@ async def lock_async(name: str, timeout: float | None = None) -> AsyncIterator[i
 def _release(claim: Message) -> None:
     """Give up the lock or the wait for it. Nobody waits for the answer, and again it is nothing."""
     with suppress(RuntimeFault):
-        futures.submit(_client().ask("locks", {"op": "release", **claim}), current().loop)
+        futures.submit(_client().ask("locks", {"op": "release", **claim}), get_current().loop)
 
 
 def members(timeout: float | None = None) -> list[Member]:

@@ -16,8 +16,9 @@ from contextlib import suppress
 from typing import Any
 
 from runtime.base.aio import Service
-from runtime.calls.context import PeerAddress
-from runtime.calls.endpoint import Endpoint, current_call
+from runtime.calls.directory import PeerAddress
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.handler_context import get_current_call
 from runtime.control.master import Master
 from runtime.control.messages import encode_error
 from runtime.control.replica import Replica, is_heartbeat
@@ -143,11 +144,11 @@ class ControlService(Service):
     async def _asked(self, number: int, command: dict[str, Any]) -> Any:
         # When the caller's link breaks this handler is cancelled, but not the question: the caller
         # may ask again by the same number. What ends a question is `cancelled`, or the caller's death.
-        peer = current_call().peer
+        peer = get_current_call().peer
         return await self._enter(CallId(peer, number), command)
 
     async def _cancelled(self, number: int) -> None:
-        self._running_driver().cancel(CallId(current_call().peer, number))
+        self._running_driver().cancel(CallId(get_current_call().peer, number))
 
     # -- other replicas -----------------------------------------------------------------------
 
@@ -165,7 +166,7 @@ class ControlService(Service):
         return self._senders.get(peer, {})
 
     async def _from_replica(self, about: Message, message: dict[str, Any]) -> None:
-        sender = current_call().peer
+        sender = get_current_call().peer
         self._senders[sender] = about or self._about(sender)
         self._running_driver().handle(message | {"sender": sender})
 
@@ -201,6 +202,8 @@ class ControlService(Service):
         if event.get("kind") == "lost" and event["peer"] not in (self._me, *self._senders):
             # Not in this turn: the answer to its own `leave` is still on its way out.
             loop = asyncio.get_running_loop()
-            loop.call_later(_ANSWER_FIRST_S, self._endpoint.lose, event["peer"], event["cause"])
+            loop.call_later(
+                _ANSWER_FIRST_S, self._endpoint.mark_dead, event["peer"], event["cause"]
+            )
         if self._on_emit is not None:
             self._on_emit(event)

@@ -50,7 +50,7 @@ class ControlLink:
         raise NotImplementedError
 
     def ask(self, machine: str, message: Message, timeout: float | None = None) -> Any:
-        if (node := context.installed()) and node.loop is asyncio._get_running_loop():
+        if (node := context.get_installed()) and node.loop is asyncio._get_running_loop():
             raise MisuseError(
                 "this would block the runtime's own loop: use `await asyncio.to_thread(...)`"
             )
@@ -92,20 +92,20 @@ class InProcessLink(ControlLink):
 
 class JobLink(ControlLink):
     def __init__(self) -> None:
-        spec = context.identity()
+        spec = context.get_identity()
         self._role, self._drives = spec.info.role, spec.info.role not in spec.job.roles
         self.rank, self.world_size = (
             (0, 1) if self._drives else (spec.info.rank, spec.info.world_size)
         )
 
     def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
-        node = context.current()
+        node = context.get_current()
         return futures.submit(node.control.ask(machine, message, timeout), node.loop)
 
     def list_members(
         self, worker: int | str, epoch: str, by_hand: bool
     ) -> tuple[list[str], list[str]]:
-        roles, role = context.current().directory.roles(), str(worker).rpartition("-")[0]
+        roles, role = context.get_current().directory.roles(), str(worker).rpartition("-")[0]
         if role not in roles and not self._drives:
             role = self._role
         elif role not in roles:  # the program that drives the job means the job's only role
@@ -273,7 +273,7 @@ def get_link(url: str | None) -> ControlLink:
     """None: to `COORDINATOR_URL`, else to the job, else to a ledger of this process."""
     if url := url or os.environ.get("COORDINATOR_URL"):
         return _shared.setdefault((os.getpid(), access.parse_url(url)), CoordinatorLink(url))
-    return JobLink() if context.identity() else _own()
+    return JobLink() if context.get_identity() else _own()
 
 
 def share_link(link: CoordinatorLink) -> None:

@@ -36,7 +36,7 @@ class TrainingOrchestrator:
         url = coordinator_url or os.environ.get("COORDINATOR_URL")
         self._link = (
             JobLink()
-            if context.identity() and not url
+            if context.get_identity() and not url
             else CoordinatorLink(url or config.read_config().coordinator.address)
         )
         told = self._link.knows_rank

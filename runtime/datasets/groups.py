@@ -100,7 +100,7 @@ def _differs(key: str, value: Any, rank: int) -> bool:
     """Publish a value, and tell whether another rank has published another one under this key."""
     digest = str(stable_hash(json.dumps(value, sort_keys=True)))
     link = get_link(None)
-    node = context.installed()
+    node = context.get_installed()
     would_block = node is not None and node.loop is asyncio._get_running_loop()
     if not isinstance(link, InProcessLink) and not would_block:
         return _differs_at_master(link, key, digest, rank)

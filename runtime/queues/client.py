@@ -20,7 +20,7 @@ from typing import Any
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
-from runtime.calls.outgoing import CallOptions, Outgoing
+from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.errors import LeaseLost, PeerLostError, RuntimeFault, Timeout
 from runtime.transport.base import Link
 from runtime.wire import codec
@@ -34,7 +34,7 @@ _LOOK_AGAIN_S = 0.05
 _FLUSH_S = 0.001
 _MOST_BREAKS = 3
 _PUT = CallOptions(raw=True, awaits_verdict=True)
-_TOLD = CallOptions(raw=True, within="a queue")  # it is never held back
+_TOLD = CallOptions(raw=True, parent="a queue")  # it is never held back
 
 Lookup = Callable[[], Awaitable[PeerAddress]]
 """Finds the owner's process; waits until there is one."""
@@ -58,7 +58,7 @@ class PendingRequest:
     ) -> None:
         self.client, self.arguments, self.items = client, arguments, items
         self.timeout, self.deadline = timeout, 0.0
-        self.call: Outgoing | None = None
+        self.call: OutgoingCall | None = None
         self.breaks = 0
         """How often its connection has broken with no network in between."""
         self.id = 0
@@ -68,7 +68,7 @@ class PendingRequest:
             mailbox, (), lambda: client.why(what), lambda _: client.withdraw(me())
         )
 
-    def told(self, call: Outgoing, value: Encoded, error: Exception | None) -> None:
+    def told(self, call: OutgoingCall, value: Encoded, error: Exception | None) -> None:
         if error is None:
             self.client.answered(self, call, value)
         else:
@@ -155,8 +155,8 @@ class QueueClient:
     ) -> None:
         """Something that the owner is to know, although the connection breaks. `then`: it does, or is dead."""
 
-        def told(call: Outgoing, value: Any, error: Exception | None) -> None:
-            alive = not self.endpoint.caller.died(owner.peer)
+        def told(call: OutgoingCall, value: Any, error: Exception | None) -> None:
+            alive = not self.endpoint.caller.is_dead(owner.peer)
             if isinstance(error, PeerLostError) and alive and arguments[0] != "unused":
                 self.tell(owner, *arguments, then=then)
             else:
@@ -185,7 +185,7 @@ class QueueClient:
 
     # -- answers ------------------------------------------------------------------------------
 
-    def answered(self, request: PendingRequest, call: Outgoing, value: Encoded) -> None:
+    def answered(self, request: PendingRequest, call: OutgoingCall, value: Encoded) -> None:
         """The owner has answered."""
         request.call, request.id, request.items = None, call.id, ()
         answer = codec.split_payloads(value)
@@ -231,7 +231,7 @@ class QueueClient:
                 # It may have been answered meanwhile.
                 self.tell(call.route.address, "back", call.id)
 
-    def failed(self, request: PendingRequest, call: Outgoing, error: Exception) -> None:
+    def failed(self, request: PendingRequest, call: OutgoingCall, error: Exception) -> None:
         """The owner has refused, or is lost."""
         operation, owner = request.arguments[0], call.route.address
         if not isinstance(error, PeerLostError) or request.future.done():
@@ -242,7 +242,7 @@ class QueueClient:
         if self._owner == owner:
             logger.info("queue %s: its owner is lost: %s", self._name, error)
             self._owner = None
-        if self.endpoint.caller.died(owner.peer):
+        if self.endpoint.caller.is_dead(owner.peer):
             self._lost = owner.peer
             if operation == "settle":
                 text = f"queue {self._name!r} has lost its owner {owner.peer}, and what it held"

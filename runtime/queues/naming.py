@@ -33,7 +33,7 @@ class QueueName:
         try:
             await self._ask("register", value=list(endpoint.address))
         except MisuseError:
-            endpoint.retract(self._method)  # so that this one may be when that is dead
+            endpoint.unexport(self._method)  # so that this one may be when that is dead
             raise
 
     async def hand_over(self, served: QueueServer) -> None:

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.execution import Refused
-from runtime.calls.running import current_call
+from runtime.calls.execution import CallRefused
+from runtime.calls.handler_context import get_current_call
 from runtime.errors import Closed, LeaseLost, MisuseError, RuntimeFault
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
@@ -407,11 +407,11 @@ class QueueServer:
         self.read_here = False
         """The owner's own process has asked for items."""
         endpoint.export(method, self._asked, raw=True)
-        endpoint.on_lost(owner.lost)
+        endpoint.add_death_callback(owner.lost)
 
     async def _asked(self, request: Encoded) -> Encoded:
         (operation, *arguments), items = codec.split_payloads(request)
-        owner, call = self.owner, current_call()
+        owner, call = self.owner, get_current_call()
         answer: Any = None
         given: list[Encoded] = []
         try:
@@ -436,5 +436,5 @@ class QueueServer:
                 case _:
                     raise MisuseError(f"a queue has no operation {operation!r}")
         except RuntimeFault as error:
-            raise Refused(error) from None
+            raise CallRefused(error) from None
         return codec.join_payloads(answer, given)

@@ -13,10 +13,10 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from runtime.base import futures
 from runtime.base.checks import seconds, whole
-from runtime.calls.context import current
+from runtime.calls.context import get_current
 from runtime.calls.future import Future
-from runtime.calls.method import RESERVED
-from runtime.calls.pending import is_on_loop
+from runtime.calls.gpu_staging import is_in_event_loop
+from runtime.calls.method import RESERVED_PREFIX
 from runtime.errors import Closed, Empty, Full, MisuseError, RuntimeFault, Timeout, WireError
 from runtime.queues.client import PendingRequest, QueueClient
 from runtime.queues.naming import QueueName
@@ -125,9 +125,9 @@ class DataQueue(Generic[T]):
             max_bytes = whole("max_bytes", max_bytes, 1)
         self._name = name
         self._lease_s = lease_s = seconds("lease_s", lease_s, above_0=True)
-        self._context = current()
+        self._context = get_current()
         self._refused: RuntimeFault | None = None
-        endpoint, method = self._context.endpoint, f"{RESERVED}queue:{name}"
+        endpoint, method = self._context.endpoint, f"{RESERVED_PREFIX}queue:{name}"
         self._place = QueueName(self._context, name, method)
         self._client = QueueClient(endpoint, name, method, self._place.find)
         if is_master:
@@ -189,7 +189,7 @@ class DataQueue(Generic[T]):
         timeout = seconds("timeout", timeout)
         if version is not None:
             version = whole("version", version, 0)
-        wait_for_gpu = not is_on_loop()
+        wait_for_gpu = not is_in_event_loop()
         encoded = [
             codec.encode(item, what=f"item {place}", wait_for_gpu=wait_for_gpu)
             for place, item in enumerate(objs)
@@ -408,7 +408,7 @@ class DataQueue(Generic[T]):
     def _register(self) -> None:
         """Own the name: when this returns, but on the loop, where the first use finds a refusal."""
         endpoint = self._context.endpoint
-        if endpoint.mailbox.on_loop_thread():
+        if endpoint.mailbox.is_loop_thread():
             endpoint.spawn(self._register_later(), f"name of queue {self._name}")
             return
         futures.run(self._place.own(), self._context.loop)

@@ -111,7 +111,7 @@ class S3Backend(StorageBackend):
 
 def attach_own_lease(address: StoreAddress) -> StoreAddress:
     """Tie an address to the lease of this worker's host."""
-    spec = context.identity()
+    spec = context.get_identity()
     # A program that drives a job may outlive it, and has no successor.
     if spec is None or spec.info.role not in spec.job.roles:
         return address._replace(lease_path="")

@@ -321,7 +321,7 @@ def has_stage(entry: Any, name: str) -> bool:
     """Whether a class entry, or its instance, has `setup`, `run` or `teardown` for us to call. An `@rpc` method of
     that name which needs arguments is for others."""
     cls = entry if inspect.isclass(entry) else type(entry)
-    if name not in method.rpc_methods(cls):
+    if name not in method.find_rpc_methods(cls):
         return getattr(entry, name, None) is not None
     needs_self = inspect.isfunction(inspect.getattr_static(cls, name))
     try:

@@ -145,4 +145,4 @@ def set_identity(spec: WorkerSpec | None) -> None:
     """Make this process the worker that `spec` describes. With None it is no worker any more."""
     global _current_worker
     _current_worker = Worker(spec) if spec else None
-    context.identify(spec)
+    context.set_identity(spec)

@@ -146,7 +146,7 @@ class _Stages:
         """Run the entry's function, or its `run` method."""
         from runtime.calls import user_loop
 
-        with user_loop.refusing_tasks():
+        with user_loop.refuse_tasks():
             self.run(stage, *args)
 
     def go_on(self) -> None:
@@ -219,10 +219,10 @@ class _Run:
         program = prepare(entry)
         self._loaded = True
         self._to_declare = set(program.rpc_names)
-        context.hold(self._spec)
-        context.on_first_use(self._start_for_program)
+        context.set_unclaimed_spec(self._spec)
+        context.start_on_first_use(self._start_for_program)
         if not program.own_node:
-            method.listen(self._declared)
+            method.set_export_listener(self._declared)
         with rank_setup.prepare_rank(self._spec), self._ending_with_job():
             entrypoint.run_program(program)
 
@@ -249,12 +249,12 @@ class _Run:
 
     def _start_for_program(self) -> None:
         with self._starting:
-            if context.installed() is not None:
+            if context.get_installed() is not None:
                 return
             gpu.adopt_main_threads_choice()
             peer = self._begin_node()
             peer.start(self._spec.start_timeout_s)
-            method.listen(self._declared)
+            method.set_export_listener(self._declared)
             self._join_when_declared()
             if not peer.node.joined:
                 # A decorator around @rpc may hide a function from us: others must not wait for ever.
@@ -290,7 +290,7 @@ class _Run:
     def _run_object(self) -> None:
         spec, target = self._spec, self._spec.entry.target
         peer = self._begin_node()
-        context.on_first_use(lambda: peer.start(spec.start_timeout_s))
+        context.start_on_first_use(lambda: peer.start(spec.start_timeout_s))
         self._stages.prepare()
         loaded = entrypoint.load_target(spec.entry)
         is_class = inspect.isclass(loaded.callable)
@@ -308,7 +308,7 @@ class _Run:
         ):
             peer.run(peer.node.control.ask("membership", {"op": "serves"}))
             self._stop.serves = True
-        for function in method.rpc_functions(loaded.module):
+        for function in method.list_rpc_functions(loaded.module):
             endpoint.export_function(function)
         with rank_setup.prepare_rank(spec):
             if is_class:
@@ -322,7 +322,7 @@ class _Run:
 
     def _run_instance(self, instance: Any, peer: NodeThread) -> None:
         serves, endpoint = not entrypoint.has_stage(instance, "run"), peer.node.endpoint
-        if method.rpc_methods(type(instance)):
+        if method.find_rpc_methods(type(instance)):
             endpoint.export_instance(None, instance)
         if not serves:
             self._handlers.use_thread()
@@ -333,7 +333,7 @@ class _Run:
             self._stages.go_on()
             if (
                 serves
-                and not endpoint.exported()
+                and not endpoint.list_exports()
                 and not peer.run(peer.node.control.list_owned_names())
             ):
                 raise MisuseError(
@@ -365,7 +365,10 @@ class _Run:
 
     def _serve_on(self, peer: NodeThread) -> None:
         """The entry has returned. A role that is no driver answers calls until the job ends."""
-        if not self._spec.job.roles[self._spec.info.role].driver and peer.node.endpoint.exported():
+        if (
+            not self._spec.job.roles[self._spec.info.role].driver
+            and peer.node.endpoint.list_exports()
+        ):
             self._serve(peer)
 
     def _call_if_there(self, instance: Any, name: str) -> None:
@@ -435,7 +438,7 @@ class _Run:
 
     def _see_through(self, peer: NodeThread, limit: float | None = None) -> None:
         """Stay for what others want of this process, until all drivers have returned, or for `limit` seconds."""
-        installed = context.installed()
+        installed = context.get_installed()
         if installed is None or not installed.before_leaving or not peer.running:
             return
         over: SimpleQueue[None] = SimpleQueue()  # its `put` is safe in a signal handler

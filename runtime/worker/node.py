@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 from runtime.base.aio import Service, background
 from runtime.base.threads import SyncRunner
 from runtime.calls import context
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.errors import Closed, MisuseError, RuntimeFault
@@ -125,17 +125,17 @@ class Node(Service):
 
         Raises `MisuseError` outside of a worker, and where this worker's node runs already.
         """
-        if context.installed() is not None:
+        if context.get_installed() is not None:
             raise MisuseError(
                 "the node of this worker runs already, on its peer thread: it is started there for "
                 "function and class entries, and by the first call, barrier or kv of a script"
             )
-        if context.held() is None:
+        if context.get_unclaimed_spec() is None:
             raise MisuseError(
                 "Node.from_env() works in a worker of a job: start the script with "
                 "`python -m runtime.launch script.py`"
             )
-        node = cls.from_spec(context.held())
+        node = cls.from_spec(context.get_unclaimed_spec())
         node.endpoint.has_user_loop = False  # The program has chosen its own loop for everything.
         return node
 
@@ -198,7 +198,7 @@ class Node(Service):
         return self
 
     async def _on_start(self) -> None:
-        if context.installed() is not None:
+        if context.get_installed() is not None:
             raise MisuseError("this process has a running node already; one is enough")
         await self.endpoint.start()
         self.serve(self.endpoint.wait(), "endpoint")
@@ -211,10 +211,10 @@ class Node(Service):
         context.install(self._context)
 
     async def _on_close(self) -> None:
-        if self._context is not None and context.installed() is self._context:
+        if self._context is not None and context.get_installed() is self._context:
             context.install(None)
-            context.on_first_use(None, _CLOSED)
-            context.hold(None)
+            context.start_on_first_use(None, _CLOSED)
+            context.set_unclaimed_spec(None)
         if self._joined and self.leaves:
             try:
                 async with asyncio.timeout(_LEAVE_S):

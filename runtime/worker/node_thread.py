@@ -23,7 +23,7 @@ from runtime.base import futures
 from runtime.base.aio import background
 from runtime.base.loop_thread import LoopExecutor, cancel_remaining_tasks
 from runtime.calls import context
-from runtime.calls.mailbox import FORKED
+from runtime.calls.mailbox import FORKED_MESSAGE
 from runtime.errors import Closed, MisuseError, Timeout
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class NodeThread:
         """Start the thread without waiting for the node. Raises `MisuseError` in a forked child."""
         with self._lock:
             if os.getpid() != self._pid:
-                raise MisuseError(FORKED)
+                raise MisuseError(FORKED_MESSAGE)
             if self._thread is not None:
                 return
             # A busy main thread keeps the interpreter for a whole interval whenever the loop has
@@ -228,7 +228,7 @@ def _after_fork() -> None:
     for node in _begun:
         node._lock = threading.RLock()
         context.install(None)
-        context.on_first_use(None, FORKED)
+        context.start_on_first_use(None, FORKED_MESSAGE)
 
 
 os.register_at_fork(after_in_child=_after_fork)

@@ -22,7 +22,7 @@ from runtime.calls import context
 
 runtime.export_rpc_method("host", lambda: os.uname().nodename)
 runtime.barrier("exported")
-spec = context.held()
+spec = context.get_unclaimed_spec()
 if os.environ["RANK"] == "0":
     assert runtime.RoleGroup("default").call("host").result(20) == ["host1", "host2"]
     path = pathlib.Path("keys")

@@ -121,7 +121,7 @@ runtime.export_rpc_method("scribble", scribble)
 runtime.export_rpc_method("sums", lambda: int(kept["a"].sum()))
 runtime.barrier("exported", timeout=20)
 if me.rank == 0:
-    transport = context.current().endpoint._transport
+    transport = context.get_current().endpoint._transport
     weights = {name: numpy.full(4 << 20, n + 5, dtype=numpy.uint8) for n, name in enumerate("abcd")}
     before = transport._sockets.statistics().bytes_out
     group = runtime.RoleGroup("trainer")

@@ -21,7 +21,7 @@ def test_workers_share_memory_within_the_bound_and_get_large_pages(
         from runtime.calls import context
         from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
 
-        pool = SharedMemoryPool.from_spec(context.held().arena)
+        pool = SharedMemoryPool.from_spec(context.get_unclaimed_spec().arena)
         print("shared", pool and [find_segment_use(pool.stage([bytes(n << 20)])[0]) is not None for n in (1, 65)])
         print("tunables", os.environ["GLIBC_TUNABLES"])
         """,
@@ -71,7 +71,7 @@ runtime.barrier("end")
 kept.clear(), calls.clear()
 del call
 if me.rank == 0:
-    pool = context.current().endpoint._transport._local._pool
+    pool = context.get_current().endpoint._transport._local._pool
     until = time.monotonic() + 5
     while pool.tidy(0.0) or (used := sum(pool._allowance._cells)):
         assert time.monotonic() < until, "memory of the dead counts"

@@ -17,7 +17,7 @@ from typing import Any
 
 from runtime.calls import context
 from runtime.calls.actor import RoleActor
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.method import rpc
 from runtime.job import ActorInfo
@@ -44,7 +44,7 @@ class FileDirectory:
             peer = f"{name}.{incarnation}"
             return PeerAddress(peer, f"ipc://{self.folder}/{peer}", "p", int(name[2:]))
 
-    async def fate(self, peer: str) -> str | None:
+    async def fetch_exit_cause(self, peer: str) -> str | None:
         await asyncio.sleep(0.05)
         return "SIGKILL" if (self.folder / f"{peer}.dead").exists() else None
 
@@ -71,7 +71,7 @@ class Server:
     @rpc
     async def survive(self, state: dict[str, Any]) -> int:
         """The size of the load; of the process `killed`, its end."""
-        if context.current().endpoint.peer.startswith(state["killed"]):
+        if context.get_current().endpoint.peer.startswith(state["killed"]):
             os.kill(os.getpid(), signal.SIGKILL)
         return len(state["load"])
 
@@ -97,14 +97,14 @@ class Server:
         """Call `pass_on` of the first of `path` with the rest of it, and wait."""
         if not path:
             return 0
-        here = context.current()
+        here = context.get_current()
         info = here.directory.roles()["p"][int(path[0][2:])]
         return 1 + int(RoleActor(info, here.endpoint).call("pass_on", path[1:]).result(20))
 
     @rpc
     async def ask_many(self, target: str, count: int, at_once: int) -> str:
         """Make `count` calls of `target`, `at_once` at a time; each must get its own answer."""
-        endpoint, wrong = context.current().endpoint, 0
+        endpoint, wrong = context.get_current().endpoint, 0
         numbers = iter(range(count))
 
         async def some() -> None:

@@ -286,7 +286,7 @@ def send_numbered(method: str, caller: int) -> None:
 def left() -> dict[str, int]:
     """What is under way in this process: open calls of ours, calls of others, tasks on the peer loop; and
     how many bytes of shared memory the processes of the host use."""
-    here = context.current()
+    here = context.get_current()
     found = here.endpoint.statistics()
     local = getattr(here.endpoint._transport, "_local", None)
     pool = local._pool if local is not None else None

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime.agent.starting import ControlAccess, make_basic_spec
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec

@@ -9,7 +9,7 @@ from typing import Any
 
 from runtime.base.threads import SyncRunner
 from runtime.calls import context
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import MisuseError, PeerLostError
 from runtime.job import ActorInfo
@@ -64,7 +64,7 @@ class Directory:
             await self._changed.wait()
         return self.running[name]
 
-    async def fate(self, peer: str) -> str | None:
+    async def fetch_exit_cause(self, peer: str) -> str | None:
         await asyncio.sleep(self.fate_takes)
         return self.causes.get(peer)
 

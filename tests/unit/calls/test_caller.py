@@ -13,7 +13,7 @@ import pytest
 
 from runtime.calls.caller import CallFuture
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.outgoing import CallOptions, Outgoing
+from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.errors import MisuseError, PeerLostError, RemoteError, Timeout
 from runtime.transport.base import TrafficClass
 from runtime.wire import codec
@@ -239,5 +239,5 @@ async def test_a_call_that_no_peer_accepts_fails_alone_when_it_had_to_wait(
         assert await good == 1
         with pytest.raises(MisuseError, match="too large"):
             await bad
-        call: Outgoing = good.call  # type: ignore[attr-defined]
+        call: OutgoingCall = good.call  # type: ignore[attr-defined]
         assert call.parcel is None, "what was answered holds on to nothing"

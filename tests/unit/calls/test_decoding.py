@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 from runtime.base import threads
-from runtime.calls.decoding import Decoder
+from runtime.calls.decoding import AnswerDecoder
 from runtime.calls.mailbox import Mailbox
 
 
@@ -15,7 +15,7 @@ def refuse_to_start(thread):
 async def test_answers_arrive_in_order_while_no_thread_can_start_and_afterwards(monkeypatch):
     monkeypatch.setattr(threads, "_IDLE_S", 0.01)
     mailbox = Mailbox(asyncio.get_running_loop())
-    decoder = Decoder(mailbox)
+    decoder = AnswerDecoder(mailbox)
     answers = asyncio.Queue()
 
     with monkeypatch.context() as patch:

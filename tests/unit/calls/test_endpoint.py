@@ -11,8 +11,9 @@ from typing import Any
 import anyio
 import pytest
 
-from runtime.calls.context import PeerAddress
-from runtime.calls.endpoint import Endpoint, current_call
+from runtime.calls.directory import PeerAddress
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.handler_context import get_current_call
 from runtime.calls.method import rpc
 from runtime.errors import (
     ArgumentError,
@@ -160,9 +161,9 @@ async def test_a_call_leaves_nothing_for_the_garbage_collector() -> None:
 
 async def test_a_handler_knows_who_calls() -> None:
     async def who() -> Any:
-        before = current_call()
+        before = get_current_call()
         await asyncio.sleep(0)
-        assert current_call() is before
+        assert get_current_call() is before
         return before.peer, before.id, before.deadline
 
     async with world(a=1, b=1) as job:
@@ -172,7 +173,7 @@ async def test_a_handler_knows_who_calls() -> None:
         assert call_id == 1
         assert deadline == pytest.approx(asyncio.get_running_loop().time() + 5, abs=0.1)
     with pytest.raises(MisuseError, match="not running in an RPC handler"):
-        current_call()
+        get_current_call()
 
 
 async def test_an_unknown_method_and_wrong_arguments_start_nothing() -> None:
@@ -500,7 +501,7 @@ async def test_an_endpoint_that_was_not_started_says_so() -> None:
     for use in (
         lambda: endpoint.call("b-0", "echo"),
         lambda: endpoint.cast("b-0", "echo"),
-        lambda: endpoint.lose("b-0.1", "exit 1"),
+        lambda: endpoint.mark_dead("b-0.1", "exit 1"),
         endpoint.statistics,
     ):
         with pytest.raises(MisuseError, match=r"endpoint a-0\.1 has not been started"):
@@ -515,4 +516,4 @@ async def test_statistics_count_what_went_through() -> None:
             await a.call("b-0", "echo", (1,))
         assert a.statistics()[:4] == (3, 0, 0, 0)
         assert b.statistics()[:4] == (0, 3, 0, 0)
-        assert b.exported() == ["echo"]
+        assert b.list_exports() == ["echo"]

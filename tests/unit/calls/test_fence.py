@@ -89,7 +89,7 @@ async def test_casts_of_a_process_that_has_only_exited_are_carried_out(
     sender.cast("b-0", "wait", ("running",))
     sender.cast("b-0", "wait", ("queued",))
     await settle()
-    callee.lose(sender.peer, "exit 0")
+    callee.mark_dead(sender.peer, "exit 0")
     sender.cast("b-0", "wait", ("on its way",))
     handlers.gate.set()
     await asyncio.sleep(1)

@@ -237,7 +237,7 @@ async def test_calls_of_a_thread_start_in_order_with_few_wake_ups(job: World) ->
     job._open[1].export("note", note)
     actor = RoleGroup("w")[0]
     wakes = 0
-    mailbox = context.current().endpoint.mailbox
+    mailbox = context.get_current().endpoint.mailbox
     deliver = mailbox._deliver
 
     def counted() -> None:

@@ -147,7 +147,7 @@ async def test_what_cannot_be_sent_is_refused_before_anything_is(job: World) -> 
     with pytest.raises(MisuseError, match="lock"):
         group.cast("echo", threading.Lock())
     await settle()
-    assert context.current().endpoint.statistics().calls_out == 0
+    assert context.get_current().endpoint.statistics().calls_out == 0
 
 
 async def test_scattered_lists_give_each_member_its_own_item(job: World) -> None:
@@ -162,7 +162,7 @@ async def test_scattered_lists_give_each_member_its_own_item(job: World) -> None
     with pytest.raises(MisuseError, match="lock"):
         group.call("plain", [1, 2, threading.Lock()], _scatter=True)
     await settle()
-    assert context.current().endpoint.statistics().calls_out == 6
+    assert context.get_current().endpoint.statistics().calls_out == 6
 
 
 async def test_weights_are_broadcast_as_they_are_now(job: World) -> None:

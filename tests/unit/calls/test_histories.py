@@ -13,7 +13,7 @@ import pytest
 from runtime.calls.caller import CallFuture
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.outgoing import CallOptions
-from runtime.calls.routes import LIMIT_BYTES as WINDOW_BYTES
+from runtime.calls.routes import SEND_WINDOW_BYTES as WINDOW_BYTES
 from runtime.errors import PeerLostError, RuntimeFault
 from runtime.wire import codec
 from tests.sim.network import NetworkSettings

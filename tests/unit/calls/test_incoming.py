@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from runtime.calls.incoming import Incoming, Lane
+from runtime.calls.incoming import ConcurrencyLimit, IncomingCall
 
 
-def incoming(id: int = 1) -> Incoming:
+def incoming(id: int = 1) -> IncomingCall:
     nothing: Any = None
-    return Incoming(nothing, id, nothing, 0, None, nothing)
+    return IncomingCall(nothing, id, nothing, 0, None, nothing)
 
 
 def test_a_lane_starts_in_order_and_no_more_than_its_limit() -> None:
-    lane = Lane(2)
+    lane = ConcurrencyLimit(2)
     calls = [incoming() for _ in range(3)]
     for call in calls:
         lane.queue(call)
@@ -27,7 +27,7 @@ def test_a_lane_starts_in_order_and_no_more_than_its_limit() -> None:
 
 
 def test_a_call_is_claimed_by_one_only() -> None:
-    lane = Lane(1)
+    lane = ConcurrencyLimit(1)
     call = incoming()
     lane.queue(call)
     assert lane.claim(call)

@@ -78,7 +78,7 @@ async def test_what_is_posted_while_delivering_waits_for_the_next_pass() -> None
 def test_the_mailbox_of_a_closed_loop_is_closed() -> None:
     loop = asyncio.new_event_loop()
     mailbox = Mailbox(loop)
-    assert mailbox.on_loop_thread()
+    assert mailbox.is_loop_thread()
     loop.close()
     for _ in range(2):
         with pytest.raises(Closed, match="peer loop"):

@@ -10,7 +10,14 @@ from typing import Any
 import pytest
 
 from runtime.calls import method as methods
-from runtime.calls.method import Exports, misfit, rpc, rpc_functions, rpc_methods, rpc_name
+from runtime.calls.method import (
+    Exports,
+    check_arguments,
+    find_rpc_methods,
+    get_rpc_name,
+    list_rpc_functions,
+    rpc,
+)
 from runtime.errors import ArgumentError, MisuseError, NotExposedError
 
 
@@ -18,10 +25,10 @@ from runtime.errors import ArgumentError, MisuseError, NotExposedError
 def heard() -> Iterator[list[Any]]:
     before = list(methods._declared.functions)
     functions: list[Any] = []
-    methods.listen(functions.append)
+    methods.set_export_listener(functions.append)
     functions.clear()
     yield functions
-    methods.listen(None)
+    methods.set_export_listener(None)
     methods._declared.functions[:] = before
 
 
@@ -41,7 +48,7 @@ def test_every_form_of_rpc_records_what_was_said() -> None:
     @rpc(thread=False)
     def quick() -> None: ...
 
-    found = [methods.method_of(f) for f in (bare, called, named, bounded, quick)]
+    found = [methods.get_rpc_options(f) for f in (bare, called, named, bounded, quick)]
     assert found == [
         ("bare", False, None, True, True),
         ("called", False, None, True, True),
@@ -79,7 +86,7 @@ def test_a_declared_function_is_heard_of_whenever_it_was_declared(heard: list[An
     def early() -> None: ...
 
     later: list[Any] = []
-    methods.listen(later.append)
+    methods.set_export_listener(later.append)
     assert later[-1] is early
 
     @rpc("late", export=True)
@@ -95,7 +102,7 @@ def test_methods_are_exported_with_their_object_only(heard: list[Any]) -> None:
         def status(self) -> None: ...
 
     assert heard == []
-    assert rpc_methods(Service)["status"].export
+    assert find_rpc_methods(Service)["status"].export
 
 
 _DECORATED = """
@@ -122,7 +129,7 @@ def test_a_declared_function_has_the_decorators_above_its_rpc(
     monkeypatch.setitem(sys.modules, "decorated", module)
     exec(_DECORATED, vars(module))
     later: list[Any] = []
-    methods.listen(later.append)
+    methods.set_export_listener(later.append)
     assert later[-1] is module.one
 
 
@@ -147,12 +154,12 @@ class Child(Base):
 
 
 def test_methods_are_found_with_their_names_and_overrides_stay_marked() -> None:
-    assert {k: m.name for k, m in rpc_methods(Base).items()} == {
+    assert {k: m.name for k, m in find_rpc_methods(Base).items()} == {
         "kept": "kept",
         "original": "renamed",
         "still": "still",
     }
-    assert sorted(rpc_methods(Child)) == ["kept", "original"]
+    assert sorted(find_rpc_methods(Child)) == ["kept", "original"]
 
 
 @rpc
@@ -177,26 +184,26 @@ def test_a_function_that_is_defined_already_is_a_stub(stub: Any) -> None:
         def method(self) -> None: ...
 
     assert provider(3) == 3
-    assert methods.method_of(provider) == (stub.__name__, False, None, True, True)
-    assert {k: m[:3] for k, m in rpc_methods(Provider).items()} == {
+    assert methods.get_rpc_options(provider) == (stub.__name__, False, None, True, True)
+    assert {k: m[:3] for k, m in find_rpc_methods(Provider).items()} == {
         "method": (stub.__name__, False, 2)
     }
-    assert methods.method_of(stub) is None
+    assert methods.get_rpc_options(stub) is None
 
 
 def test_the_functions_of_a_module_are_its_own_marked_ones() -> None:
-    assert rpc_functions(sys.modules[__name__]) == [of_this_module]
+    assert list_rpc_functions(sys.modules[__name__]) == [of_this_module]
 
 
 def test_a_method_is_named_by_text_or_function() -> None:
-    assert rpc_name("x.y") == "x.y"
-    assert rpc_name(Base.original) == "renamed"
-    assert rpc_name(Base().original) == "renamed"
-    assert rpc_name(not_marked) == "not_marked"
+    assert get_rpc_name("x.y") == "x.y"
+    assert get_rpc_name(Base.original) == "renamed"
+    assert get_rpc_name(Base().original) == "renamed"
+    assert get_rpc_name(not_marked) == "not_marked"
     with pytest.raises(MisuseError, match="empty text"):
-        rpc_name("")
+        get_rpc_name("")
     with pytest.raises(MisuseError, match="neither a method's name"):
-        rpc_name(object())  # type: ignore[arg-type]
+        get_rpc_name(object())  # type: ignore[arg-type]
 
 
 def test_the_same_function_twice_is_once_and_another_is_refused() -> None:
@@ -284,13 +291,13 @@ def test_arguments_that_do_not_fit_are_told_with_the_signature() -> None:
     def f(x: int, *, y: int = 1) -> None: ...
 
     exported = Exports("a-0").add("f", f)
-    error = misfit("a-0", exported, (), {"z": 1})
+    error = check_arguments("a-0", exported, (), {"z": 1})
     assert isinstance(error, ArgumentError)
     assert isinstance(error, TypeError)
     assert "a-0.f(): missing a required argument: 'x'" in str(error)
     assert "f(x: 'int', *, y: 'int' = 1)" in str(error)
-    assert misfit("a-0", exported, (1,), {"y": 2}) is None
+    assert check_arguments("a-0", exported, (1,), {"y": 2}) is None
 
 
 def test_a_builtin_without_signature_speaks_for_itself() -> None:
-    assert misfit("a-0", Exports("a-0").add("g", type), (), {}) is None
+    assert check_arguments("a-0", Exports("a-0").add("g", type), (), {}) is None

@@ -105,13 +105,13 @@ async def test_what_a_proxy_does_not_have_is_told(job: World) -> None:
 
 
 async def test_functions_and_instances_are_exported_by_the_running_node(job: World) -> None:
-    me = context.current().endpoint
+    me = context.get_current().endpoint
     counter = Counter(5)
     export_rpc_instance("mine", counter)
     export_rpc_instance("mine", counter)
     export_rpc_method("echo", echo)
     export_rpc_method("echo", echo)
-    assert me.exported() == ["echo", "mine.add", "mine.current", "mine.options"]
+    assert me.list_exports() == ["echo", "mine.add", "mine.current", "mine.options"]
     with pytest.raises(MisuseError, match=r"'mine\.add' already"):
         export_rpc_instance("mine", Counter())
     with pytest.raises(MisuseError, match="no method marked"):
@@ -136,4 +136,4 @@ async def test_declared_functions_are_exposed_by_the_node_that_is_installed(job:
 
 async def test_only_marked_functions_have_a_name_of_their_own(job: World) -> None:
     with pytest.raises(MisuseError, match="not marked with @rpc"):
-        context.current().endpoint.export_function(echo)
+        context.get_current().endpoint.export_function(echo)

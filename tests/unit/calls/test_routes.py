@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.outgoing import RECORD_BYTES
-from runtime.calls.routes import LIMIT_BYTES
+from runtime.calls.outgoing import CALL_OVERHEAD_BYTES
+from runtime.calls.routes import SEND_WINDOW_BYTES
 from runtime.errors import Full, PeerLostError, Timeout
 from tests.unit.calls.support import Handlers, InlineRunner, World, echo, settle, world
 
@@ -79,7 +79,7 @@ async def test_what_queues_at_a_slow_receiver_stays_within_the_window(cast: bool
         while len(slow.seen) < count:
             most = max(most, queued_at(b))
             await asyncio.sleep(0.005)
-        assert LIMIT_BYTES / 2 < most <= LIMIT_BYTES + MIB + 2 * RECORD_BYTES
+        assert SEND_WINDOW_BYTES / 2 < most <= SEND_WINDOW_BYTES + MIB + 2 * CALL_OVERHEAD_BYTES
         assert slow.seen == list(range(count))
         assert not cast or refused
         await asyncio.gather(*calls)

@@ -10,7 +10,7 @@ import pytest
 
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
-from runtime.calls.method import method_of, rpc
+from runtime.calls.method import get_rpc_options, rpc
 from runtime.calls.sequence import FutureSequence
 from runtime.calls.stub import remote
 from runtime.errors import CallGroupError, MisuseError, Timeout
@@ -117,8 +117,8 @@ def test_a_provider_takes_the_name_of_its_stub() -> None:
         async def method(self, rows: list[int], note: str = "", extra: int = 1) -> list[int]:
             return rows
 
-    assert method_of(other_name) == ("plain", False, None, True, True)
-    assert method_of(Provider.method) == ("double", False, 2, True, True)
+    assert get_rpc_options(other_name) == ("plain", False, None, True, True)
+    assert get_rpc_options(Provider.method) == ("double", False, 2, True, True)
 
 
 def _fewer(x: int) -> None: ...
@@ -150,14 +150,14 @@ def test_parameters_in_another_order_are_another_signature() -> None:
 
     with pytest.raises(MisuseError, match="swapped"):
         rpc(move)(swapped)
-    assert method_of(rpc(move)(open_ended)) is not None
+    assert get_rpc_options(rpc(move)(open_ended)) is not None
 
     @remote("w")
     def many(*parts: str) -> None: ...
 
     with pytest.raises(MisuseError, match="does not take what its stub"):
         rpc(many)(swapped)
-    assert method_of(rpc(many)(open_ended)) is not None
+    assert get_rpc_options(rpc(many)(open_ended)) is not None
 
 
 def test_what_makes_no_stub_is_refused() -> None:

@@ -75,7 +75,7 @@ def test_the_error_of_a_kept_task_is_logged_unless_it_is_asked_for(loop, caplog,
 
 def test_plain_code_that_lasts_is_refused_a_task_that_would_never_begin(loop):
     work = get_thread()
-    with loop.adopt_thread(), user_loop.refusing_tasks(), pytest.raises(RuntimeError):
+    with loop.adopt_thread(), user_loop.refuse_tasks(), pytest.raises(RuntimeError):
         asyncio.create_task(work).cancel()
     work.close()
 

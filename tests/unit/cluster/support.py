@@ -8,7 +8,7 @@ import queue
 from collections import defaultdict
 
 from runtime.base.loop_thread import LoopThread
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.cluster.calls import CallPart, GroupCaller
 from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import World

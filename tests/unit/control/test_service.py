@@ -191,16 +191,16 @@ async def test_calls_to_a_dead_process_fail_at_once_with_what_the_membership_kno
 async def test_the_fate_of_a_process_is_told_when_it_is_known() -> None:
     async with running(actors(("a", 1), ("b", 1))) as (made, (one, two)):
         loop = asyncio.get_running_loop()
-        fate = asyncio.gather(one.client.fate(two.peer))
+        fate = asyncio.gather(one.client.fetch_exit_cause(two.peer))
         await asyncio.sleep(0.5)
         await made.exited(two, "exit 7", 7, final=False)
         assert await fate == ["exit 7"]
         begun = loop.time()
         assert (
-            await one.client.fate(one.peer) is None
+            await one.client.fetch_exit_cause(one.peer) is None
         )  # It lives; that takes two seconds to be sure.
         assert loop.time() - begun == pytest.approx(2, abs=0.2)
-        assert await one.client.fate("nobody.0") is None
+        assert await one.client.fetch_exit_cause("nobody.0") is None
 
 
 async def test_a_process_that_was_given_up_is_not_heard_any_more() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 import runtime
 from runtime.calls import context, method
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.master import Master
@@ -77,8 +77,8 @@ class Host:
 def _slot_as_it_was() -> Iterator[None]:
     yield
     context.install(None)
-    context.on_first_use(None)
-    context.hold(None)
+    context.start_on_first_use(None)
+    context.set_unclaimed_spec(None)
 
 
 @pytest.fixture
@@ -133,26 +133,26 @@ async def test_joining_later_happens_once_and_not_before_its_time(host: Host) ->
 
 async def test_the_running_node_is_what_public_functions_use(host: Host) -> None:
     async with host.node(0) as node:
-        assert context.current().endpoint is node.endpoint
+        assert context.get_current().endpoint is node.endpoint
         with pytest.raises(Timeout, match="trainer-1"):
             await runtime.barrier_async("start", timeout=3)
-    assert context.installed() is None
+    assert context.get_installed() is None
     with pytest.raises(MisuseError, match="has been closed"):
-        context.current()
+        context.get_current()
 
 
 async def test_a_second_node_in_one_process_is_refused(host: Host) -> None:
     async with host.node(0) as first:
         with pytest.raises(MisuseError, match="running node already"):
             await host.node(1).start()
-        assert context.current().endpoint is first.endpoint
+        assert context.get_current().endpoint is first.endpoint
 
 
 async def test_functions_declared_for_export_are_exported_by_a_node_of_ones_own(host: Host) -> None:
     before = _declare()
     async with host.node(0) as node:
         after = _declare()
-        assert {before, after} <= set(node.endpoint.exported())
+        assert {before, after} <= set(node.endpoint.list_exports())
         assert await node.endpoint.call("trainer-0", after, (1,)) == 2
 
 
@@ -179,11 +179,11 @@ async def test_a_node_without_a_control_plane_says_so_and_closes_in_time() -> No
     began = loop.time()
     await node.close()
     assert loop.time() - began < 3
-    assert context.installed() is None
+    assert context.get_installed() is None
 
 
 async def test_from_env_needs_a_worker(host: Host) -> None:
-    context.hold(None)
+    context.set_unclaimed_spec(None)
     with pytest.raises(MisuseError, match=r"runtime\.launch"):
         Node.from_env()
 
@@ -196,12 +196,12 @@ async def test_from_env_is_refused_where_the_node_runs_already(host: Host) -> No
 
 async def test_a_start_that_is_refused_leaves_the_running_node_and_its_hooks(host: Host) -> None:
     async with host.node(0) as first:
-        context.on_first_use(None, "still this text")
+        context.start_on_first_use(None, "still this text")
         with pytest.raises(MisuseError):
             await host.node(1).start()
         context.install(None)
         with pytest.raises(MisuseError, match="still this text"):
-            context.current()
+            context.get_current()
         context.install(context.Context(asyncio.get_running_loop(), first.endpoint, first.control))
 
 

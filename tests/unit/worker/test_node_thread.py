@@ -14,7 +14,7 @@ import pytest
 
 import runtime
 from runtime.calls import context
-from runtime.calls.context import PeerAddress
+from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.master import Master
 from runtime.control.plane import ControlPlane, build_state_machines
@@ -66,7 +66,7 @@ def _process_as_it_was() -> Iterator[None]:
     sys.setswitchinterval(interval)
     gc.set_threshold(*thresholds)
     context.install(None)
-    context.on_first_use(None)
+    context.start_on_first_use(None)
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """What arrives little by little: the items of streaming calls, for a thread or any loop.
 
-A `Feed` collects, on the peer loop, what its sources deliver; a `Stream` is the user's end of it. The
+A `StreamBuffer` collects, on the peer loop, what its sources deliver; a `CallStream` is the user's end of it. The
 two are apart so that a stream that nobody holds any more can be noticed: it closes its feed, and that
 gives up the calls behind it, which closes the generators over there.
 
@@ -16,11 +16,11 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
-from runtime.calls import gather, holds
+from runtime.calls import role_owners, submit
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future, end_left_over
-from runtime.calls.outgoing import Outgoing, size_of
-from runtime.calls.streams import AHEAD_BYTES, NEXT
+from runtime.calls.outgoing import OutgoingCall, measure_size
+from runtime.calls.stream_producer import AHEAD_BYTES, NEXT
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout, WireError
 from runtime.wire import codec, messages
 
@@ -44,11 +44,11 @@ class _Entry(NamedTuple):
     """An item that waits to be taken. It is still encoded if it has a `source`."""
 
     item: Any
-    source: Source | None
+    source: StreamSource | None
     mark: Mark
 
 
-class Feed(Generic[T]):
+class StreamBuffer(Generic[T]):
     """What `sources` deliver, until the last has ended. `failure` makes one error of theirs, by place."""
 
     # There is no lock: a signal handler may wait for the loop in the midst of `take`, and a stream
@@ -61,13 +61,13 @@ class Feed(Generic[T]):
         target: str,
         sources: int,
         failure: Callable[[dict[int, Exception]], Exception],
-        calls: list[Outgoing] | None = None,
+        calls: list[OutgoingCall] | None = None,
     ) -> None:
         """`calls`: those that it waits for, if they are somebody else's."""
         self.endpoint = endpoint
         self.calls = [] if calls is None else calls
         """Those that are waited for."""
-        self.sources: list[Source] = []
+        self.sources: list[StreamSource] = []
         """Whose calls are given up when nobody wants more."""
         self._open_places = set(range(sources))
         self._failure = failure
@@ -76,11 +76,11 @@ class Feed(Generic[T]):
         self._arrivals: set[Future[None]] = set()
         """What consumers wait for."""
         self._closed = False
-        self.describe = partial(gather.waits_for, endpoint.caller, method, target, self.calls)
+        self.describe = partial(submit.describe_wait, endpoint.caller, method, target, self.calls)
 
     # -- from the sources ---------------------------------------------------------------------
 
-    def put(self, item: Any, source: Source | None = None, mark: Mark = _NOTHING) -> None:
+    def put(self, item: Any, source: StreamSource | None = None, mark: Mark = _NOTHING) -> None:
         """An item has arrived. Also from threads."""
         if not self._closed:
             self._items.append(_Entry(item, source, mark))
@@ -174,13 +174,13 @@ class Feed(Generic[T]):
             source.stop()
 
 
-class Source:
+class StreamSource:
     """One streaming call of a feed, and those for its further items. `wrap` makes the item that is fed of one that
     arrived; with `errors_too` the call's failure is fed as one. On the loop, but for `taken` and `read`."""
 
     def __init__(
         self,
-        feed: Feed[Any],
+        feed: StreamBuffer[Any],
         place: int,
         wrap: Callable[[Any], Any] = lambda item: item,
         errors_too: bool = False,
@@ -194,18 +194,18 @@ class Source:
         self._clock = feed.endpoint.mailbox.loop.time
         self._fed = _NOTHING
         self._taken = _NOTHING
-        self._first: Outgoing | None = None
-        self._asked: Outgoing | None = None
+        self._first: OutgoingCall | None = None
+        self._asked: OutgoingCall | None = None
         self._over = False
         self._is_unreadable = False
         feed.sources.append(self)
 
-    def open(self, target: str, request: gather.Request) -> None:
+    def open(self, target: str, request: submit.PreparedCall) -> None:
         """Make the call. From any thread."""
         self.role = target.rpartition("-")[0]
         self._feed.endpoint.mailbox.run(self._open, target, request)
 
-    def _open(self, target: str, request: gather.Request) -> None:
+    def _open(self, target: str, request: submit.PreparedCall) -> None:
         method, parcel, options = request
         self._until = None if options.timeout is None else self._clock() + options.timeout
         self._options = options._replace(retry=0, idempotent=False, raw=True)
@@ -216,7 +216,7 @@ class Source:
         except RuntimeFault as error:
             self._end(error)
 
-    def _await(self, call: Outgoing) -> None:
+    def _await(self, call: OutgoingCall) -> None:
         calls = self._feed.calls
         calls[:] = [other for other in calls if other is not self._asked] + [call]
         self._asked = call
@@ -239,7 +239,7 @@ class Source:
             self.stop()
             self._end(error)
 
-    def _told(self, call: Outgoing, value: codec.Encoded, error: Exception | None) -> None:
+    def _told(self, call: OutgoingCall, value: codec.Encoded, error: Exception | None) -> None:
         """Some items, and whether these were the last; or what the generator failed with, or the way to it."""
         self._asked = None
         if error is not None:
@@ -249,7 +249,7 @@ class Source:
         try:
             [over], items = codec.split_payloads(value)
             for item in items:
-                self._fed = Mark(self._fed.items + 1, self._fed.bytes + size_of(*item))
+                self._fed = Mark(self._fed.items + 1, self._fed.bytes + measure_size(*item))
                 self._feed.put(item, self, self._fed)
         except WireError as unreadable:
             self.stop()
@@ -309,16 +309,16 @@ class Source:
         self._feed.end(self._place, error)
 
 
-class Stream(Generic[T]):
+class CallStream(Generic[T]):
     """Items as they arrive: `for item in stream` in a thread, `async for` on the peer loop or any other.
 
     `close()`, or dropping the stream, gives up what has not arrived. Raises, after the items that had
     arrived, what the calls behind it failed with.
     """
 
-    def __init__(self, feed: Feed[T]) -> None:
+    def __init__(self, feed: StreamBuffer[T]) -> None:
         self._feed = feed
-        self._owners = [holds.find_owner(source.role) for source in feed.sources]
+        self._owners = [role_owners.find_owner(source.role) for source in feed.sources]
         """The worker groups that this keeps alive."""
 
     def __iter__(self) -> Iterator[T]:

@@ -70,7 +70,7 @@ async def test_a_directory_that_breaks_fails_its_calls_and_no_others(
         async def broken(name: str) -> Any:
             raise ZeroDivisionError(name)
 
-        job.directory.resolve = job.directory.fate = broken  # type: ignore[method-assign]
+        job.directory.resolve = job.directory.fetch_exit_cause = broken  # type: ignore[method-assign]
         with pytest.raises(RuntimeFault, match=r"cannot look up 'c-0': ZeroDivisionError"):
             await a.call("c-0", "echo")
         assert await a.call("b-0", "echo", (1,)) == 1
@@ -127,10 +127,10 @@ async def test_membership_settles_calls_at_once_while_the_fate_is_still_asked() 
         await asyncio.sleep(1)
         await job.kill(b)
         await asyncio.sleep(0.01)
-        a.lose(b.peer, "SIGSEGV")
+        a.mark_dead(b.peer, "SIGSEGV")
         with pytest.raises(PeerLostError, match="SIGSEGV"):
             await call
-        a.lose(b.peer, "SIGSEGV")
+        a.mark_dead(b.peer, "SIGSEGV")
 
 
 async def test_membership_may_know_before_the_link_breaks() -> None:
@@ -138,7 +138,7 @@ async def test_membership_may_know_before_the_link_breaks() -> None:
         a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
         call = a.call("b-0", "hang")
         await asyncio.sleep(1)
-        a.lose(b.peer, "host unreachable")
+        a.mark_dead(b.peer, "host unreachable")
         with pytest.raises(PeerLostError) as caught:
             await call
         assert caught.value.cause == "host unreachable"
@@ -221,7 +221,7 @@ async def test_a_caller_that_membership_calls_dead_is_lost_too() -> None:
         a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang)
         call = a.call("b-0", "hang")
         await settle()
-        b.lose(a.peer, "host unreachable")
+        b.mark_dead(a.peer, "host unreachable")
         await settle()
         assert handlers.events == ["start hang", "cancelled hang"]
         call.cancel()

@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 
-from runtime.calls import feed
-from runtime.calls.endpoint import Endpoint, current_call
-from runtime.calls.feed import Feed, Stream
-from runtime.calls.gather import Request
+from runtime.calls import stream_consumer
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.handler_context import get_current_call
 from runtime.calls.outgoing import CallOptions
-from runtime.calls.streams import AHEAD_BYTES as ITEM_BYTES
-from runtime.calls.streams import AHEAD_ITEMS as ITEMS
+from runtime.calls.stream_consumer import CallStream, StreamBuffer
+from runtime.calls.stream_producer import AHEAD_BYTES as ITEM_BYTES
+from runtime.calls.stream_producer import AHEAD_ITEMS as ITEMS
+from runtime.calls.submit import PreparedCall
 from runtime.errors import (
     ArgumentError,
     MisuseError,
@@ -35,13 +36,13 @@ MOST = 3 * ITEMS
 class Sink:
     """Collects a stream; takes items as they come when `eager`."""
 
-    def __init__(self, endpoint: Endpoint, target: str, request: Request, eager: bool) -> None:
+    def __init__(self, endpoint: Endpoint, target: str, request: PreparedCall, eager: bool) -> None:
         self.taken: list[Any] = []
         self.ended = asyncio.Event()
         self.error: Exception | None = None
-        self.feed = Feed[Any](endpoint, request[0], target, 1, lambda errors: errors[0])
-        feed.Source(self.feed, 0).open(target, request)
-        self.stream = Stream(self.feed)
+        self.feed = StreamBuffer[Any](endpoint, request[0], target, 1, lambda errors: errors[0])
+        stream_consumer.StreamSource(self.feed, 0).open(target, request)
+        self.stream = CallStream(self.feed)
         self.work = asyncio.create_task(self.take_all()) if eager else None
 
     async def take_all(self) -> None:
@@ -368,10 +369,10 @@ async def test_a_plain_generator_knows_who_calls_in_each_step_and_is_closed_on_i
     def numbers() -> Iterator[int]:
         try:
             while True:
-                callers.append(current_call().peer)
+                callers.append(get_current_call().peer)
                 yield threading.get_ident()
         finally:
-            callers.append(current_call().peer)
+            callers.append(get_current_call().peer)
             closed.append(threading.get_ident())
 
     async with world(a=1, b=1) as job:

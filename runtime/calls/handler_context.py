@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 from runtime.errors import MisuseError
 
 if TYPE_CHECKING:
-    from runtime.calls.incoming import Incoming
+    from runtime.calls.incoming import IncomingCall
 
-current_handler: ContextVar[Incoming | None] = ContextVar("runtime_rpc_handler", default=None)
+current_handler: ContextVar[IncomingCall | None] = ContextVar("runtime_rpc_handler", default=None)
 """The call that this code answers, if any."""
 
 
-def current_call() -> Incoming:
+def get_current_call() -> IncomingCall:
     """The call whose handler this code runs in. `MisuseError` outside of one."""
     running = current_handler.get()
     if running is None:

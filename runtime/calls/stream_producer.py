@@ -13,11 +13,11 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextvars import Context, copy_context
 from typing import Any
 
-from runtime.calls.method import RESERVED
-from runtime.calls.outgoing import size_of
+from runtime.calls.method import RESERVED_PREFIX
+from runtime.calls.outgoing import measure_size
 from runtime.wire.codec import Encoded, join_payloads
 
-NEXT = RESERVED + "next"
+NEXT = RESERVED_PREFIX + "next"
 """The method that gives further items of the call with that id."""
 
 AHEAD_ITEMS = 16
@@ -30,7 +30,7 @@ END = object()
 Tell = Callable[[Any, BaseException | None], None]
 
 
-class Items:
+class StreamProducer:
     """A generator's items that nobody has taken. Only `run` and `step` run off the peer loop."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class Items:
 
     def _count(self, item: Encoded) -> None:
         self._items_made += 1
-        self._bytes_made += size_of(*item)
+        self._bytes_made += measure_size(*item)
 
     def _keep(self, item: Encoded) -> None:
         self._made.append(item)
@@ -97,7 +97,7 @@ class Items:
         items = list(self._made)
         self._made.clear()
         self._items_taken += len(items)
-        self._bytes_taken += sum(size_of(*item) for item in items)
+        self._bytes_taken += sum(measure_size(*item) for item in items)
         room = self._room
         if room is not None and not room.done():
             room.get_loop().call_soon_threadsafe(_resolve, room)

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from runtime.calls import admission, future
+from runtime.calls import backpressure, future
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.outgoing import RECORD_BYTES
-from runtime.calls.routes import LIMIT_BYTES as WINDOW_BYTES
+from runtime.calls.outgoing import CALL_OVERHEAD_BYTES
+from runtime.calls.routes import SEND_WINDOW_BYTES as WINDOW_BYTES
 from runtime.errors import Timeout
 from runtime.wire import codec
 from tests.unit.calls.support import Handlers, echo, until, world
@@ -57,7 +57,7 @@ async def test_a_quick_thread_waits_for_a_slow_receiver_and_nothing_is_lost(size
             stuck = len(sent)
             await asyncio.sleep(0.1)
         assert stuck < count, "it goes on and on"
-        ahead = admission.AHEAD_BYTES + 2 * (size + RECORD_BYTES)
+        ahead = backpressure.AHEAD_BYTES + 2 * (size + CALL_OVERHEAD_BYTES)
         assert window.on_way + window.waiting <= WINDOW_BYTES + ahead
         for _ in range(count):
             receiver.turns.release()
@@ -67,7 +67,7 @@ async def test_a_quick_thread_waits_for_a_slow_receiver_and_nothing_is_lost(size
         await until(lambda: not window.on_way)
 
 
-@pytest.mark.parametrize("size", [WINDOW_BYTES - 2 * RECORD_BYTES, WINDOW_BYTES + MIB])
+@pytest.mark.parametrize("size", [WINDOW_BYTES - 2 * CALL_OVERHEAD_BYTES, WINDOW_BYTES + MIB])
 async def test_a_large_call_reaches_small_ones_that_wait_for_it(size: int) -> None:
     handlers = Handlers()
 

@@ -12,8 +12,9 @@ import pytest
 from runtime.base.threads import ThreadRunner
 from runtime.calls import context
 from runtime.calls.context import Context
-from runtime.calls.endpoint import Endpoint, current_call
+from runtime.calls.endpoint import Endpoint
 from runtime.calls.group import RoleActor, RoleGroup
+from runtime.calls.handler_context import get_current_call
 from runtime.errors import Closed, MisuseError, RemoteError, Timeout
 from tests.unit.calls.support import World, echo, settle, world
 
@@ -61,7 +62,7 @@ async def test_concurrency_gives_a_plain_method_threads_of_its_own() -> None:
 
 async def test_a_plain_handler_knows_who_calls() -> None:
     def who() -> str:
-        return current_call().peer
+        return get_current_call().peer
 
     async with world(a=1, b=1) as job:
         a, _ = await job.start("a-0"), await job.start("b-0", who=who)
@@ -373,6 +374,6 @@ async def test_closing_while_a_plain_handler_runs_does_not_wait_for_it() -> None
 
 
 def test_the_context_slot_is_empty_between_tests() -> None:
-    assert context.installed() is None
+    assert context.get_installed() is None
     assert Context is not None
     assert issubclass(Closed, Exception)

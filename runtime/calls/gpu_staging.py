@@ -26,7 +26,7 @@ _THREADS = 8
 """More than one, so that a value from an idle stream need not wait for one from a busy stream."""
 
 
-def is_on_loop() -> bool:
+def is_in_event_loop() -> bool:
     """Return whether the calling thread runs an event loop, and so must not wait for a GPU."""
     return asyncio._get_running_loop() is not None
 

@@ -28,7 +28,7 @@ def import_stubs(tmp_path, monkeypatch):
         return importlib.import_module(name)
 
     yield import_stubs
-    method.listen(None)
+    method.set_export_listener(None)
     for name in ("remote_call", "offers"):
         sys.modules.pop(name, None)
 
@@ -37,18 +37,18 @@ def import_stubs(tmp_path, monkeypatch):
 async def test_a_caller_that_has_only_imported_remote_call_is_refused(
     import_stubs, job_comes_first
 ):
-    method.listen(id if job_comes_first else None)
+    method.set_export_listener(id if job_comes_first else None)
     stubs = import_stubs("remote_call")
     generate = stubs.generate
     if not job_comes_first:
-        method.listen(id)
+        method.set_export_listener(id)
     with pytest.raises(MisuseError, match=r"remote_call\.generate is a stub .*@runtime\.remote"):
         generate(["a"])
     with pytest.raises(MisuseError, match=r"call\(wake_up, "):
         await stubs.wake_up()
     assert stubs.count(["a"]) == 1
     assert str(inspect.signature(generate)) == "(prompts, size=1) -> list"
-    assert method.rpc_name(generate) == "generate"
+    assert method.get_rpc_name(generate) == "generate"
 
 
 def test_a_provider_guards_its_stub_in_any_module(import_stubs):

@@ -17,14 +17,14 @@ from typing import Any
 
 from runtime.calls.caller import Caller
 from runtime.calls.cycles import ASK, CycleWatch
-from runtime.calls.execution import Execution, Refused, Venues
+from runtime.calls.execution import CallRefused, ExecutionSettings, HandlerExecutor
 from runtime.calls.fence import Fence
-from runtime.calls.incoming import OVER, Incoming
+from runtime.calls.handler_context import get_current_call
+from runtime.calls.incoming import OVER, IncomingCall
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import Exports
-from runtime.calls.outgoing import size_of
-from runtime.calls.running import current_call
-from runtime.calls.streams import NEXT, Items
+from runtime.calls.outgoing import measure_size
+from runtime.calls.stream_producer import NEXT, StreamProducer
 from runtime.calls.timers import Timers
 from runtime.errors import MisuseError, NotExposedError, PeerLostError, RuntimeFault
 from runtime.transport.base import Link
@@ -37,7 +37,7 @@ LARGE_BYTES = 64 * 1024
 SOON_S = 0.005
 
 
-class Serving:
+class Callee:
     """The calls that run or queue in this process. Everything here is called on the loop's thread."""
 
     def __init__(
@@ -45,7 +45,7 @@ class Serving:
         exports: Exports,
         mailbox: Mailbox,
         caller: Caller,
-        venues: Venues,
+        venues: ExecutionSettings,
         stage: Callable[[codec.Encoded], codec.Encoded],
         fence: Fence,
     ) -> None:
@@ -53,17 +53,17 @@ class Serving:
         self._fence = fence
         self._loop = mailbox.loop
         self._timers = Timers(mailbox.loop, self.give_up)
-        self._calls: dict[Link, dict[int, Incoming]] = {}
-        self._casts: dict[Incoming, None] = {}
+        self._calls: dict[Link, dict[int, IncomingCall]] = {}
+        self._casts: dict[IncomingCall, None] = {}
         """The one-way calls that run or queue. They outlive their links."""
-        self._execution = Execution(exports.owner, mailbox, venues, stage, self)
+        self._execution = HandlerExecutor(exports.owner, mailbox, venues, stage, self)
         self._cycles = CycleWatch(
             exports.owner, self._execution.plain, caller, mailbox, self._fail_queued
         )
         self._closed = False
-        self._large: list[Incoming] = []
+        self._large: list[IncomingCall] = []
         """Those that have come lately."""
-        self._replied: deque[Incoming] = deque()
+        self._replied: deque[IncomingCall] = deque()
         """At once. They are over when the loop has something to do anyway."""
         self.received = self.errors = 0
         exports.add(NEXT, self._next, raw=True)
@@ -94,7 +94,7 @@ class Serving:
         except (NotExposedError, MisuseError) as error:
             self._refuse(link, id, how, error)
             return
-        call = Incoming(link, id, exported, how, (body, buffers), self._cycles.blocked)
+        call = IncomingCall(link, id, exported, how, (body, buffers), self._cycles.blocked)
         call.origin = origin
         if how == messages.CAST:  # runs even when its caller is gone by then
             call.tells = True
@@ -106,13 +106,13 @@ class Serving:
             return
         calls[id] = call
         if how == messages.STREAM:
-            call.stream = Items()
+            call.stream = StreamProducer()
             call.stream.ask(partial(self._reply, call))
         if deadline_s is not None:
             call.deadline = self._loop.time() + deadline_s
             call.timed = True
             self._timers.add(call)
-        if size_of(body, buffers) >= LARGE_BYTES:
+        if measure_size(body, buffers) >= LARGE_BYTES:
             if not self._large:
                 self._loop.call_later(SOON_S, self._take_longer)
             self._large.append(call)
@@ -145,7 +145,7 @@ class Serving:
     async def _next(self, request: codec.Encoded) -> codec.Encoded:
         """More items of a stream of the same caller."""
         [id], _ = codec.decode_arguments(*request, pickle=False)
-        call = self._calls.get(current_call().link, {}).get(id)
+        call = self._calls.get(get_current_call().link, {}).get(id)
         if call is None or call.stream is None:
             raise PeerLostError("the stream was lost with its connection", cause="connection lost")
         answer: asyncio.Future[codec.Encoded] = self._loop.create_future()
@@ -158,7 +158,7 @@ class Serving:
 
     def _more(
         self,
-        call: Incoming,
+        call: IncomingCall,
         answer: asyncio.Future[codec.Encoded],
         value: codec.Encoded,
         error: BaseException | None,
@@ -191,7 +191,7 @@ class Serving:
                 self.give_up(call)
                 self._refuse(call.link, call.id, call.how, _not_heard(lost))
 
-    def give_up(self, call: Incoming) -> None:
+    def give_up(self, call: IncomingCall) -> None:
         """Nobody awaits `call` any more: a queued one never starts, an async handler is cancelled."""
         if call.state != OVER:
             self._over(call)
@@ -221,11 +221,11 @@ class Serving:
 
     # -- from the execution -------------------------------------------------------------------
 
-    def begun(self, call: Incoming) -> None:
+    def begun(self, call: IncomingCall) -> None:
         """A large call waits here no longer: its caller may send as much again."""
         call.link.send(messages.encode(messages.TakenRecord(call.id)), False)
 
-    def reply_from_thread(self, call: Incoming, value: codec.Encoded) -> bool:
+    def reply_from_thread(self, call: IncomingCall, value: codec.Encoded) -> bool:
         """Answer from the handler's thread, if the result is small and its way is free."""
         if call.how != messages.UNARY or call.state == OVER or value.buffers:
             return False
@@ -234,14 +234,14 @@ class Serving:
             self._replied.append(call)
         return sent
 
-    def ended(self, call: Incoming, value: Any, error: BaseException | None) -> None:
+    def ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """The handler of `call` gave `value`, or raised `error`."""
         if call.stream is None:
             self._reply(call, value, error)
         elif call.state != OVER:
             call.stream.end(error)
 
-    def _reply(self, call: Incoming, value: Any, error: BaseException | None) -> None:
+    def _reply(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         if call.state == OVER:
             return
         if call.stream is None or call.stream.finished:
@@ -251,14 +251,14 @@ class Serving:
                 call.link.send(messages.encode(messages.ResultRecord(call.id, *value)), False)
             except MisuseError as refused:
                 text = f"{self._execution.label(call)}(): its result: {refused}"
-                error = Refused(MisuseError(text))
+                error = CallRefused(MisuseError(text))
         if error is not None:
             self._fail(call, error)
 
-    def _fail(self, call: Incoming, error: BaseException) -> None:
+    def _fail(self, call: IncomingCall, error: BaseException) -> None:
         self.errors += 1
-        own = isinstance(error, Refused)
-        fault = error.fault if isinstance(error, Refused) else error
+        own = isinstance(error, CallRefused)
+        fault = error.fault if isinstance(error, CallRefused) else error
         name = self._execution.label(call)
         if call.how == messages.CAST:
             logger.warning("one-way call of %s to %s failed", call.link.peer, name, exc_info=fault)
@@ -280,7 +280,7 @@ class Serving:
             encoded = codec.encode_error(error, own=True)
             link.send(messages.encode(messages.ErrorRecord(id, *encoded)), False)
 
-    def _over(self, call: Incoming) -> None:
+    def _over(self, call: IncomingCall) -> None:
         """`call` needs no answer from now on."""
         call.state = OVER
         if call.how == messages.CAST:
@@ -294,11 +294,11 @@ class Serving:
 
     async def _asked_for_cycles(self, token: str, path: list[str], id: int) -> None:
         """Another process asks what its call `id` waits for."""
-        call = self._calls.get(current_call().link, {}).get(id)
+        call = self._calls.get(get_current_call().link, {}).get(id)
         if call is not None:
             self._cycles.asked(call, token, path)
 
-    def _fail_queued(self, call: Incoming, error: MisuseError) -> None:
+    def _fail_queued(self, call: IncomingCall, error: MisuseError) -> None:
         if call.lane is not None and call.lane.claim(call):
             self._over(call)
             self._refuse(call.link, call.id, call.how, error)

@@ -12,21 +12,21 @@ from collections.abc import Awaitable, Callable
 
 from runtime.calls.directory import Directory, PeerAddress
 from runtime.calls.fence import Fence
-from runtime.calls.method import RESERVED
+from runtime.calls.method import RESERVED_PREFIX
 
 logger = logging.getLogger(__name__)
 
 FATE_S = 2.0
 """How long a broken link's calls wait for the cause of the process's death."""
 
-PING = RESERVED + "ping"
+PING = RESERVED_PREFIX + "ping"
 """The method that every process answers at once."""
 
 _LOOK_AGAIN_S = 0.05
 _KEPT = 4096
 
 
-class Finder:
+class Locator:
     """Finds living processes. `lost(peer, cause)` is told of a death that was found out here.
 
     `verdict_s` is how long the job may take to declare a silent host lost.
@@ -71,7 +71,7 @@ class Finder:
                 return address
             await asyncio.sleep(_LOOK_AGAIN_S)
 
-    async def fate(self, peer: str) -> str | None:
+    async def fetch_exit_cause(self, peer: str) -> str | None:
         """What a process died of whose link broke, None if it lives. `lost` is told if it is dead."""
         if peer in self._dead or self.directory is None:
             return self._dead.get(peer)
@@ -104,14 +104,14 @@ class Finder:
         while peer not in self._dead and clock() < deadline and is_wanted():
             if await ping():
                 return None
-            if await self.fate(peer) is None:
+            if await self.fetch_exit_cause(peer) is None:
                 await asyncio.sleep(_LOOK_AGAIN_S)  # Both may have failed at once.
         return self._dead.get(peer)
 
     async def _ask(self, peer: str) -> None:
         assert self.directory is not None
         try:
-            cause = await self.directory.fate(peer)
+            cause = await self.directory.fetch_exit_cause(peer)
             if cause is not None:
                 self._lost(peer, cause)
         except Exception as error:  # noqa: BLE001 - whatever ails the directory, calls must end

@@ -1,44 +1,44 @@
-"""Saves in the background that nobody has been told the end of.
+"""Track the saves in the background whose outcome the program has not seen yet.
 
-They belong to the process, not to a manager, which may be gone before its last save has failed. A manager's
-`wait` takes the failures of its own; `unseen_failure` finds what is left when the process ends. There is no
-lock: each change is one operation on the dictionary.
+They belong to the process, since a manager may be gone before its last save has failed. A
+manager's `wait` takes the failures of its own saves, and the rest fail the worker at its end.
+There is no lock: each change is one operation on a dictionary.
 """
 
 from __future__ import annotations
 
 import os
+from concurrent.futures import Future
 from typing import NamedTuple
 
+from runtime.base import exit_checks
 from runtime.base.futures import SafeFuture
 
 
 class _BackgroundSave(NamedTuple):
-    """Which step, and whose: the manager's lane."""
+    """The step that is being saved. `owner` is the executor of the manager that saves it."""
 
     owner: object
     step: int
 
 
 _saves: dict[SafeFuture[None], _BackgroundSave] = {}
-"""In the order of the calls: saves that are still to be written, and those that failed."""
-
-os.register_at_fork(after_in_child=_saves.clear)  # what the parent saves, the parent sees to
+"""The saves that are still to be written and those that failed, in the order of the calls."""
 
 
 def remember(owner: object, step: int, written: SafeFuture[None]) -> None:
-    """Keep a save until it has gone well or `forget` is called."""
+    """Track a save until it has succeeded or `forget` is called."""
     _saves[written] = _BackgroundSave(owner, step)
-    written.add_done_callback(lambda done: None if done.exception() else forget(done))
+    written.add_done_callback(_forget_if_successful)
 
 
 def forget(written: SafeFuture[None]) -> None:
-    """Somebody has been told what became of this save."""
+    """Stop tracking a save, because the program has seen its outcome."""
     _saves.pop(written, None)
 
 
 def find_unfinished(owner: object) -> dict[SafeFuture[None], int]:
-    """The saves of `owner` that are still to be written, with their steps, oldest first."""
+    """Return the saves of `owner` that are still to be written, with their steps, oldest first."""
     return {
         written: save.step
         for written, save in _saves.copy().items()
@@ -47,19 +47,37 @@ def find_unfinished(owner: object) -> dict[SafeFuture[None], int]:
 
 
 def take_failures(owner: object) -> list[BaseException]:
-    """Why saves of `owner` failed, oldest first, each told once."""
+    """Return the errors of the failed saves of `owner`, oldest first, and stop tracking them."""
     failures = []
     for written, save in _saves.copy().items():
-        if save.owner is owner and (failure := _failure(written)) is not None:
+        if save.owner is not owner:
+            continue
+        failure = _get_failure(written)
+        if failure is not None:
             forget(written)
             failures.append(failure)
     return failures
 
 
 def unseen_failure() -> BaseException | None:
-    """The first failure of a save in this process that nobody has been told, or None."""
-    return next((failure for save in list(_saves) if (failure := _failure(save)) is not None), None)
+    """Return the first error of a save in this process that the program has not seen, or None."""
+    for written in list(_saves):
+        failure = _get_failure(written)
+        if failure is not None:
+            return failure
+    return None
 
 
-def _failure(written: SafeFuture[None]) -> BaseException | None:
+def _forget_if_successful(written: Future[None]) -> None:
+    assert isinstance(written, SafeFuture)
+    if not written.exception():
+        forget(written)
+
+
+def _get_failure(written: SafeFuture[None]) -> BaseException | None:
     return written.exception() if written.done() else None
+
+
+exit_checks.register(unseen_failure)
+# The child of a fork is not responsible for the saves of its parent.
+os.register_at_fork(after_in_child=_saves.clear)

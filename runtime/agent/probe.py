@@ -1,7 +1,9 @@
-"""An agent's part in choosing addresses (`addresses.py`): the first one listens, the others connect to it.
+"""Take the agent's part in finding the addresses at which the hosts reach each other.
 
-The launcher gives them a secret: its first half is the question, its second the answer. So a stranger gets no byte,
-and neither an echo nor another machine with the same address is taken for the first host.
+The first host listens on all its addresses, and the others connect to them. The launcher directs
+this (`launcher/addresses.py`) and gives all of them a secret. Its first half is the challenge, and
+its second half the response. So a stranger gets no byte, and neither an echo server nor another
+machine with the same address is mistaken for the first host.
 """
 
 from __future__ import annotations
@@ -9,106 +11,128 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Any
 
+from runtime.agent.messages import ConnectCommand, ListenCommand, ProbedEvent
 from runtime.errors import RuntimeFault
 from runtime.processes.channel import Channel, Frame, FrameKind
 from runtime.processes.ports import PortChooser
 
-_HALF = 16
+_CHALLENGE_BYTES = 16
 
 
 async def serve(channel: Channel) -> Frame | None:
-    """Answer the commands "listen" and "try". Gives the first frame that is no command; nothing listens then."""
-    with ExitStack() as opened:
-        while (frame := await channel.receive()) is not None and frame.kind is FrameKind.COMMAND:
-            command = frame.unpack()
-            work = _listen(command, opened) if command["op"] == "listen" else _try_all(command)
-            channel.send_message(FrameKind.EVENT, {"event": "probed", **await work})
-    return frame
+    """Answer the probe's commands. Stop listening at the first other frame, and return it."""
+    with ExitStack() as open_sockets:
+        while True:
+            frame = await channel.receive()
+            if frame is None or frame.kind is not FrameKind.COMMAND:
+                return frame
+            command = frame.decode(ListenCommand | ConnectCommand)
+            if isinstance(command, ListenCommand):
+                result = await _listen(command, open_sockets)
+            else:
+                result = await _connect_to_all(command)
+            channel.send_message(FrameKind.EVENT, result)
 
 
-async def _listen(command: Mapping[str, Any], stack: ExitStack) -> dict[str, Any]:
-    opened, refused, ports = {}, {}, PortChooser(command["ports"])
-    for address in command["addresses"]:
+async def _listen(command: ListenCommand, open_sockets: ExitStack) -> ProbedEvent:
+    """Listen on each of the command's addresses until `open_sockets` is closed."""
+    result = ProbedEvent()
+    ports = PortChooser(command.ports)
+    for address in command.addresses:
         try:
-            family, where = _numeric(address, ports.choose())
+            family, socket_address = _parse_address(address, ports.choose())
             server = await asyncio.get_running_loop().create_server(
-                lambda: _Answer(command["secret"], stack),
-                sock=socket.create_server(where, family=family),
+                lambda: _ChallengeResponder(command.secret, open_sockets),
+                sock=socket.create_server(socket_address, family=family),
                 backlog=socket.SOMAXCONN,
             )
         except (OSError, RuntimeFault) as error:
-            refused[address] = _reason(error)
+            result.refused[address] = _describe_error(error)
         else:
-            stack.callback(server.close)
-            opened[address] = where[1]
-    return {"opened": opened, "refused": refused}
+            open_sockets.callback(server.close)
+            result.opened[address] = socket_address[1]
+    return result
 
 
-class _Answer(asyncio.Protocol):
-    """One connection to us: the answer to the right question, else nothing."""
+class _ChallengeResponder(asyncio.Protocol):
+    """One incoming connection. It gets the response for the right challenge, and else nothing."""
 
-    def __init__(self, secret: bytes, stack: ExitStack) -> None:
-        self._secret, self._stack = secret, stack
-        self._heard = b""
+    def __init__(self, secret: bytes, open_sockets: ExitStack) -> None:
+        self._secret = secret
+        self._open_sockets = open_sockets
+        self._received = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self._stack.callback(transport.abort)
+        self._open_sockets.callback(transport.abort)
 
     def data_received(self, data: bytes) -> None:
-        self._heard += data
-        if len(self._heard) >= _HALF:
-            if self._heard == self._secret[:_HALF]:
-                self._transport.write(self._secret[_HALF:])
-            self._transport.close()
+        self._received += data
+        if len(self._received) < _CHALLENGE_BYTES:
+            return
+        if self._received == self._secret[:_CHALLENGE_BYTES]:
+            self._transport.write(self._secret[_CHALLENGE_BYTES:])
+        self._transport.close()
 
 
-async def _try_all(command: Mapping[str, Any]) -> dict[str, Any]:
-    """For each target, the first of the sources that reaches it; "" among them lets the kernel choose."""
-
-    async def first(address: str) -> tuple[str, str]:
-        sources = [own for own in command["sources"] if not own or (":" in own) == (":" in address)]
-        met = await asyncio.gather(*(_try(source, address, command) for source in sources))
-        return min(met, key=lambda trial: bool(trial[1]), default=("", "no address of that kind"))
-
-    targets = command["targets"]
-    return {"met": dict(zip(targets, await asyncio.gather(*map(first, targets)), strict=True))}
+async def _connect_to_all(command: ConnectCommand) -> ProbedEvent:
+    """Try all targets at the same time."""
+    searches = [_find_source(target, command) for target in command.targets]
+    attempts = await asyncio.gather(*searches)
+    return ProbedEvent(attempts=dict(zip(command.targets, attempts, strict=True)))
 
 
-async def _try(source: str, address: str, command: Mapping[str, Any]) -> tuple[str, str]:
-    """Our address in a connection to the first host, or else why there is none."""
-    loop, secret = asyncio.get_running_loop(), command["secret"]
+async def _find_source(target: str, command: ConnectCommand) -> tuple[str, str]:
+    """Return the attempt of the first source that reaches `target`, or else the first failure."""
+    is_ipv6 = ":" in target
+    sources = [source for source in command.sources if not source or (":" in source) == is_ipv6]
+    if not sources:
+        return "", "no address of that kind"
+    attempts = await asyncio.gather(*(_connect(source, target, command) for source in sources))
+    for own_address, error in attempts:
+        if not error:
+            return own_address, ""
+    return attempts[0]
+
+
+async def _connect(source: str, target: str, command: ConnectCommand) -> tuple[str, str]:
+    """Connect to the first host. Return our own address and "", or else "" and the reason."""
+    loop = asyncio.get_running_loop()
+    challenge = command.secret[:_CHALLENGE_BYTES]
+    response = command.secret[_CHALLENGE_BYTES:]
     try:
-        family, where = _numeric(address, command["targets"][address])
-        async with asyncio.timeout(command["patience"]):
-            with socket.socket(family, socket.SOCK_STREAM) as sock:
-                sock.setblocking(False)
+        family, socket_address = _parse_address(target, command.targets[target])
+        async with asyncio.timeout(command.timeout_s):
+            with socket.socket(family, socket.SOCK_STREAM) as connection:
+                connection.setblocking(False)
                 if source:
-                    sock.bind(_numeric(source, 0)[1])
-                await loop.sock_connect(sock, where)
-                await loop.sock_sendall(sock, secret[:_HALF])
-                if await loop.sock_recv(sock, _HALF) == secret[_HALF:]:
-                    return sock.getsockname()[0], ""
+                    _, source_address = _parse_address(source, 0)
+                    connection.bind(source_address)
+                await loop.sock_connect(connection, socket_address)
+                await loop.sock_sendall(connection, challenge)
+                if await loop.sock_recv(connection, len(response)) == response:
+                    return connection.getsockname()[0], ""
                 return "", "somebody else answers"
     except TimeoutError:
         return "", "no answer"
     except OSError as error:
-        return "", _reason(error)
+        return "", _describe_error(error)
 
 
-def _numeric(address: str, port: int) -> tuple[int, Any]:
-    """What `socket` wants for an address that is written in figures. Raises `OSError`."""
-    family, _, _, _, where = socket.getaddrinfo(
+def _parse_address(address: str, port: int) -> tuple[int, Any]:
+    """Return the family and socket address for a numeric IP address, or raise `OSError`."""
+    family, _, _, _, socket_address = socket.getaddrinfo(
         address, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
     )[0]
-    return family, where
+    return family, socket_address
 
 
-def _reason(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     number = getattr(error, "errno", None) or 0
-    return os.strerror(number).lower() if number > 0 else str(error.args[-1])
+    if number > 0:
+        return os.strerror(number).lower()
+    return str(error.args[-1])

@@ -132,7 +132,7 @@ class _Agent:
             self._greeted = True
             from runtime.agent import handshake  # jobs of one host do without
 
-            frame = await handshake.meet(channel, frame)
+            frame = await handshake.answer_greeting(channel, frame)
         return frame
 
     async def _adopt(self, assignment: Assignment) -> dict[str, Any]:

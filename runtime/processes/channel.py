@@ -1,10 +1,12 @@
-"""The pipe between the launcher and an agent: framed, ordered, with back-pressure.
+"""Carry ordered frames, with back-pressure, over the pipe between the launcher and an agent.
 
-A frame is five bytes of head (kind, length), a body and a line feed: `srun` hands on what a program writes
-up to its last line feed, and keeps the rest. Down (launcher to agent) go the job and then
-stop and kill; up go events (msgpack) and the workers' console output (bytes as they are to be written).
-End of input means "the other side is gone" to both. The same frames travel over ssh's standard
-input and output, so a launcher unpickles nothing that comes *up*.
+A frame has a header of five bytes (kind and length), a body, and a line feed. The line feed is for
+`srun`, which forwards a program's output up to its last line feed and holds back the rest.
+
+The job's assignment and commands go down to the agent. Events and the workers' console output come
+up. `agent/messages.py` declares the commands and events. To both sides, the end of input means
+that the other side is gone. The same frames travel over ssh, so the launcher never unpickles what
+comes up. The admin endpoint uses them as well.
 """
 
 from __future__ import annotations
@@ -15,61 +17,74 @@ import struct
 import weakref
 from contextlib import suppress
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, overload
 
 import msgpack
 
+from runtime.base import messages
 from runtime.errors import WireError
 
-LIMIT = 256 * 1024 * 1024
-"""Longest body in bytes. A worker's line has at most 16 MiB, a plan is far smaller."""
+T = TypeVar("T")
 
-_HEAD = struct.Struct("!BI")
-_PIPE_BYTES = 1024 * 1024
-_HIGH_WATER = 4 * 1024 * 1024
-_ODD_TEXT = "surrogatepass"
-"""Messages carry file names and errors of users: text that need not be UTF-8."""
+LIMIT = 256 * 1024 * 1024
+"""The longest body, in bytes. A worker's line has at most 16 MiB, and a plan is far smaller."""
+
+_HEADER = struct.Struct("!BI")
+_READ_BUFFER_BYTES = 1024 * 1024
+_WRITE_BUFFER_BYTES = 4 * 1024 * 1024
+_UNICODE_ERRORS = "surrogatepass"
+"""Messages carry users' file names and error texts, which need not be valid UTF-8."""
 
 
 class FrameKind(IntEnum):
-    """What a frame's body is."""
+    """The type of a frame's body."""
 
-    JOB = 1  # down: pickled `agent.Assignment`
-    COMMAND = 2  # down: msgpack dict: {"op": "stop", ...}, {"op": "kill"}
-    EVENT = 3  # up: msgpack dict: {"event": "hello" | "started" | "exited" | "waiting" | "end" ...}
-    STDOUT = 4  # up: whole lines of workers, prefixed
-    STDERR = 5
+    JOB = 1  # down: a pickled `Assignment`
+    COMMAND = 2  # down: a message in msgpack
+    EVENT = 3  # up: a message in msgpack
+    STDOUT = 4  # up: whole lines that workers have printed, with their prefix
+    STDERR = 5  # up: the same for standard error
 
 
 class Frame(NamedTuple):
+    """One frame that has arrived."""
+
     kind: FrameKind
     body: bytes
 
     def unpack(self) -> dict[str, Any]:
-        """The body of a COMMAND or EVENT. Raises `WireError` when it is no message."""
+        """Return the body of a command or event as a dict. Raise `WireError` if it is none."""
         try:
-            value = msgpack.unpackb(self.body, strict_map_key=False, unicode_errors=_ODD_TEXT)
+            value = msgpack.unpackb(self.body, strict_map_key=False, unicode_errors=_UNICODE_ERRORS)
         except (ValueError, msgpack.exceptions.UnpackException) as error:
             raise WireError(f"a {self.kind.name} frame is not msgpack: {error}") from error
         if not isinstance(value, dict):
             raise WireError(f"a {self.kind.name} frame holds {type(value).__name__}, not a mapping")
         return value
 
+    @overload
+    def decode(self, expected: type[T]) -> T: ...
+    @overload
+    def decode(self, expected: object) -> Any: ...
+    def decode(self, expected: object) -> Any:
+        """Return the body as `expected`, a message class or a union. Raise `WireError` if not."""
+        return messages.decode(self.unpack(), expected)
 
-def pack_message(message: dict[str, Any]) -> bytes:
-    """The body of a COMMAND or EVENT."""
-    packed: bytes = msgpack.packb(message, unicode_errors=_ODD_TEXT)
-    return packed
+
+def pack_message(message: messages.Payload | dict[str, Any]) -> bytes:
+    """Return the body of a command or event frame."""
+    body: bytes = msgpack.packb(messages.encode(message), unicode_errors=_UNICODE_ERRORS)
+    return body
 
 
 def pack(kind: FrameKind, body: bytes) -> bytes:
-    """One frame as bytes."""
-    return _HEAD.pack(kind, len(body)) + body + b"\n"
+    """Return the bytes of one frame."""
+    return _HEADER.pack(kind, len(body)) + body + b"\n"
 
 
-def unpack_head(head: bytes) -> tuple[FrameKind, int]:
-    """Kind and body length. Raises `WireError` for anything that is not our frame."""
-    number, length = _HEAD.unpack(head)
+def unpack_head(header: bytes) -> tuple[FrameKind, int]:
+    """Return a frame's kind and the length of its body. Raise `WireError` for a foreign header."""
+    number, length = _HEADER.unpack(header)
     try:
         kind = FrameKind(number)
     except ValueError:
@@ -80,7 +95,7 @@ def unpack_head(head: bytes) -> tuple[FrameKind, int]:
 
 
 class Channel:
-    """Frames over two file descriptors, which it owns from `open` on. Used on one event loop."""
+    """One end of a connection that carries frames. It belongs to one event loop."""
 
     def __init__(
         self,
@@ -88,79 +103,93 @@ class Channel:
         read_transport: asyncio.BaseTransport,
         writer: asyncio.StreamWriter,
     ) -> None:
-        self._reader, self._read_transport, self._writer = reader, read_transport, writer
+        self._reader = reader
+        self._read_transport = read_transport
+        self._writer = writer
         _channels.add(self)
 
     @classmethod
     async def open(cls, read_fd: int, write_fd: int) -> Channel:
-        """Take over both ends; they must be pipes or sockets."""
+        """Make a channel that owns both descriptors. They must be pipes or sockets."""
         loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(limit=_PIPE_BYTES)
+        reader = asyncio.StreamReader(limit=_READ_BUFFER_BYTES)
         read_transport, _ = await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(read_fd, "rb", 0)
         )
-        nothing = asyncio.StreamReader()  # a pipe has one direction, a protocol of streams has two
-        transport, protocol = await loop.connect_write_pipe(
-            lambda: asyncio.StreamReaderProtocol(nothing), os.fdopen(write_fd, "wb", 0)
+        # A pipe has one direction, but asyncio's stream protocol needs a reader as well.
+        unused_reader = asyncio.StreamReader()
+        write_transport, protocol = await loop.connect_write_pipe(
+            lambda: asyncio.StreamReaderProtocol(unused_reader), os.fdopen(write_fd, "wb", 0)
         )
-        transport.set_write_buffer_limits(high=_HIGH_WATER)
-        writer = asyncio.StreamWriter(transport, protocol, nothing, loop)
+        write_transport.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
+        writer = asyncio.StreamWriter(write_transport, protocol, unused_reader, loop)
         return cls(reader, read_transport, writer)
 
     def send(self, kind: FrameKind, body: bytes) -> None:
-        """Queue a frame; it is dropped when the other side is gone (`receive` says so)."""
+        """Queue a frame. Drop it if the other side is gone, which `receive` reports."""
         if not self._writer.is_closing():
             self._writer.write(pack(kind, body))
 
-    def send_message(self, kind: FrameKind, message: dict[str, Any]) -> None:
+    def send_message(self, kind: FrameKind, message: messages.Payload | dict[str, Any]) -> None:
+        """Queue a command or an event."""
         self.send(kind, pack_message(message))
 
     async def drain(self) -> None:
-        """Return when little is queued, or when the other side is gone."""
+        """Wait until the write buffer has room, or the other side is gone."""
         with suppress(ConnectionError):
             await self._writer.drain()
 
     async def receive(self) -> Frame | None:
-        """The next frame; None when the other side has ended (in whatever way)."""
+        """Return the next frame, or None once the other side has ended in any way."""
         try:
-            kind, length = unpack_head(await self._reader.readexactly(_HEAD.size))
-            return Frame(kind, (await self._reader.readexactly(length + 1))[:-1])
+            header = await self._reader.readexactly(_HEADER.size)
+            kind, length = unpack_head(header)
+            body_with_line_feed = await self._reader.readexactly(length + 1)
         except (asyncio.IncompleteReadError, ConnectionError):
             return None
+        return Frame(kind, body_with_line_feed[:-1])
 
     async def read_line(self) -> bytes:
-        """The next line of what comes before the first frame; b"" at the end. Raises `WireError`."""
+        """Return the next line of the text before the first frame, or b"" at the end of input.
+
+        Raise `WireError` if the line is longer than the read buffer.
+        """
         try:
             return await self._reader.readline()
         except ValueError:
             raise WireError("a line without an end before the first frame") from None
 
     async def close(self, timeout: float = 1.0) -> None:
-        """Flush for at most `timeout` seconds, then close both directions. Idempotent."""
-        self._writer.close()  # closes when the buffer is empty
+        """Flush for at most `timeout` seconds, then close both directions. This is idempotent."""
+        self._writer.close()  # It takes effect once the buffer is empty.
         try:
             async with asyncio.timeout(timeout):
                 await self._writer.wait_closed()
         except TimeoutError:
             self._writer.transport.abort()
-        except OSError:  # the other side was gone first
+        except OSError:  # The other side was gone first.
             pass
         self._read_transport.close()
-        await asyncio.sleep(0)  # lets the transports close their descriptors
+        await asyncio.sleep(0)  # This lets the transports close their descriptors.
 
 
 _channels = weakref.WeakSet[Channel]()
 
 
-def _after_fork() -> None:
-    """A forked child (a DataLoader's, say) must not keep a channel open: its end tells of the parent's death."""
+def _disconnect_after_fork() -> None:
+    """Replace the descriptors of all channels with /dev/null in a forked child.
+
+    The end of a channel tells the other side that this process has died. A forked child, such as a
+    DataLoader's worker, must not hide that by keeping the channel open.
+    """
     for channel in _channels:
         for transport in (channel._read_transport, channel._writer.transport):
-            if not transport.is_closing():
-                held = transport.get_extra_info("pipe") or transport.get_extra_info("socket")
-                with open(os.devnull, "r+b") as null:
-                    os.dup2(null.fileno(), held.fileno(), inheritable=False)
+            if transport.is_closing():
+                continue
+            file = transport.get_extra_info("pipe") or transport.get_extra_info("socket")
+            with open(os.devnull, "r+b") as null:
+                os.dup2(null.fileno(), file.fileno(), inheritable=False)
     _channels.clear()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=_disconnect_after_fork)

@@ -7,15 +7,16 @@ from pathlib import Path
 
 import msgpack
 import pytest
+from msgspec.structs import asdict, replace
 
 from runtime import __version__
 from runtime.agent.handshake import (
-    Hello,
     describe_host,
     estimate_clock_offset,
     find_mismatches,
     read_hello,
 )
+from runtime.agent.messages import GreetCommand, Hello
 from runtime.errors import WireError
 from runtime.processes.channel import Frame, FrameKind
 
@@ -23,7 +24,7 @@ OWN = Hello("here", "3.11.7", "2.9.0", "0.1.0", 2, 8, 0)
 
 
 def problems(own: Hello = OWN, **there: object) -> str:
-    failures = find_mismatches({"h1": OWN._replace(**there)}, own)  # type: ignore[arg-type]
+    failures = find_mismatches({"h1": replace(OWN, **there)}, own)
     assert [failure.host for failure in failures] == ["h1"] * len(failures)
     assert not any(failure.unreachable for failure in failures)
     return " / ".join(failure.reason for failure in failures)
@@ -37,31 +38,34 @@ def problems(own: Hello = OWN, **there: object) -> str:
         ({"python": "3.12.1"}, "python 3.12 there, but 3.11 here"),
         ({"torch": "2.8.0"}, "torch 2.8.0 there, but 2.9.0 here"),
         ({"torch": None}, "torch none there, but 2.9.0 here"),
-        ({"runtime": "0.2.0", "protocol": 3}, "runtime 0.2.0 there, but 0.1.0 here; protocol version 3 there, but 2 here"),
+        (
+            {"runtime": "0.2.0", "protocol": 3},
+            "runtime 0.2.0 there, but 0.1.0 here; protocol version 3 there, but 2 here",
+        ),
         ({"problems": ("no such directory: /x",)}, "no such directory: /x"),
     ],
-)  # fmt: skip
+)
 def test_what_differs_from_the_launcher_is_named(there: dict[str, object], reason: str) -> None:
     assert problems(**there) == reason
 
 
 def test_without_torch_here_the_hosts_must_agree_among_themselves() -> None:
-    own = OWN._replace(torch=None)
-    hellos = {"h1": OWN, "h2": OWN, "h3": OWN._replace(torch=None)}
+    own = replace(OWN, torch=None)
+    hellos = {"h1": OWN, "h2": OWN, "h3": replace(OWN, torch=None)}
     assert [failure.host for failure in find_mismatches(hellos, own)] == ["h3"]
     assert find_mismatches({"h1": own, "h2": own}, own) == []
 
 
 def test_a_machine_by_two_names_is_told_of_the_second() -> None:
-    there = OWN._replace(addresses=(("eth0", "10.0.0.7"),))
-    other = OWN._replace(addresses=(("eth0", "10.0.0.8"),))
+    there = replace(OWN, addresses=(("eth0", "10.0.0.7"),))
+    other = replace(OWN, addresses=(("eth0", "10.0.0.8"),))
     (failure,) = find_mismatches({"h1": there, "h2": other, "10.0.0.7": there}, OWN)
     assert failure == ("10.0.0.7", "it is the same machine as h1: name it once", False)
 
 
 def test_this_machine_describes_itself_without_importing_torch() -> None:
     had = "torch" in sys.modules
-    hello = describe_host({})
+    hello = describe_host()
     assert (hello.python, hello.runtime) == (sys.version.split()[0], __version__)
     assert hello.cpu_count >= 1
     assert not hello.problems
@@ -71,22 +75,24 @@ def test_this_machine_describes_itself_without_importing_torch() -> None:
 
 def test_what_is_asked_for_and_lacks_is_named(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")
-    there = {"workdir": str(tmp_path), "python": [sys.executable, "sh"], "paths": ["train.py"]}
+    there = GreetCommand(str(tmp_path), pythons=(sys.executable, "sh"), paths=("train.py",))
     assert describe_host(there).problems == ()
-    lacking = {
-        "workdir": str(tmp_path),
-        "python": ["/no/python", str(tmp_path)],
-        "paths": ["x.py", "/no/dir"],
-    }
+    lacking = GreetCommand(
+        str(tmp_path), pythons=("/no/python", str(tmp_path)), paths=("x.py", "/no/dir")
+    )
     assert describe_host(lacking).problems == (
         "no interpreter /no/python",
         f"no interpreter {tmp_path}",
         "no such file or directory: x.py",
         "no such file or directory: /no/dir",
     )
-    assert describe_host({"workdir": "/no/dir"}).problems == ("no such file or directory: /no/dir",)
-    assert describe_host({"workdir": "/dev/null"}).problems == ("no directory: /dev/null",)
-    assert describe_host({"paths": ["/dev/null/x"]}).problems == ("not a directory: /dev/null/x",)
+    assert describe_host(GreetCommand("/no/dir")).problems == (
+        "no such file or directory: /no/dir",
+    )
+    assert describe_host(GreetCommand("/dev/null")).problems == ("no directory: /dev/null",)
+    assert describe_host(GreetCommand(paths=("/dev/null/x",))).problems == (
+        "not a directory: /dev/null/x",
+    )
 
 
 @pytest.mark.parametrize(
@@ -99,8 +105,8 @@ def test_a_clock_that_cannot_be_right_is_told_by_how_much_at_least(
 
 
 def test_a_hello_comes_back_from_its_frame() -> None:
-    hello = OWN._replace(addresses=(("eth0", "10.0.0.1"),), problems=("p",))
-    body = msgpack.packb({"event": "hello", **hello._asdict()})
+    hello = replace(OWN, addresses=(("eth0", "10.0.0.1"),), problems=("p",))
+    body = msgpack.packb({"event": "hello", **asdict(hello)})
     assert read_hello(Frame(FrameKind.EVENT, body)) == hello
 
 
@@ -110,9 +116,7 @@ def test_a_hello_comes_back_from_its_frame() -> None:
         Frame(FrameKind.STDOUT, b"hello"),
         Frame(FrameKind.EVENT, msgpack.packb({"event": "end"})),
         Frame(FrameKind.EVENT, msgpack.packb({"event": "hello", "hostname": "x"})),
-        Frame(
-            FrameKind.EVENT, msgpack.packb({"event": "hello", **OWN._asdict(), "addresses": [1]})
-        ),
+        Frame(FrameKind.EVENT, msgpack.packb({"event": "hello", **asdict(OWN), "addresses": [1]})),
     ],
 )
 def test_what_is_no_greeting_is_refused(frame: Frame) -> None:

@@ -1,0 +1,352 @@
+"""Declare the messages on the pipe between the launcher and an agent.
+
+Commands go down to the agent, and events come up. Both travel in the frames of
+`processes/channel.py`. The pipe goes through three phases:
+
+1. The handshake: `GreetCommand` is answered with `Hello`. A local agent of a job with one host
+   skips this phase and the next.
+2. The probe of addresses: `ListenCommand` and `ConnectCommand` are answered with `ProbedEvent`.
+3. The job: after the pickled `Assignment` the launcher sends any `JobCommand`. The agent's last
+   event is an `EndEvent` or a `RefusedEvent`.
+
+A rank under torchrun that starts an agent takes the launcher's part (`worker/embedded.py`).
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from runtime.base.messages import Message
+from runtime.control.failures import Death
+from runtime.status.report import Outcome
+
+
+class AgentCommand(Message):
+    """A message from the launcher to an agent."""
+
+
+class AgentEvent(Message, tag_field="event"):
+    """A message from an agent to the launcher."""
+
+
+# -- the handshake --------------------------------------------------------------------------------
+
+
+class GreetCommand(AgentCommand, tag="greet"):
+    """Ask the agent to describe its host, and to check that the job's files exist there."""
+
+    workdir: str = ""
+    pythons: tuple[str, ...] = msgspec.field(default=(), name="python")
+    """The interpreters that roles ask for."""
+    paths: tuple[str, ...] = ()
+    """The files and folders that must exist, absolute or relative to `workdir`."""
+
+
+class Hello(AgentEvent, tag="hello", omit_defaults=False):
+    """The description of a host, with which its agent answers a `GreetCommand`."""
+
+    hostname: str
+    python: str
+    """The version of Python."""
+    torch: str | None
+    """The version of torch, or None if it is not installed."""
+    runtime: str
+    """The version of this package."""
+    protocol: int
+    """The version of the wire format."""
+    cpu_count: int
+    gpu_count: int
+    addresses: tuple[tuple[str, str], ...] = ()
+    """The interface name and IP address of each interface that other hosts might reach."""
+    problems: tuple[str, ...] = ()
+    """One text for each thing that the job needs and the host lacks."""
+    ssh_client: str = ""
+    """The IP address from which the ssh connection came."""
+    process: tuple[int, int] = (0, 0)
+    """The pid and start time of the agent."""
+    clock: float = 0.0
+    """The host's time, in seconds since the epoch."""
+    job_dir: str = ""
+    """A folder in which the job can put its unix sockets."""
+    mask: str | None = None
+    """The value of `CUDA_VISIBLE_DEVICES` in the agent's environment."""
+
+    def _asdict(self) -> dict[str, Any]:  # TRANSITIONAL
+        return msgspec.structs.asdict(self)
+
+    def _replace(self, **changes: Any) -> Hello:  # TRANSITIONAL
+        return msgspec.structs.replace(self, **changes)
+
+
+# -- the probe of addresses -----------------------------------------------------------------------
+
+
+class ListenCommand(AgentCommand, tag="listen"):
+    """Ask the first host to listen on each of its `addresses`."""
+
+    addresses: list[str]
+    ports: tuple[int, int] | None
+    """The lowest and highest port that it may use, or None for any."""
+    secret: bytes
+    """32 random bytes. The first half is the challenge, and the second half its response."""
+
+
+class ConnectCommand(AgentCommand, tag="try"):
+    """Ask a host to connect to each address at which the first host listens."""
+
+    targets: dict[str, int]
+    """The port for each address of the first host."""
+    sources: list[str]
+    """The host's own addresses to connect from, best first. "" lets the kernel choose."""
+    secret: bytes
+    timeout_s: float = msgspec.field(name="patience")
+
+
+class ProbedEvent(AgentEvent, tag="probed", omit_defaults=False):
+    """The result of a `ListenCommand` (`opened`, `refused`) or a `ConnectCommand` (`attempts`)."""
+
+    opened: dict[str, int] = msgspec.field(default_factory=dict)
+    """The port for each address on which the host listens."""
+    refused: dict[str, str] = msgspec.field(default_factory=dict)
+    """The reason for each address on which the host cannot listen."""
+    attempts: dict[str, tuple[str, str]] = msgspec.field(default_factory=dict, name="met")
+    """For each target, the source address that reached it and "", or else "" and the reason."""
+
+
+# -- commands while the job runs ------------------------------------------------------------------
+
+
+class MasterAddressCommand(AgentCommand, tag="control"):
+    """Tell an agent where the job's first agent listens."""
+
+    peer: str
+    address: str
+
+
+class RegisterCommand(AgentCommand, tag="register"):
+    """Hand the job's record to the first agent, which keeps it up to date from then on."""
+
+    record: dict[str, Any]
+    """The record in the form in which `status/jobs.py` stores it."""
+    written: bool
+    """True if the launcher has already written the record on the agent's host."""
+
+
+class DetachCommand(AgentCommand, tag="detach"):
+    """Tell an agent to go on without the launcher. It confirms with a `DetachedEvent`."""
+
+
+class PingCommand(AgentCommand, tag="ping"):
+    """Show that the launcher is alive. The agent answers with a `PongEvent`."""
+
+    vital: bool
+    """True if the agent must treat the launcher as gone when the pings stop."""
+
+
+class SuspendedCommand(AgentCommand, tag="suspended"):
+    """Announce that the launcher is being suspended, so that its silence is not its end."""
+
+
+class LeaveCommand(AgentCommand, tag="leave"):
+    """Tell an agent to kill its workers and exit, without involving the master."""
+
+    reason: str
+    after_s: float
+    """How long the agent may first wait to learn of the job's end from the master."""
+
+
+class StopCommand(AgentCommand, tag="stop"):
+    """Stop the job gracefully. A host that has joined the job takes only itself out of it."""
+
+    reason: str
+    code: int
+    """The exit code that the job is to have."""
+    grace_s: float | None = None
+    """The time that workers get before they are killed. None means `--shutdown-timeout`."""
+
+
+class KillCommand(AgentCommand, tag="kill"):
+    """Kill the job's workers at once. A host that has joined the job kills only its own."""
+
+    reason: str
+    code: int
+    """The exit code that the job is to have."""
+
+
+class HoldCommand(AgentCommand, tag="hold"):
+    """Say whether a job that a program drives stays up after its own drivers have returned."""
+
+    held: bool
+
+
+class HostGoneCommand(AgentCommand, tag="gone"):
+    """Tell the master that the launcher's link to a host has ended."""
+
+    node: int
+    cause: str
+
+
+JobCommand = (
+    MasterAddressCommand
+    | RegisterCommand
+    | DetachCommand
+    | PingCommand
+    | SuspendedCommand
+    | LeaveCommand
+    | StopCommand
+    | KillCommand
+    | HoldCommand
+    | HostGoneCommand
+)
+
+
+# -- events about the agent itself ----------------------------------------------------------------
+
+
+class ListeningEvent(AgentEvent, tag="listening"):
+    """The first agent serves the control plane at `address`."""
+
+    peer: str
+    address: str
+    log_dir: str = ""
+    """The folder of the job's logs on that host. An adopting agent has none."""
+    process: tuple[int, int] = (0, 0)
+    """The pid and start time of the agent. An adopting agent does not give them."""
+
+
+class ReadyEvent(AgentEvent, tag="ready"):
+    """An adopting agent has written the `WorkerSpec` of every rank on its host."""
+
+
+class PongEvent(AgentEvent, tag="pong"):
+    """The agent is alive. This answers a `PingCommand`."""
+
+
+class DetachedEvent(AgentEvent, tag="detached"):
+    """The agent goes on without the launcher. No event follows."""
+
+
+class LogEvent(AgentEvent, tag="log"):
+    """The agent has logged a line."""
+
+    text: str
+
+
+class MessageEvent(AgentEvent, tag="message"):
+    """The agent or the master has a message for the user."""
+
+    text: str
+
+
+class DrainingEvent(AgentEvent, tag="draining"):
+    """The job's end waits for a checkpoint that is still being written."""
+
+    text: str
+
+
+class RefusedEvent(AgentEvent, tag="refused"):
+    """The agent cannot run the job, and has started nothing. No event follows."""
+
+    text: str
+
+
+class EndEvent(AgentEvent, tag="end"):
+    """The agent's final report. No event follows."""
+
+    outcome: Outcome | None = None
+    """How the job has ended. None if the launcher gets that from another agent."""
+    decides: bool = False
+    """True if the outcome is the master's, and so overrules that of any other agent."""
+    undecided: bool = False
+    """True if the agent has ended without learning the job's end from the control plane."""
+    lost_hosts: list[int] = msgspec.field(default_factory=list)
+    """The numbers of the hosts that the job has lost."""
+    lost: str = ""
+    """Why this host has dropped out of the job. It is only set where there is no `outcome`."""
+
+
+# -- events about the workers of the agent's host -------------------------------------------------
+
+
+class StartedEvent(AgentEvent, tag="started"):
+    """A worker's process has been started."""
+
+    name: str
+    pid: int
+    incarnation: int
+
+
+class ExitedEvent(AgentEvent, tag="exited"):
+    """A worker's process has exited."""
+
+    name: str
+    cause: str = msgspec.field(name="text")
+
+
+# -- events of the control plane, which the agent passes on ---------------------------------------
+
+
+class BegunEvent(AgentEvent, tag="begun"):
+    """The job has all the hosts that it needs, and its workers are being started."""
+
+
+class MasterEvent(AgentEvent, tag="master"):
+    """The agent of host number `node` has become the master."""
+
+    view: int
+    """The number of the election. A higher one overrules a lower one."""
+    node: int
+
+
+class VotersEvent(AgentEvent, tag="voters"):
+    """The set of hosts that replicate the control plane has changed."""
+
+    view: int
+    voters: list[int]
+    """The numbers of those hosts."""
+
+
+class HostsEvent(AgentEvent, tag="hosts"):
+    """Hosts have joined or were lost, or workers have moved."""
+
+    nodes: list[dict[str, Any]]
+    """The control plane's record of each host, by its number."""
+    placed: dict[str, int]
+    """The number of each worker's host, by the worker's name."""
+
+
+class RestartingEvent(AgentEvent, tag="restarting"):
+    """The master restarts the workers `names` of a role."""
+
+    role: str
+    names: list[str]
+    hosts: list[str]
+    attempt: int
+    """How many restarts have been used, including this one."""
+    max_restarts: int = msgspec.field(name="max")
+    failure: Death | None
+    """The failure that caused the restart. None if there was none, as when hosts have joined."""
+
+
+AnyEvent = (
+    Hello
+    | ProbedEvent
+    | ListeningEvent
+    | ReadyEvent
+    | PongEvent
+    | DetachedEvent
+    | LogEvent
+    | MessageEvent
+    | DrainingEvent
+    | RefusedEvent
+    | EndEvent
+    | StartedEvent
+    | ExitedEvent
+    | BegunEvent
+    | MasterEvent
+    | VotersEvent
+    | HostsEvent
+    | RestartingEvent
+)

@@ -14,7 +14,6 @@ import stat
 import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any
 
 from runtime.agent import probe
 from runtime.agent.messages import GreetCommand
@@ -37,7 +36,7 @@ async def answer_greeting(channel: Channel, greeting: Frame) -> Frame | None:
     return await probe.serve(channel)
 
 
-def describe_host(greeting: Any = None) -> Hello:
+def describe_host(greeting: GreetCommand | None = None) -> Hello:
     """Describe this host, including what it lacks of the things that `greeting` asks for."""
     from runtime.plan import hostinfo  # The local agent of a job with one host is never greeted.
 

@@ -15,7 +15,7 @@ from runtime.processes import descriptors
 _POLL_S = 0.005
 
 
-class Writer(NamedTuple):
+class WriterProcess(NamedTuple):
     """A child process that saves to `path` for the process `trainer`, and the link to it."""
 
     pid: int
@@ -35,10 +35,10 @@ class IdleWriters(aio.Service):
 
     def __init__(self) -> None:
         super().__init__("idle writers")
-        self._idle: dict[int, tuple[Writer, int]] = {}
+        self._idle: dict[int, tuple[WriterProcess, int]] = {}
         """By the trainer's pid: its writer, and a pidfd of the trainer."""
 
-    def keep(self, writer: Writer) -> None:
+    def keep(self, writer: WriterProcess) -> None:
         """Take over a writer that waits for another save."""
         self._dismiss(writer.trainer)
         try:
@@ -50,7 +50,7 @@ class IdleWriters(aio.Service):
         asyncio.get_running_loop().add_reader(pidfd, self._dismiss, writer.trainer)
         self._idle[writer.trainer] = writer, pidfd
 
-    def take(self, memory: int, path: str, trainer: int) -> Writer | None:
+    def take(self, memory: int, path: str, trainer: int) -> WriterProcess | None:
         """Send `memory` to the trainer's writer for `path`, and return that writer, if any."""
         if trainer not in self._idle or self._idle[trainer][0].path != path:
             return None
@@ -72,13 +72,13 @@ class IdleWriters(aio.Service):
         if trainer in self._idle:
             self._end(self._remove(trainer))
 
-    def _remove(self, trainer: int) -> Writer:
+    def _remove(self, trainer: int) -> WriterProcess:
         writer, pidfd = self._idle.pop(trainer)
         asyncio.get_running_loop().remove_reader(pidfd)
         os.close(pidfd)
         return writer
 
-    def _end(self, writer: Writer) -> None:
+    def _end(self, writer: WriterProcess) -> None:
         writer.link.close()
         with suppress(ChildProcessError):
             # Only while the process is our living child is its pid surely not another's.

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
-from runtime.agent.idle_writers import IdleWriters, Writer
+from runtime.agent.idle_writers import IdleWriters, WriterProcess
 from runtime.agent.starting import Ask
 from runtime.base import aio, limits
 from runtime.errors import RuntimeFault
@@ -116,7 +116,7 @@ class Saves(aio.Service):
             text = f"step {step} of {request['name']} is not saved: {outcome['error']}"
             self._notify({"event": "message", "text": text})
 
-    def _get_writer(self, request: Mapping[str, Any], memory: int | None) -> Writer:
+    def _get_writer(self, request: Mapping[str, Any], memory: int | None) -> WriterProcess:
         """Hand the memory to the writer of the trainer's last save, or to a new one."""
         if memory is None:
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
@@ -125,11 +125,11 @@ class Saves(aio.Service):
         writer = self._idle_writers.take(memory, path, trainer)
         if writer is None:
             pid, link = start_writer(memory, path, trainer)
-            writer = Writer(pid, link, path, trainer)
+            writer = WriterProcess(pid, link, path, trainer)
         return writer
 
     async def _save(
-        self, request: dict[str, Any], writer: Writer, worker: asyncio.StreamWriter
+        self, request: dict[str, Any], writer: WriterProcess, worker: asyncio.StreamWriter
     ) -> Mapping[str, Any]:
         begin = request["begin"]
         with ExitStack() as held:

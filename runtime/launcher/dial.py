@@ -137,7 +137,7 @@ class _Dials:
 
     def failures(self) -> list[HostFailure]:
         """Return why hosts failed or do not fit, in the order of the hosts."""
-        unfit = handshake.find_mismatches(self.hellos(), handshake.describe_host({}))
+        unfit = handshake.find_mismatches(self.hellos(), handshake.describe_host())
         by_name = {failure.host: failure for failure in (*self._failures.values(), *unfit)}
         return [by_name[host.name] for host in self._hosts if host.name in by_name]
 

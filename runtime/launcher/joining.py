@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from runtime.agent import handshake, rendezvous
 from runtime.agent.applicants import Applicant, describe_applicant
+from runtime.agent.messages import GreetCommand
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
 from runtime.errors import ConfigError, MisuseError, RendezvousError
@@ -79,7 +80,7 @@ async def request_welcome(
         )
     first = handshake.Hello(**told["hello"])
     if failures := handshake.find_mismatches(
-        {first.hostname: first._replace(addresses=())}, handshake.describe_host({})
+        {first.hostname: first._replace(addresses=())}, handshake.describe_host()
     ):
         raise HostsFailed.from_failures(failures)
     return Welcome(pickle.loads(told["assignment"]), told["slots"])
@@ -276,7 +277,7 @@ def _like_the_first(
     scripts = {n: role for n, role in common.job.roles.items() if role.entry.form == "script"}
     # Refused now, since a worker that lacks its script would end the job.
     check_entries(replace(common.job, roles=scripts), common.workdir)
-    if problems := handshake.describe_host({"workdir": common.workdir}).problems:
+    if problems := handshake.describe_host(GreetCommand(workdir=common.workdir)).problems:
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
     env = {**facts.env, **select_forwarded_env(common.env), **chosen.variables(name)}
     output = replace(common.output, console={}, several_hosts=True, colour=options.colour)

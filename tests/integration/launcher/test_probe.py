@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from runtime.agent import probe
-from runtime.agent.handshake import Hello
+from runtime.agent.messages import ConnectCommand, Hello
 from runtime.base import aio
 from runtime.launcher import addresses
 from runtime.launcher.addresses import choose_addresses
@@ -197,9 +197,9 @@ async def test_a_stranger_gets_no_byte_and_is_let_go_at_the_end(said: bytes) -> 
 
 
 def test_only_figures_are_addresses_so_that_no_resolver_is_waited_for() -> None:
-    assert probe._numeric("127.0.0.1", 7)[1] == ("127.0.0.1", 7)
+    assert probe._parse_address("127.0.0.1", 7)[1] == ("127.0.0.1", 7)
     with pytest.raises(OSError):
-        probe._numeric("localhost", 7)
+        probe._parse_address("localhost", 7)
 
 
 async def test_only_who_gives_the_right_answer_is_taken_for_the_host() -> None:
@@ -220,7 +220,7 @@ async def test_only_who_gives_the_right_answer_is_taken_for_the_host() -> None:
             ("scope", "fe80::1%nosuch0", 1, secret),
         ]
         trials = {
-            host: await probe._try("", to, {"targets": {to: at}, "secret": key, "patience": 2.0})
+            host: await probe._connect("", to, ConnectCommand({to: at}, [], key, 2.0))
             for host, to, at, key in targets
         }
         other.close()

@@ -17,7 +17,7 @@ from xxhash import xxh3_128_digest
 from runtime.base.serial import map_on_threads
 from runtime.checkpoint.layout import name_part
 from runtime.errors import CheckpointCorrupt
-from runtime.storage.store import FolderStore, Store
+from runtime.storage.store import Store
 from runtime.transport.memory import allocate
 
 FORMAT = 3
@@ -125,7 +125,7 @@ class BlobReader:
         """Call `read` for each span, ahead of the caller where that is faster."""
         # The kernel reads ahead in files by itself. Without spare cores, threads only push each
         # other's buffers out of the processor's cache, which costs half as much time again.
-        if isinstance(self._parts, FolderStore) and len(os.sched_getaffinity(0)) <= _FEW_CORES:
+        if self._parts.is_file_system and len(os.sched_getaffinity(0)) <= _FEW_CORES:
             return map(read, spans)
         return map_on_threads(read, spans, _READERS)
 

@@ -35,12 +35,13 @@ from runtime.checkpoint.devices import LiveValue
 from runtime.checkpoint.index import DICTS, INDEX, Path, open_node
 from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.checkpoint.restoring import StateRestorer
+from runtime.checkpoint.role_folders import open_role_folder
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.staging import Stager, dcp_writers, list_steps_in_progress
 from runtime.checkpoint.tensors import LocalShard, is_sharded, shard_of
 from runtime.errors import CheckpointError, MisuseError
-from runtime.storage.paths import open_role_folder, open_store
+from runtime.storage.paths import open_store
 from runtime.storage.store import Store, StoreAddress, put
 
 

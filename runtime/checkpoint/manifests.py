@@ -23,7 +23,7 @@ from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
 from runtime.checkpoint.layout import MANIFEST, PARTS, name_manifest, name_part
 from runtime.checkpoint.saved import SavedStep
 from runtime.errors import CheckpointCorrupt, CheckpointError
-from runtime.storage.store import FolderStore, Store, map_small_reads
+from runtime.storage.store import Store, map_small_reads
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +112,7 @@ def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
     text = _wrapped(json.dumps(manifest).encode())
     # A writer may freeze here, and wake when its successor has cleared its parts away and saved
     # the step anew. What was staged among the parts is gone then too, and replaces nothing.
-    staging = store.open_subfolder(manifest["folder"]) if isinstance(store, FolderStore) else store
+    staging = store.open_subfolder(manifest["folder"]) if store.is_file_system else store
     with store.lock():
         _check_parts(store, manifest)
         with staging.stage(name, [text]) as staged:

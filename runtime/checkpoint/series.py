@@ -29,8 +29,8 @@ from runtime.checkpoint.layout import (
     read_generation,
 )
 from runtime.checkpoint.manifests import warn_if_cleanup_fails
+from runtime.checkpoint.role_folders import open_role_folder
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from runtime.storage.paths import open_role_folder
 from runtime.storage.store import StagedFile, Store, is_old, map_small_reads, put
 
 log = logging.getLogger(__name__)

@@ -28,11 +28,12 @@ from typing import Any
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import name_part, name_parts_folder
+from runtime.checkpoint.role_folders import open_role_folder
 from runtime.control.commits.state_machine import Commits
 from runtime.control.state_machine import CallId, Reply
 from runtime.errors import CheckpointError
 from runtime.processes import descriptors
-from runtime.storage.paths import open_role_folder, open_store
+from runtime.storage.paths import open_store
 from runtime.storage.store import Store, StoreAddress, put
 
 Ask = Callable[..., dict[str, Any]]

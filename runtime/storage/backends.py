@@ -1,4 +1,4 @@
-"""Bytes by name, for users: the async form of the stores that checkpoints stand on."""
+"""Give users an async interface to a store: bytes that are read and written by name."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from runtime.base.checks import whole
 from runtime.calls import context
 from runtime.errors import CheckpointError, MisuseError
 from runtime.processes import lease
+from runtime.storage.folder import TEMPORARY_NAME
 from runtime.storage.paths import open_store, resolve_address, resolve_folder
-from runtime.storage.store import TEMPORARY, Stat, Store, StoreAddress, put
+from runtime.storage.store import Stat, Store, StoreAddress, put
 
 T = TypeVar("T")
 
 
 class StorageBackend:
-    """What `LocalBackend` and `S3Backend` can do. Names are relative paths with `/`.
+    """The methods that `LocalBackend` and `S3Backend` share. Names are relative paths with `/`.
 
-    The calls run in threads. They raise `FileNotFoundError` for a name that is not there, `MisuseError` for one that
-    leads outside, and `CheckpointError` for what the storage says.
+    The calls run in threads. They raise `FileNotFoundError` for a missing name, `MisuseError` for
+    a name that leads outside, and `CheckpointError` if the storage fails.
     """
 
     def __init__(self, address: StoreAddress) -> None:
@@ -34,20 +35,26 @@ class StorageBackend:
         return f"{type(self).__name__}({self.address.path!r})"
 
     async def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        """`size` bytes from `start` on, or as many as there are."""
-        start, size = whole("start", start, 0), None if size is None else whole("size", size, 0)
-        return await self._at(name, lambda store, last: store.read(last, start, size))
+        """Read `size` bytes from `start` on, or as many as there are."""
+        start = whole("start", start, 0)
+        if size is not None:
+            size = whole("size", size, 0)
+        return await self._run_on_file(name, lambda store, file: store.read(file, start, size))
 
     async def write(self, name: str, data: bytes) -> None:
-        """Returns when the bytes are durable. Readers see the old ones or the new ones."""
-        await self._at(name, partial(_write, _viewed(data), True))
+        """Write bytes, and return when they are durable. Readers see the old or the new ones."""
+        await self._run_on_file(name, partial(_write, data=_view_as_bytes(data), replace=True))
 
     async def write_if_absent(self, name: str, data: bytes) -> bool:
-        """False if the name is taken. Of several callers one wins, if the S3 server heeds `If-None-Match`."""
-        return await self._at(name, partial(_write, _viewed(data), False))
+        """Write bytes unless the name is taken, and return whether they were written.
+
+        Of several callers one wins. On S3 this needs a server that heeds `If-None-Match`.
+        """
+        write = partial(_write, data=_view_as_bytes(data), replace=False)
+        return await self._run_on_file(name, write)
 
     async def exists(self, name: str) -> bool:
-        """Whether there are bytes of that name."""
+        """Tell whether there are bytes of that name."""
         try:
             await self.stat(name)
         except FileNotFoundError:
@@ -55,50 +62,52 @@ class StorageBackend:
         return True
 
     async def stat(self, name: str) -> Stat:
-        """`size` in bytes, and `modified_s` in seconds since 1970."""
-        return await self._at(name, lambda store, last: store.stat(last))
+        """Return the `size` in bytes, and `modified_s` in seconds since 1970."""
+        return await self._run_on_file(name, lambda store, file: store.stat(file))
 
     async def delete(self, name: str) -> None:
         """Remove the bytes of that name."""
-        await self._at(name, _delete)
+        await self._run_on_file(name, _delete)
 
     async def list(self, prefix: str = "") -> list[str]:
-        """The names that begin with `prefix`, sorted."""
+        """Return the sorted names that begin with `prefix`."""
         return await self._run(prefix, partial(self._store.list_files_recursively, prefix))
 
-    async def _at(self, name: str, work: Callable[[Store, str], T]) -> T:
-        folder, _, last = name.rpartition("/")
-        if {"", ".", ".."} & set(name.split("/")) or "\0" in name or TEMPORARY.fullmatch(last):
+    async def _run_on_file(self, name: str, work: Callable[[Store, str], T]) -> T:
+        """Check `name`, and call `work` in a thread with its folder and its last segment."""
+        folder, _, file = name.rpartition("/")
+        has_bad_segment = any(segment in ("", ".", "..") for segment in name.split("/"))
+        if has_bad_segment or "\0" in name or TEMPORARY_NAME.fullmatch(file):
             raise MisuseError(
                 f"{name!r} is no name in {self.address.path}: allowed are relative paths such as "
                 "'run-1/checkpoint-5.ckpt', without '.' and '..'"
             )
-        return await self._run(
-            name, partial(work, self._store.open_subfolder(folder) if folder else self._store, last)
-        )
+        store = self._store.open_subfolder(folder) if folder else self._store
+        return await self._run(name, partial(work, store, file))
 
     async def _run(self, name: str, work: Callable[[], T]) -> T:
+        """Call `work` in a thread, and name the whole path in its errors."""
+        path = f"{self.address.path}/{name}"
         try:
             return await asyncio.to_thread(work)
         except FileNotFoundError as error:
-            raise FileNotFoundError(
-                error.errno, error.strerror, f"{self.address.path}/{name}"
-            ) from None
+            raise FileNotFoundError(error.errno, error.strerror, path) from None
         except OSError as error:
-            raise CheckpointError(
-                f"{self.address.path}/{name}: {error.strerror or error}"
-            ) from error
+            raise CheckpointError(f"{path}: {error.strerror or error}") from error
 
 
 class LocalBackend(StorageBackend):
-    """Files below a directory, local or mounted."""
+    """A backend for the files below a local or mounted directory."""
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         super().__init__(StoreAddress(resolve_folder(directory)))
 
 
 class S3Backend(StorageBackend):
-    """Objects in a bucket, or below "bucket/prefix". What is left out comes from `[storage]`, then from boto3."""
+    """A backend for the objects in a bucket, or below "bucket/prefix".
+
+    Arguments that are left out come from the settings in `[storage]`, and then from boto3.
+    """
 
     def __init__(
         self, bucket: str, region: str | None = None, endpoint_url: str | None = None
@@ -119,13 +128,14 @@ def attach_own_lease(address: StoreAddress) -> StoreAddress:
     return address._replace(lease_path=lease.locate(job_dir))
 
 
-def _viewed(data: bytes) -> memoryview:
+def _view_as_bytes(data: bytes) -> memoryview:
     if not isinstance(data, bytes | bytearray | memoryview):
         raise MisuseError(f"bytes can be written, not {type(data).__name__}")
     return memoryview(data).cast("B")
 
 
-def _write(data: memoryview, replace: bool, store: Store, name: str) -> bool:
+def _write(store: Store, name: str, *, data: memoryview, replace: bool) -> bool:
+    """Write a file. Return False if its name is taken and may not be replaced."""
     store.create()
     store.sweep(lambda _: False)
     try:
@@ -136,6 +146,6 @@ def _write(data: memoryview, replace: bool, store: Store, name: str) -> bool:
 
 
 def _delete(store: Store, name: str) -> None:
-    store.stat(name)
+    store.stat(name)  # Unlike `remove`, this raises `FileNotFoundError`.
     store.remove(name)
     store.sync()

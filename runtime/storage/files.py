@@ -1,6 +1,6 @@
-"""The system calls that change a checkpoint folder: one small object, so that tests can make any fail.
+"""Make the system calls that change a folder, in one small class so that tests can make any fail.
 
-Nothing here decides anything; `store.py` does.
+Nothing here decides anything; `folder.py` does.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from runtime.base import syscalls
 
 _SYNC_FILE_RANGE_WRITE = 2
 _NO_DIRECTORY_SYNC = {errno.EINVAL, errno.ENOTSUP}
-"""What file systems answer that have no such thing as syncing a directory."""
+"""The errors of file systems that cannot sync a directory."""
 
 
 class FileSystem:
-    """All raise `OSError`. Large reads and writes leave the interpreter to other threads."""
+    """The system calls of a `FolderStore`. All raise `OSError`, and release the GIL."""
 
     def create(self, path: str) -> int:
-        """A new file, open for writing; `FileExistsError` if there is one."""
+        """Create a file and return its descriptor. Raise `FileExistsError` if it exists."""
         return os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC, 0o666)
 
     def pwrite(self, fd: int, data: bytes | memoryview, offset: int) -> int:
-        """Gives how many bytes were written, which may be fewer than all."""
+        """Write at `offset`, and return the number of bytes written, which may be fewer."""
         return os.pwrite(fd, data, offset)
 
     def start_writeback(self, fd: int, offset: int, size: int) -> None:

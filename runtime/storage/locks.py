@@ -17,10 +17,10 @@ from contextlib import contextmanager, suppress
 log = logging.getLogger(__name__)
 
 LOCK_TIMEOUT_S = 5.0
-"""How long another process's commit is waited for. It takes milliseconds unless that is stopped."""
+"""How long to wait for the commit of another process, which takes milliseconds unless it hangs."""
 
 _POLL_S = 0.005
-_HELD = {errno.EWOULDBLOCK, errno.EACCES}
+_HELD_ERRNOS = {errno.EWOULDBLOCK, errno.EACCES}
 
 _stuck_folders: set[str] = set()
 """The folders whose lock this process has waited for in vain, and has not had since."""
@@ -45,13 +45,15 @@ def try_lock(fd: int) -> bool | None:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        return False if error.errno in _HELD else None
+        return False if error.errno in _HELD_ERRNOS else None
     return True
 
 
 def _wait_for_lock(fd: int, path: str) -> None:
+    """Take the lock of a folder, or give up after `LOCK_TIMEOUT_S`."""
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while try_lock(fd) is False:
+        # A holder that hangs is to delay one save, not every save.
         if path in _stuck_folders:
             return
         if time.monotonic() >= deadline:

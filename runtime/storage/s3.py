@@ -1,4 +1,4 @@
-"""A `Store` on S3: the objects below one prefix.
+"""Implement `Store` on S3, as the objects below one prefix.
 
 An object appears whole by itself. A large one is staged as a multipart upload, and published by
 completing that. There are no locks.
@@ -7,6 +7,7 @@ completing that. There are no locks.
 from __future__ import annotations
 
 import errno
+import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -20,25 +21,27 @@ from runtime.storage.s3_client import S3Client
 from runtime.storage.store import StagedFile, Stat, StoreAddress
 
 PART_BYTES = 16 << 20
+"""The usual size of one part of an upload, and of one range of a download."""
 _PLANNED_PARTS = 9000
 """S3 takes 10,000 parts at most. The rest is room for a size that was only estimated."""
-_AT_ONCE = 8
+_REQUESTS_AT_ONCE = 8
 
 
 @dataclass
 class _Upload:
-    """Bytes that are staged. `finish` is the request that gives them their name.
-
-    `mark` goes into the object's metadata, which tells it from another writer's.
-    """
+    """An object that is staged but not yet published."""
 
     mark: str
+    """A random value in the object's metadata, which tells it from another writer's object."""
     finish: Callable[..., object]
+    """The request that gives the object its name."""
     is_finished: bool = False
 
 
 class S3Store:
-    """See `Store`. `address.path` is "s3://bucket" or "s3://bucket/prefix"."""
+    """A `Store` at "s3://bucket" or "s3://bucket/prefix". `Store` describes the methods."""
+
+    is_file_system = False
 
     def __init__(self, address: StoreAddress, client: S3Client | None = None) -> None:
         self.path = address.path
@@ -54,40 +57,44 @@ class S3Store:
         return bool(page.get("Contents"))
 
     def list_files(self) -> list[str]:
-        return sorted(self._listed("Contents", "Key", "", Delimiter="/"))
+        return sorted(self._list_objects("", Delimiter="/"))
 
     def list_files_recursively(self, prefix: str) -> list[str]:
         return sorted(self.list_sizes(prefix))
 
     def list_sizes(self, prefix: str) -> dict[str, int]:
+        """Return the size of each object whose name begins with `prefix`, at any depth."""
         try:
-            found = self._listed("Contents", "Key", prefix)
+            sizes = self._list_objects(prefix)
         except OSError as error:
             if error.errno != errno.ENOTSUP:
                 raise
             # Some stores, such as Amazon's directory buckets, list only whole folders.
             folder = prefix[: prefix.rfind("/") + 1]
-            found = self._listed("Contents", "Key", folder)
+            sizes = self._list_objects(folder)
         return {
             name: size
-            for name, size in found.items()
+            for name, size in sizes.items()
             if name.startswith(prefix) and not name.endswith("/")
         }
 
     def list_folders(self) -> list[str]:
-        inside = chain(
-            self._listed("CommonPrefixes", "Prefix", "", Delimiter="/"), self._uploads().values()
-        )
-        return sorted({name.partition("/")[0] for name in inside if "/" in name})
+        names = []
+        for page in self._list_pages("", Delimiter="/"):
+            for entry in page.get("CommonPrefixes", ()):
+                names.append(entry["Prefix"].removeprefix(self._prefix))
+        # A folder that has only unfinished uploads counts too, so that it can be cleaned up.
+        names += self._list_uploads().values()
+        return sorted({name.partition("/")[0] for name in names if "/" in name})
 
     def stat(self, name: str) -> Stat:
-        found = self._head(name)
-        return Stat(found["ContentLength"], found["LastModified"].timestamp())
+        head = self._head(name)
+        return Stat(head["ContentLength"], head["LastModified"].timestamp())
 
     def read_stamp(self, name: str) -> tuple[int, str]:
         """Return an object's size and its ETag, which changes with its content."""
-        found = self._head(name)
-        return found["ContentLength"], found.get("ETag") or str(found["LastModified"])
+        head = self._head(name)
+        return head["ContentLength"], head.get("ETag") or str(head["LastModified"])
 
     def _head(self, name: str) -> Any:
         try:
@@ -98,21 +105,29 @@ class S3Store:
             raise OSError(error.errno, error.strerror, f"{self.path}/{name}") from None
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        """Ranges of a large object come side by side, all of the same version."""
-        at_first = 2 * PART_BYTES if size is None else min(size, 2 * PART_BYTES)
+        # The first answer tells the object's size and version.
+        first_size = 2 * PART_BYTES
+        if size is not None:
+            # S3 knows no empty range.
+            first_size = max(1, min(size, first_size))
         try:
-            first, about = self._get(name, start, start + max(1, at_first))  # no range is empty
+            first, answer = self._download_range(name, start, start + first_size)
         except OSError as error:
             if error.errno == errno.ERANGE:
                 return b""
             raise
-        end = int(about.get("ContentRange", "/0").rpartition("/")[2])
-        end = end if size is None else min(end, start + size)
+        end = int(answer.get("ContentRange", "/0").rpartition("/")[2])
+        if size is not None:
+            end = min(end, start + size)
 
-        def more(at: int) -> bytes:
-            return self._get(name, at, min(end, at + PART_BYTES), IfMatch=about["ETag"])[0]
+        # The other ranges come in parallel, and must all be of that version.
+        def download_part(offset: int) -> bytes:
+            part_end = min(end, offset + PART_BYTES)
+            data, _ = self._download_range(name, offset, part_end, IfMatch=answer["ETag"])
+            return data
 
-        rest = map_on_threads(more, range(start + len(first), end, PART_BYTES), _AT_ONCE)
+        offsets = range(start + len(first), end, PART_BYTES)
+        rest = map_on_threads(download_part, offsets, _REQUESTS_AT_ONCE)
         return b"".join([first[:size], *rest])
 
     def read_into(self, name: str, start: int, into: memoryview) -> int:
@@ -120,7 +135,9 @@ class S3Store:
         into[: len(data)] = data
         return len(data)
 
-    def _get(self, name: str, start: int, end: int, **condition: str) -> tuple[bytes, Any]:
+    def _download_range(
+        self, name: str, start: int, end: int, **condition: str
+    ) -> tuple[bytes, Any]:
         return self._client.download(
             Key=self._prefix + name, Range=f"bytes={start}-{end - 1}", **condition
         )
@@ -129,12 +146,14 @@ class S3Store:
     def stage(
         self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
     ) -> Iterator[StagedFile]:
+        """Upload all parts of a large object, or hold a small one until it is published."""
         if isinstance(parts, Sequence):
             size_hint = sum(map(len, parts))
         bodies = cut_into_parts(parts, choose_part_size(size_hint))
         mark = secrets.token_hex(8)
         metadata = {"upload": mark}
 
+        # An object of one part needs no multipart upload: publishing it is its only request.
         first_bodies = list(islice(bodies, 2))
         if len(first_bodies) < 2:
             body = b"".join(first_bodies)
@@ -157,7 +176,7 @@ class S3Store:
             size = 0
             send = partial(self._send_part, key, upload_id)
             numbered = enumerate(chain(first_bodies, bodies), 1)
-            for part, part_size in map_on_threads(send, numbered, _AT_ONCE):
+            for part, part_size in map_on_threads(send, numbered, _REQUESTS_AT_ONCE):
                 sent.append(part)
                 size += part_size
             yield StagedFile(upload, size)
@@ -169,6 +188,7 @@ class S3Store:
     def _send_part(
         self, key: str, upload_id: str, numbered: tuple[int, bytes]
     ) -> tuple[dict[str, Any], int]:
+        """Upload one part. Return its entry for the completing request, and its size."""
         number, body = numbered
         answer = self._client.upload(
             "upload_part", body, Key=key, UploadId=upload_id, PartNumber=number
@@ -194,10 +214,10 @@ class S3Store:
 
     def remove_all(self) -> None:
         self.sweep(lambda name: True)
-        list(map_on_threads(self.remove, self.list_files_recursively(""), _AT_ONCE))
+        list(map_on_threads(self.remove, self.list_files_recursively(""), _REQUESTS_AT_ONCE))
 
     def sweep(self, is_own: Callable[[str], bool]) -> None:
-        for upload, name in self._uploads().items():
+        for upload, name in self._list_uploads().items():
             if is_own(name):
                 with suppress(FileNotFoundError):
                     self._client.request(
@@ -205,29 +225,36 @@ class S3Store:
                     )
 
     def create(self) -> None:
-        """A prefix need not be made."""
+        """Do nothing, since a prefix need not be created."""
 
     def sync(self) -> None:
-        """What S3 has answered is durable."""
+        """Do nothing, since a request is durable once S3 has answered it."""
 
     def lock(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def _listed(self, kind: str, field: str, prefix: str, **more: str) -> dict[str, int]:
-        sizes: dict[str, int] = {}
-        while True:
-            page = self._client.request("list_objects_v2", Prefix=self._prefix + prefix, **more)
-            sizes |= {
-                one[field].removeprefix(self._prefix): one.get("Size", 0)
-                for one in page.get(kind, ())
-                if one[field] != self._prefix
-            }
-            if not page.get("IsTruncated"):
-                return sizes
-            more["ContinuationToken"] = page["NextContinuationToken"]
+    def _list_objects(self, prefix: str, **arguments: str) -> dict[str, int]:
+        """Return the sizes of the objects that a listing finds, by their names in this store."""
+        sizes = {}
+        for page in self._list_pages(prefix, **arguments):
+            for entry in page.get("Contents", ()):
+                # Some tools mark a folder by an empty object of its own name.
+                if entry["Key"] != self._prefix:
+                    sizes[entry["Key"].removeprefix(self._prefix)] = entry.get("Size", 0)
+        return sizes
 
-    def _uploads(self) -> dict[str, str]:
-        """Return the names of up to 1,000 unfinished uploads by id; none if we cannot list them."""
+    def _list_pages(self, prefix: str, **arguments: str) -> Iterator[Any]:
+        """Yield the pages of a listing, each of which takes one request."""
+        full_prefix = self._prefix + prefix
+        while True:
+            page = self._client.request("list_objects_v2", Prefix=full_prefix, **arguments)
+            yield page
+            if not page.get("IsTruncated"):
+                return
+            arguments["ContinuationToken"] = page["NextContinuationToken"]
+
+    def _list_uploads(self) -> dict[str, str]:
+        """Return the names of up to 1,000 unfinished uploads by id, or none if that is refused."""
         try:
             page = self._client.request("list_multipart_uploads", Prefix=self._prefix)
         except OSError as error:
@@ -243,16 +270,16 @@ class S3Store:
 
 def choose_part_size(total: int) -> int:
     """Return one size for all parts of an upload. Cloudflare R2 refuses parts of several sizes."""
-    multiple = -(-total // (_PLANNED_PARTS * PART_BYTES))
+    multiple = math.ceil(total / (_PLANNED_PARTS * PART_BYTES))
     return max(1, multiple) * PART_BYTES
 
 
-def cut_into_parts(pieces: Iterable[bytes | memoryview], part_size: int) -> Iterator[bytes]:
+def cut_into_parts(buffers: Iterable[bytes | memoryview], part_size: int) -> Iterator[bytes]:
     """Yield the same bytes in parts of `part_size`. Only the last may be smaller."""
     held: list[memoryview] = []
     room = part_size
-    for piece in pieces:
-        rest = memoryview(piece)
+    for buffer in buffers:
+        rest = memoryview(buffer)
         while rest:
             taken = rest[:room]
             rest = rest[room:]

@@ -30,7 +30,7 @@ _CONNECTIONS = 32
 _LONGEST_PAUSE_S = 20.0
 _WARN_EVERY_S = 30.0
 _THROTTLING_STATUSES = (429, 503)
-_ERRNO = {
+_ERRNO_BY_CODE = {
     **dict.fromkeys(("NoSuchKey", "NoSuchUpload", "404"), errno.ENOENT),
     **dict.fromkeys(("AccessDenied", "403"), errno.EACCES),
     # These are what servers answer to a request that uses a feature which they lack.
@@ -41,16 +41,19 @@ _ERRNO = {
 }
 
 _jitter = random.SystemRandom()
-"""Ranks that seed `random` alike must not all come back at once, and their draws must not change."""
+"""A generator of its own: ranks often seed `random` alike, and their draws must not change."""
 
 
 class S3Client:
-    """Turn what boto3 raises into an `OSError`. Threads may share a client, and so may forks."""
+    """A boto3 client for one bucket that raises only `OSError`.
+
+    Threads may share it, and so may the children of a fork.
+    """
 
     def __init__(self, address: StoreAddress, bucket: str) -> None:
         self._address = address
         self._bucket = bucket
-        self._by_process: dict[int, Any] = {}
+        self._clients_by_pid: dict[int, Any] = {}
         self._locks: dict[int, threading.Lock] = {}
         self._next_warning = 0.0
         # Amazon's directory buckets know no Content-MD5.
@@ -61,12 +64,12 @@ class S3Client:
         from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
         try:
-            return self._request_patiently(operation, arguments)
+            return self._retry_while_throttled(operation, arguments)
         except ClientError as error:
-            said = error.response.get("Error", {})
-            code = said.get("Code")
-            number = _ERRNO.get(code, errno.EIO)
-            failure = OSError(number, f"{code}: {said.get('Message')} ({operation})")
+            details = error.response.get("Error", {})
+            code = details.get("Code")
+            error_number = _ERRNO_BY_CODE.get(code, errno.EIO)
+            failure = OSError(error_number, f"{code}: {details.get('Message')} ({operation})")
         except NoCredentialsError:
             failure = OSError(
                 errno.EIO,
@@ -76,7 +79,7 @@ class S3Client:
         except (BotoCoreError, ValueError) as error:
             failure = OSError(errno.EIO, str(error))
         if failure.errno in (errno.EIO, errno.EACCES):
-            self._by_process.clear()  # Keys that have expired may have been renewed.
+            self._clients_by_pid.clear()  # Keys that have expired may have been renewed.
         raise failure
 
     def upload(self, operation: str, body: bytes, **arguments: Any) -> Any:
@@ -108,7 +111,8 @@ class S3Client:
                 reason = str(error)
         raise OSError(errno.EIO, reason)
 
-    def _request_patiently(self, operation: str, arguments: dict[str, Any]) -> Any:
+    def _retry_while_throttled(self, operation: str, arguments: dict[str, Any]) -> Any:
+        """Make a request, and repeat it with growing pauses while the server asks to slow down."""
         from botocore.exceptions import ClientError
 
         # Whoever sets the number of attempts gets that number.
@@ -141,14 +145,15 @@ class S3Client:
         """Return boto3's client. The child of a fork must not use its parent's connections."""
         pid = os.getpid()
         with self._locks.setdefault(pid, threading.Lock()):
-            client = self._by_process.get(pid)
+            client = self._clients_by_pid.get(pid)
             if client is None:
                 client = _make_boto_client(self._address)
-                self._by_process[pid] = client
+                self._clients_by_pid[pid] = client
         return client
 
 
 def _make_boto_client(address: StoreAddress) -> Any:
+    """Make a boto3 client with fresh credentials, which writes only while the lease is held."""
     import boto3
     import botocore.session
     from botocore.config import Config
@@ -187,6 +192,7 @@ def _wait_for_lease(lease_path: str, request: Any, **_: Any) -> None:
 
 @cache
 def _make_loader() -> Any:
+    """Return botocore's loader of service descriptions, which caches what it has parsed."""
     import botocore.session
 
     return botocore.session.get_session().get_component("data_loader")

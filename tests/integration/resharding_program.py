@@ -37,7 +37,7 @@ from runtime.checkpoint import manifests, tensors
 from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.storage.store import FolderStore
+from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import bits, plain, save
 
 THREADS = 6

@@ -12,7 +12,7 @@ import torch
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager
 from runtime.checkpoint import blobs, manifests
 from runtime.checkpoint.blobs import BlobRange, BlobReader, compute_stored_size, seal
-from runtime.storage.store import FolderStore
+from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save
 
 SAMPLES = Path(__file__).parent / "released" / "states"

@@ -11,7 +11,7 @@ from runtime.checkpoint import lone_shards
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.tensors import LocalShard
-from runtime.storage.store import FolderStore
+from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save
 
 RANK = 40517  # No temporary folder has this number by chance.

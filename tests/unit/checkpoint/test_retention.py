@@ -16,7 +16,7 @@ from runtime.checkpoint.layout import name_manifest
 from runtime.checkpoint.retention import choose_expired, choose_generation
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
-from runtime.storage.store import FolderStore
+from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save, shard
 
 

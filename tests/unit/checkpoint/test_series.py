@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError
 from runtime.storage.files import FileSystem
-from runtime.storage.store import FolderStore
+from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
 
 

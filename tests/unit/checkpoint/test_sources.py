@@ -8,7 +8,7 @@ from runtime.checkpoint import manifests
 from runtime.checkpoint.index import open_node
 from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.tensors import LocalShard
-from runtime.storage.store import FolderStore
+from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save
 
 

@@ -27,7 +27,7 @@ from runtime.cli import main
 from runtime.control.commits import state_machine
 from runtime.control.state_machine import CallId, Later
 from runtime.storage import locks
-from runtime.storage.store import FolderStore
+from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
 
 

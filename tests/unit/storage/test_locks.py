@@ -5,7 +5,7 @@ import pytest
 from runtime import CheckpointManager
 from runtime.checkpoint.series import Series
 from runtime.storage import locks
-from runtime.storage.store import FolderStore
+from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.faults import RecordingFiles
 from tests.unit.checkpoint.test_writer import save
 

@@ -12,7 +12,8 @@ import pytest
 from runtime.errors import CheckpointError, MisuseError
 from runtime.storage.backends import LocalBackend
 from runtime.storage.files import FileSystem
-from runtime.storage.store import FolderStore, compute_host_mark, put
+from runtime.storage.folder import FolderStore, compute_host_mark
+from runtime.storage.store import put
 from tests.unit.checkpoint.faults import FailingFiles, RecordingFiles, SlowDisk
 
 LEFTOVER = f".checkpoint-1.ckpt.{compute_host_mark()}6789ab.tmp"

@@ -1,0 +1,69 @@
+"""Keep apart the checkpoints of two roles that save on one path.
+
+Each role has a rank 0, so their files would replace each other. The first role that saves claims
+the folder, and every other role of its job gets a subfolder `role=NAME`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+
+from runtime.storage.store import Store, put
+
+log = logging.getLogger(__name__)
+
+Roles = tuple[str, Sequence[str]]
+"""The role of this process, and all roles of its job."""
+
+_OWNER_FILE = ".role"
+"""The file that names the role which has claimed a folder."""
+
+
+def open_role_folder(store: Store, roles: Roles | None, *, claim: bool = False) -> Store:
+    """Return the folder with this role's checkpoints: `store` itself, or a subfolder of it.
+
+    With `claim`, which precedes a save, take the folder if it is free, or else create the subfolder.
+    """
+    if roles is None:
+        return store
+    role, job_roles = roles
+    subfolder = store.open_subfolder(f"role={role}")
+    if subfolder.exists():
+        return subfolder
+    if not claim or _read_owner(store) == role:
+        return store
+
+    owner = _claim(store, role, job_roles)
+    if owner == role:
+        return store
+    log.warning(
+        f"role {owner!r} saves its checkpoints in {store.path}: those of role {role!r} are kept in "
+        f"{subfolder.path}; CheckpointManager(..., name=...) gives them another folder"
+    )
+    subfolder.create()
+    return subfolder
+
+
+def _claim(store: Store, role: str, job_roles: Sequence[str]) -> str:
+    """Try to become the owner of a folder, and return the role that owns it afterwards."""
+    content = [f"{role}\n".encode()]
+    with store.lock():
+        if not _read_owner(store):
+            # This fails if another role was quicker, or if the store has no conditional writes.
+            with suppress(OSError):
+                put(store, _OWNER_FILE, content, replace=False)
+        owner = _read_owner(store)
+        if owner in job_roles:
+            return owner
+        # The owner was a role of an earlier job.
+        put(store, _OWNER_FILE, content)
+    return role
+
+
+def _read_owner(store: Store) -> str:
+    """Return the role that has claimed a folder, or "" if none has."""
+    with suppress(FileNotFoundError):
+        return store.read(_OWNER_FILE).decode("utf-8", "replace").strip()
+    return ""

@@ -1,0 +1,223 @@
+"""Implement `Store` on a local or mounted file system.
+
+A file is written under a temporary name, synced and renamed, and then its folder is synced. So a
+crash leaves either the old file or the new one.
+
+A writer holds a lock (flock) on its temporary file, which shows that the writer is alive. Locks
+may not reach other hosts, so the name says which host writes, and the others go by the file's age.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import logging
+import os
+import re
+import secrets
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from stat import S_ISREG
+
+from runtime.processes import lease
+from runtime.storage.files import FileSystem
+from runtime.storage.locks import lock_folder, try_lock
+from runtime.storage.store import WRITE_BYTES, StagedFile, Stat, is_old
+
+log = logging.getLogger(__name__)
+
+TEMPORARY_NAME = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
+"""The name of a staged file. Six of the digits mark the host, and the other six are random."""
+
+_CREATE_ATTEMPTS = 8
+
+
+class FolderStore:
+    """A `Store` in the folder with the absolute path `path`. `Store` describes the methods."""
+
+    is_file_system = True
+
+    def __init__(
+        self, path: str | os.PathLike[str], files: FileSystem | None = None, lease_path: str = ""
+    ) -> None:
+        self.path = os.fspath(path)
+        self._lease_path = lease_path
+        self._files = files or FileSystem()
+
+    def open_subfolder(self, name: str) -> FolderStore:
+        return FolderStore(self._join(name), self._files, self._lease_path)
+
+    def exists(self) -> bool:
+        return os.path.isdir(self.path)
+
+    def create(self) -> None:
+        missing = []
+        path = self.path
+        while not os.path.isdir(path):
+            missing.append(path)
+            path = os.path.dirname(path)
+        # A new folder is durable only once its parent is synced.
+        for path in reversed(missing):
+            os.makedirs(path, exist_ok=True)
+            self._files.sync_directory(os.path.dirname(path))
+
+    def list_files(self) -> list[str]:
+        try:
+            with os.scandir(self.path) as entries:
+                names = [entry.name for entry in entries if entry.is_file()]
+        except FileNotFoundError:
+            return []
+        return sorted(name for name in names if not TEMPORARY_NAME.fullmatch(name))
+
+    def list_files_recursively(self, prefix: str) -> list[str]:
+        paths = []
+        for folder, _, names in os.walk(self.path):
+            for name in names:
+                path = os.path.relpath(os.path.join(folder, name), self.path)
+                if path.startswith(prefix) and not TEMPORARY_NAME.fullmatch(name):
+                    paths.append(path)
+        return sorted(paths)
+
+    def list_folders(self) -> list[str]:
+        with suppress(FileNotFoundError), os.scandir(self.path) as entries:
+            return sorted(entry.name for entry in entries if entry.is_dir())
+        return []
+
+    def stat(self, name: str) -> Stat:
+        path = self._join(name)
+        with suppress(NotADirectoryError):
+            status = os.stat(path)
+            if S_ISREG(status.st_mode):
+                return Stat(status.st_size, status.st_mtime)
+        raise FileNotFoundError(errno.ENOENT, "no such file", path)
+
+    def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
+        if not start and size is None:
+            return self._files.read(self._join(name))
+        with open(self._join(name), "rb") as file:
+            file_size = os.fstat(file.fileno()).st_size
+            file.seek(start)
+            # `read` allocates all that it is asked for, however short the file is.
+            remaining = max(0, file_size - start)
+            if size is None:
+                return file.read(remaining)
+            return file.read(min(size, remaining))
+
+    def read_into(self, name: str, start: int, into: memoryview) -> int:
+        with open(self._join(name), "rb") as file:
+            file.seek(start)
+            return file.readinto(into)
+
+    @contextmanager
+    def stage(
+        self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
+    ) -> Iterator[StagedFile]:
+        fd, path = self._create_temporary(name)
+        try:
+            yield StagedFile(path, self._write(fd, parts))
+        finally:
+            try:
+                self._files.unlink(path)
+            except OSError:
+                # Either the file was published, or a later sweep has to remove it.
+                pass
+            finally:
+                os.close(fd)
+
+    def publish(self, staged: StagedFile, name: str, *, replace: bool = True) -> None:
+        lease.wait_until_held(self._lease_path)
+        if replace:
+            self._files.rename(staged.handle, self._join(name))
+        else:
+            # Unlike a rename, a link fails if the name is taken.
+            os.link(staged.handle, self._join(name))
+        self.sync()
+
+    def remove(self, name: str) -> None:
+        lease.wait_until_held(self._lease_path)
+        with suppress(FileNotFoundError):
+            self._files.unlink(self._join(name))
+
+    def remove_all(self) -> None:
+        with suppress(FileNotFoundError):
+            for name in os.listdir(self.path):
+                self.remove(name)
+            os.rmdir(self.path)
+
+    def sync(self) -> None:
+        self._files.sync_directory(self.path)
+
+    def lock(self) -> AbstractContextManager[None]:
+        return lock_folder(self.path)
+
+    def sweep(self, is_own: object = None) -> list[str]:
+        """Remove the temporary files of dead writers, and return their names."""
+        # The folder's last change tells the time by the clock that has stamped its files.
+        now_s = os.stat(self.path).st_mtime
+        removed = []
+        for name in filter(TEMPORARY_NAME.fullmatch, os.listdir(self.path)):
+            if self._remove_if_abandoned(self._join(name), now_s):
+                removed.append(name)
+        return removed
+
+    def _join(self, name: str) -> str:
+        return os.path.join(self.path, name)
+
+    def _create_temporary(self, name: str) -> tuple[int, str]:
+        """Create and lock a temporary file for `name`. Return its descriptor and its path."""
+        for _ in range(_CREATE_ATTEMPTS):
+            path = self._join(f".{name}.{compute_host_mark()}{secrets.token_hex(3)}.tmp")
+            fd = self._files.create(path)
+            # Until we hold the lock, a sweep may take the file for abandoned and remove it.
+            if try_lock(fd) is not False and os.fstat(fd).st_nlink > 0:
+                return fd, path
+            os.close(fd)
+        raise OSError(errno.EAGAIN, "temporary files are swept away as they are made", self.path)
+
+    def _write(self, fd: int, parts: Iterable[bytes | memoryview]) -> int:
+        """Write `parts` durably, and return the number of bytes."""
+        offset = 0
+        flushed = 0
+        for part in parts:
+            remaining = memoryview(part)
+            while remaining:
+                written = self._files.pwrite(fd, remaining[:WRITE_BYTES], offset)
+                offset += written
+                remaining = remaining[written:]
+                # The disk works while the rest is copied, and leaves little for fsync to wait for.
+                if offset - flushed >= WRITE_BYTES:
+                    self._files.start_writeback(fd, flushed, offset - flushed)
+                    flushed = offset
+        self._files.fsync(fd)
+        return offset
+
+    def _remove_if_abandoned(self, path: str, now_s: float) -> bool:
+        """Remove a temporary file if its writer is dead. Return whether it was removed."""
+        try:
+            fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        except OSError:
+            return False  # It was published meanwhile, or it belongs to another user.
+        try:
+            is_free = try_lock(fd)
+            if is_free is False:
+                return False
+            # Another host's lock may not be seen here, so only its age tells that it is left over.
+            digits = path.split(".")[-2]
+            has_dead_writer = is_free and digits.startswith(compute_host_mark())
+            if not has_dead_writer and not is_old(os.fstat(fd).st_mtime, now_s):
+                return False
+            self._files.unlink(path)
+            return True
+        except FileNotFoundError:
+            return False  # Its writer has published it just now.
+        except OSError as error:
+            log.warning("cannot remove the leftover %s: %s", path, error)
+            return False
+        finally:
+            os.close(fd)
+
+
+def compute_host_mark() -> str:
+    """Return the six hexadecimal digits that mark the temporary files of this host."""
+    host_name = os.fsencode(os.uname().nodename)
+    return hashlib.sha256(host_name).hexdigest()[:6]

@@ -14,15 +14,15 @@ from typing import Any
 
 from runtime.base.logs import LogSpec
 from runtime.base.textfile import parse_toml, read_text
-from runtime.errors import ConfigError, nearest
+from runtime.errors import ConfigError, suggest_name
 
 DEFAULT_FILE = "runtime.toml"
 GROUP_LIMIT_VARIABLE = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
-"""The variable that sets `ProcessGroup.start_timeout_s`."""
+"""The variable that sets `ProcessGroupConfig.start_timeout_s`."""
 
 
 @dataclass(frozen=True)
-class Coordinator:
+class CoordinatorConfig:
     """How the control plane tells the living from the dead. Milliseconds."""
 
     heartbeat_interval_ms: int = 1000
@@ -32,7 +32,7 @@ class Coordinator:
 
 
 @dataclass(frozen=True)
-class Checkpoint:
+class CheckpointConfig:
     """Defaults of a `CheckpointManager`: keep the newest n, compress or not. `interval_steps` has no effect."""
 
     interval_steps: int = 1000
@@ -41,7 +41,7 @@ class Checkpoint:
 
 
 @dataclass(frozen=True)
-class Storage:
+class StorageConfig:
     """Where checkpoints go unless the program says so. `timeout_s`: how long S3 may be silent in one request."""
 
     backend: str = "local"
@@ -53,7 +53,7 @@ class Storage:
 
 
 @dataclass(frozen=True)
-class Dataset:
+class DatasetConfig:
     """How datasets are cut into shards, fetched from S3, and cached."""
 
     default_shard_size: int = 10_000
@@ -64,7 +64,7 @@ class Dataset:
 
 
 @dataclass(frozen=True)
-class ProcessGroup:
+class ProcessGroupConfig:
     """How long the ranks of a process group have to meet and to connect."""
 
     start_timeout_s: int = 600
@@ -74,13 +74,13 @@ class ProcessGroup:
 class Config:
     """All settings of a process. `source` is the file that they were read from, or ""."""
 
-    coordinator: Coordinator = field(default_factory=Coordinator)
-    checkpoint: Checkpoint = field(default_factory=Checkpoint)
+    coordinator: CoordinatorConfig = field(default_factory=CoordinatorConfig)
+    checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     log: LogSpec = field(default_factory=LogSpec)
     source: str = ""
-    storage: Storage = field(default_factory=Storage)
-    dataset: Dataset = field(default_factory=Dataset)
-    process_group: ProcessGroup = field(default_factory=ProcessGroup)
+    storage: StorageConfig = field(default_factory=StorageConfig)
+    dataset: DatasetConfig = field(default_factory=DatasetConfig)
+    process_group: ProcessGroupConfig = field(default_factory=ProcessGroupConfig)
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Config:
@@ -166,12 +166,12 @@ def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
     problems: list[str] = []
     values = _values(tables, source, env, problems)
     config = Config(
-        Coordinator(**values["coordinator"]),
-        Checkpoint(**values["checkpoint"]),
+        CoordinatorConfig(**values["coordinator"]),
+        CheckpointConfig(**values["checkpoint"]),
         source=source,
-        dataset=Dataset(**values["dataset"]),
-        storage=Storage(**values["storage"]),
-        process_group=ProcessGroup(**values["process_group"]),
+        dataset=DatasetConfig(**values["dataset"]),
+        storage=StorageConfig(**values["storage"]),
+        process_group=ProcessGroupConfig(**values["process_group"]),
     )
     problems += _contradictions(config)
     try:
@@ -198,7 +198,7 @@ def _values(
             meant = value.lower()
         if key not in keys:
             problems.append(
-                f"{where}: unknown key{nearest(key, keys)}; allowed are {', '.join(keys)}"
+                f"{where}: unknown key{suggest_name(key, keys)}; allowed are {', '.join(keys)}"
             )
         elif allowed is str and not isinstance(meant, str):
             problems.append(f"{where} = {value!r}: must be a text in quotes")
@@ -213,7 +213,7 @@ def _values(
         if section not in _SECTIONS:
             allowed = ", ".join(f"[{name}]" for name in _SECTIONS)
             problems.append(
-                f"{source}: {section}: unknown section{nearest(section, _SECTIONS)}; "
+                f"{source}: {section}: unknown section{suggest_name(section, _SECTIONS)}; "
                 f"allowed are {allowed}"
             )
         elif not isinstance(table, dict):

@@ -273,7 +273,7 @@ class ConfigError(RuntimeFault, ValueError):
     """A setting is wrong: the text names file, line or key, what was found and what is allowed."""
 
 
-def nearest(name: str, known: Iterable[str], *, quoted: bool = False) -> str:
+def suggest_name(name: str, known: Iterable[str], *, quoted: bool = False) -> str:
     """ " (did you mean x?)" for a message, where `known` has something close to `name`; else "".
 
     `quoted`: in quotes, as names of Python are shown.
@@ -291,7 +291,7 @@ def nearest(name: str, known: Iterable[str], *, quoted: bool = False) -> str:
     return f" (did you mean {repr(found) if quoted else found}?)"
 
 
-def listed(names: list[str], limit: int = 20) -> str:
+def join_names(names: list[str], limit: int = 20) -> str:
     """Join names for a message, and cut the list where it is too long to read."""
     shown = ", ".join(names[:limit]) or "none"
     if len(names) > limit:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from importlib import import_module
 from typing import Any, Literal
 
-from runtime.errors import ConfigError, nearest
+from runtime.errors import ConfigError, suggest_name
 
 Kind = Literal["elastic", "simple"]
 Policy = Literal["gang", "one", "never"]
@@ -201,19 +201,19 @@ class JobInfo:
     accelerator_type: Literal["CPU", "GPU"] = "CPU"
 
 
-def actor_name(role: str, rank: int) -> str:
+def format_actor_name(role: str, rank: int) -> str:
     """The name of one instance: "<role>-<rank>"."""
     return f"{role}-{rank}"
 
 
-def ranks_of(role: str, hosts: Sequence[str], spec: RoleSpec | None) -> list[ActorInfo]:
+def build_actor_infos(role: str, hosts: Sequence[str], spec: RoleSpec | None) -> list[ActorInfo]:
     """The instances of a role, given the host of each."""
     sizes, before, actors = Counter(hosts), Counter[str](), []
     nodes = {host: number for number, host in enumerate(sizes)}
     spec = spec and replace(spec, total=len(hosts))
     for rank, host in enumerate(hosts):
         where = nodes[host], before[host], len(hosts), sizes[host], host
-        actors.append(ActorInfo(actor_name(role, rank), role, rank, *where, spec=spec))
+        actors.append(ActorInfo(format_actor_name(role, rank), role, rank, *where, spec=spec))
         before[host] += 1
     return actors
 
@@ -299,20 +299,20 @@ _POLICIES: dict[str, tuple[Policy, ...]] = {
 
 def validate(job: JobSpec) -> JobSpec:
     """The job, if nothing is wrong with it; else one `ConfigError` that names every mistake."""
-    problems = [line for role in job.roles.values() for line in role_problems(role)]
-    problems += job_problems(job)
-    raise_together(problems)
+    problems = [line for role in job.roles.values() for line in find_role_problems(role)]
+    problems += find_job_problems(job)
+    raise_problems(problems)
     return job
 
 
-def raise_together(problems: list[str], source: str = "") -> None:
+def raise_problems(problems: list[str], source: str = "") -> None:
     """One `ConfigError` with a line for each of `problems`, each beginning with `source`; or nothing."""
     if problems:
         where = f"{source}: " if source else ""
         raise ConfigError("\n".join(where + line for line in problems))
 
 
-def role_problems(role: RoleSpec) -> list[str]:
+def find_role_problems(role: RoleSpec) -> list[str]:
     """What is wrong with one role by itself."""
     found: list[str] = []
 
@@ -372,7 +372,7 @@ def _env_problems(where: str, env: Mapping[str, str]) -> list[str]:
     return found
 
 
-def job_problems(job: JobSpec, doubtful: frozenset[str] = frozenset()) -> list[str]:
+def find_job_problems(job: JobSpec, doubtful: frozenset[str] = frozenset()) -> list[str]:
     """What is wrong between roles. Numbers of `doubtful` roles are not looked at."""
     found = _env_problems("global_env", job.global_env)
     if not job.roles and not isinstance(job, OpenJob):
@@ -386,7 +386,7 @@ def job_problems(job: JobSpec, doubtful: frozenset[str] = frozenset()) -> list[s
         found += _collocation_problems(job, together, seen, doubtful)
         seen |= together
     if not found and not doubtful:
-        found += device_problems(job)
+        found += find_device_problems(job)
     return found
 
 
@@ -398,7 +398,7 @@ def _collocation_problems(
     unknown = [name for name in names if name not in job.roles]
     if unknown:
         return [
-            f"{where}: no role is called {name!r}{nearest(name, job.roles)}; "
+            f"{where}: no role is called {name!r}{suggest_name(name, job.roles)}; "
             f"the roles are {', '.join(job.roles)}"
             for name in unknown
         ]
@@ -414,7 +414,7 @@ def _collocation_problems(
     return found
 
 
-def device_problems(job: JobSpec) -> list[str]:
+def find_device_problems(job: JobSpec) -> list[str]:
     """Devices that roles ask for by name, against what the job says its nodes have."""
     if job.node_num is None or job.device_per_node is None:
         return []

@@ -13,7 +13,7 @@ from dataclasses import asdict, fields, is_dataclass, replace
 from typing import Any, Literal, get_args
 
 from runtime.base.textfile import parse_toml
-from runtime.errors import ConfigError, nearest
+from runtime.errors import ConfigError, suggest_name
 from runtime.job import (
     ENTRY_FORMS,
     Entry,
@@ -23,11 +23,11 @@ from runtime.job import (
     Resource,
     Restart,
     RoleSpec,
-    device_problems,
-    job_problems,
+    find_device_problems,
+    find_job_problems,
+    find_role_problems,
     parse_entry,
-    raise_together,
-    role_problems,
+    raise_problems,
 )
 
 # Reading. A converter returns the value or raises ValueError with what is allowed.
@@ -204,17 +204,17 @@ def job_from_table(document: Mapping[str, Any], problems: list[str], source: str
         if len(problems) > before:
             doubtful.add(name)
         if not any(re.search(_OF_SHAPE, line) for line in problems[before:]):
-            problems += role_problems(roles[name])
+            problems += find_role_problems(roles[name])
     name = values.pop("name", source.rpartition("/")[2].removesuffix(".toml") or "job")
     collocations = values.pop("collocation", ())
     job = JobSpec(name, roles, collocations, **values)
     shared = _sharing(job)
     # A file is not refused for shares that it has not asked for.
-    if not source or not device_problems(shared):
+    if not source or not find_device_problems(shared):
         job = shared
     if roles or not document.get("roles"):
-        problems += job_problems(job, frozenset(doubtful))
-    raise_together(problems, source)
+        problems += find_job_problems(job, frozenset(doubtful))
+    raise_problems(problems, source)
     return job
 
 
@@ -239,7 +239,7 @@ def _read(
         if key not in keys:
             meant = next((name for name in _MEANT.get(key, ()) if name in keys), str(key).lower())
             problems.append(
-                f"{where}{key}: unknown key{nearest(meant, keys)}; allowed are {', '.join(keys)}"
+                f"{where}{key}: unknown key{suggest_name(meant, keys)}; allowed are {', '.join(keys)}"
             )
             continue
         try:
@@ -307,7 +307,7 @@ def job_to_toml(job: JobSpec) -> str:
                 f"role {role.name}: a job.toml can only name what is in a module, not {role.entry}"
             )
         lines += ["", f"[roles.{_toml_key(role.name)}]"]
-        lines += [f"{key} = {_toml_value(value)}" for key, value in role_table(role).items()]
+        lines += [f"{key} = {_toml_value(value)}" for key, value in role_to_table(role).items()]
     return "\n".join(lines) + "\n"
 
 
@@ -318,7 +318,7 @@ def _as_table(value: Any) -> Mapping[Any, Any]:
     return asdict(value) if is_dataclass(type(value)) else vars(value)
 
 
-def role_table(role: RoleSpec) -> dict[str, Any]:
+def role_to_table(role: RoleSpec) -> dict[str, Any]:
     """What a job.toml says about `role`: the needed keys, and those that differ from the default."""
     plain = RoleSpec(role.name, role.kind, role.entry)
     values = {"entry": str(role.entry), "kind": role.kind, "total": role.total}

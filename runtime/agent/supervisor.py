@@ -32,7 +32,7 @@ from runtime.agent.starting import ControlAccess, Starting
 from runtime.base import aio
 from runtime.control.failures import Death, sort_causes_first
 from runtime.errors import RuntimeFault
-from runtime.job import actor_name
+from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
@@ -212,7 +212,10 @@ class Supervisor(aio.Service):
     def _begin_start(self, role: str, wanted: Mapping[str, Any], layout: Mapping[str, Any]) -> None:
         workers = wanted["workers"]
         if wanted["master"] and not wanted["master"][1]:
-            if workers[0]["name"] == actor_name(role, 0) and not self._done[workers[0]["peer"]]:
+            if (
+                workers[0]["name"] == format_actor_name(role, 0)
+                and not self._done[workers[0]["peer"]]
+            ):
                 self._offer_port(workers[0])
             return
 

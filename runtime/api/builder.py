@@ -18,7 +18,7 @@ from typing import Any, Self
 
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec
-from runtime.job_toml import job_from_table, role_table
+from runtime.job_toml import job_from_table, role_to_table
 from runtime.launcher.facts import gather_facts
 from runtime.launcher.options import LaunchOptions, parse_options
 from runtime.launcher.prepare import build_job
@@ -64,7 +64,7 @@ class JobBuilder:
             builder._problems += [f"by_run_cmd: {line}" for line in str(error).splitlines()]
             return builder.train("unknown:unknown")
         (role,) = job.roles.values()
-        table = role_table(role) | {"entry": role.entry}
+        table = role_to_table(role) | {"entry": role.entry}
         if role.nproc_per_node:
             del table["total"]  # it follows, also from a later .nnodes()
         return builder.global_env(env | dict(job.global_env)).role(role.name)._set(**table)

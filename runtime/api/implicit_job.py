@@ -52,7 +52,7 @@ def end_if_unused(error: BaseException | None = None) -> None:
 
 
 @contextmanager
-def used(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterator[None]:
+def use(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterator[None]:
     """The job, for the time of a block."""
     with lock:
         join(hosts, options)
@@ -77,7 +77,7 @@ def ask(op: str, *, timeout: float | None = None, **values: Any) -> Any:
     )
 
 
-def agent_of(node: Mapping[str, Any]) -> context.PeerAddress:
+def get_agent_address(node: Mapping[str, Any]) -> context.PeerAddress:
     return context.PeerAddress(node["agent"], node["address"], "@agent", host=node["name"])
 
 

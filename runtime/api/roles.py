@@ -59,7 +59,7 @@ async def remove_role_async(name: str) -> None:
     await run_with_client_async(partial(_remove, name))
 
 
-def addition(given: JobBuilder | JobSpec) -> dict[str, Any]:
+def build_add_request(given: JobBuilder | JobSpec) -> dict[str, Any]:
     """The entry that adds these roles."""
     if not isinstance(given, JobBuilder | JobSpec):
         raise MisuseError(
@@ -77,7 +77,7 @@ def addition(given: JobBuilder | JobSpec) -> dict[str, Any]:
 def _adding(
     given: JobBuilder | JobSpec, wait: bool, timeout: float | None, exist_ok: bool
 ) -> Callable[[ControlClient], Coroutine[Any, Any, RoleGroup]]:
-    request = addition(given)
+    request = build_add_request(given)
 
     async def add(client: ControlClient) -> RoleGroup:
         await client.ask(

@@ -36,7 +36,7 @@ from runtime.errors import (
     RuntimeFault,
     Timeout,
     WorkerFailureError,
-    nearest,
+    suggest_name,
 )
 from runtime.job import JobSpec, OpenJob
 from runtime.launcher import job_client
@@ -365,7 +365,7 @@ class Run:
         self._job = await job_client.refresh_record(self._job)  # it may have been added
         if role not in (roles := {*self._job.roles, *(await self.status_async()).roles}):
             raise MisuseError(
-                f"the job has no role {role!r}{nearest(role, roles)}; it has {', '.join(sorted(roles))}"
+                f"the job has no role {role!r}{suggest_name(role, roles)}; it has {', '.join(sorted(roles))}"
             )
 
     def _lines(

@@ -17,8 +17,8 @@ from typing import Any
 from runtime.base import futures, program
 from runtime.base.loop_thread import LoopThread
 from runtime.control.failures import STOPPED, USAGE
-from runtime.errors import ConfigError, MisuseError, RuntimeFault, nearest
-from runtime.job import JobSpec, raise_together
+from runtime.errors import ConfigError, MisuseError, RuntimeFault, suggest_name
+from runtime.job import JobSpec, raise_problems
 from runtime.launcher import per_node, slurm
 from runtime.launcher.facts import gather_facts
 from runtime.launcher.flags import FLAGS_BY_NAME, Flag
@@ -170,9 +170,9 @@ def _options(given: Mapping[str, Any]) -> LaunchOptions:
         for n, f in FLAGS_BY_NAME.items()
         if n[:2] == "--" and f.field not in _NOT_FROM_PYTHON
     }
-    raise_together(
+    raise_problems(
         [
-            f"{key}: no option of start() or submit(){nearest(key, flags)}"
+            f"{key}: no option of start() or submit(){suggest_name(key, flags)}"
             for key in given
             if key not in flags
         ]

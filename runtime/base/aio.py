@@ -259,7 +259,7 @@ class Backoff:
         await asyncio.sleep(self.next())
 
 
-def first_done(*some: Future[Any]) -> asyncio.Event:
+def signal_first_done(*some: Future[Any]) -> asyncio.Event:
     """Is set when one of them is done, well or not. A waiter that gives up cancels none."""
     done, loop = asyncio.Event(), asyncio.get_running_loop()
 

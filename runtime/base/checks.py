@@ -13,7 +13,7 @@ _FOR_EVER_S = 1e9
 """Timeouts from there on, some 30 years, are none."""
 
 
-def whole(what: str, value: Any, least: int) -> int:
+def check_int(what: str, value: Any, least: int) -> int:
     """`value`, the argument `what`, as an int from `least` on; else `MisuseError`."""
     try:
         number = operator.index(value)
@@ -24,7 +24,7 @@ def whole(what: str, value: Any, least: int) -> int:
     return number
 
 
-def seconds(what: str, value: Any, *, above_0: bool = False) -> float | None:
+def check_seconds(what: str, value: Any, *, above_0: bool = False) -> float | None:
     """`value`, the argument `what`, as seconds; None for no limit. `MisuseError` for what is neither."""
     if value is None:
         return None
@@ -35,7 +35,7 @@ def seconds(what: str, value: Any, *, above_0: bool = False) -> float | None:
     return float(value) if value < _FOR_EVER_S else None
 
 
-def as_json(metadata: Mapping[str, Any] | None) -> str:
+def encode_metadata(metadata: Mapping[str, Any] | None) -> str:
     """Small facts as JSON; tensors and arrays become numbers and lists. Raises `MisuseError`."""
     import json
 

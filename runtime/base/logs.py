@@ -23,7 +23,7 @@ class LogSpec:
     modules: tuple[tuple[str, int], ...] = ()
 
 
-class LineFormatter(logging.Formatter):
+class LogLineFormatter(logging.Formatter):
     """ "12:03:44.120 warning runtime.control.client: text"; a traceback follows on lines of its own."""
 
     def __init__(self, *, colours: bool = False) -> None:
@@ -66,7 +66,7 @@ def configure_logging(spec: LogSpec, target: TextIO | Callable[[str], object]) -
     for handler in [h for h in ours.handlers if isinstance(h, _OurHandler)]:
         ours.removeHandler(handler)
     handler = _OurHandler(target if callable(target) else partial(_write, target))
-    handler.setFormatter(LineFormatter(colours=not callable(target) and target.isatty()))
+    handler.setFormatter(LogLineFormatter(colours=not callable(target) and target.isatty()))
     ours.addHandler(handler)
     ours.propagate = False
     # A level of an earlier call must not outlive it.

@@ -13,21 +13,25 @@ _MFD_CLOEXEC = 1
 
 def pidfd_open(pid: int) -> int:
     """A descriptor that becomes readable when the process has ended."""
-    return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else libc("syscall", _PIDFD_OPEN, pid, 0)
+    return (
+        os.pidfd_open(pid)
+        if hasattr(os, "pidfd_open")
+        else call_libc("syscall", _PIDFD_OPEN, pid, 0)
+    )
 
 
 def pidfd_send_signal(fd: int, number: int) -> None:
-    libc("syscall", _PIDFD_SEND_SIGNAL, fd, number, None, 0)
+    call_libc("syscall", _PIDFD_SEND_SIGNAL, fd, number, None, 0)
 
 
 def memfd_create(name: str) -> int:
     """An anonymous file."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
-    return libc("memfd_create", name.encode(), _MFD_CLOEXEC)
+    return call_libc("memfd_create", name.encode(), _MFD_CLOEXEC)
 
 
-def libc(function: str, *arguments: object) -> int:
+def call_libc(function: str, *arguments: object) -> int:
     """Call a function of the C library that gives -1 for an error."""
     import ctypes  # late: the launcher starts its agent before it needs this
 

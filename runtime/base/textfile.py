@@ -28,10 +28,10 @@ def read_text(path: str) -> str:
         data = file.read((_LARGEST_MIB << 20) + 1)
     if len(data) > _LARGEST_MIB << 20:
         raise ConfigError(f"{path}: larger than {_LARGEST_MIB} MiB; is it the right file?")
-    return decoded(data, path)
+    return decode_text(data, path)
 
 
-def decoded(data: bytes, source: str) -> str:
+def decode_text(data: bytes, source: str) -> str:
     """UTF-8, -16 or -32, with or without a byte order mark. Comments may be in any encoding."""
     text = data.decode(json.detect_encoding(data), "replace").removesuffix("\x1a")
     if "\0" in text:

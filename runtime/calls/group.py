@@ -21,7 +21,7 @@ from runtime.calls.outgoing import DEFAULT_OPTIONS, OutgoingCall
 from runtime.calls.sequence import FutureSequence, Part, piece_check
 from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource
 from runtime.calls.submit import MethodRef
-from runtime.errors import CallGroupError, MisuseError, RuntimeFault, Timeout, nearest
+from runtime.errors import CallGroupError, MisuseError, RuntimeFault, Timeout, suggest_name
 from runtime.job import ActorInfo
 
 _AGAIN: Mapping[str, Any] = {"retry": 5, "idempotent": True}
@@ -323,6 +323,6 @@ def _members(role: str, optional: bool) -> list[ActorInfo]:
     found = roles.get(role)
     if not found and not optional:
         known = ", ".join(roles) or "none"
-        near = nearest(str(role), roles, quoted=True)
+        near = suggest_name(str(role), roles, quoted=True)
         raise MisuseError(f"the job has no role {role!r}{near}; its roles are: {known}")
     return list(found or ())

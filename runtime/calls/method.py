@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, overload
 
 from runtime.calls import empty_stubs
-from runtime.errors import ArgumentError, MisuseError, NotExposedError, nearest
+from runtime.errors import ArgumentError, MisuseError, NotExposedError, suggest_name
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -392,7 +392,7 @@ class Exports:
     def _unknown(self, name: str) -> NotExposedError:
         names = self.names()
         return NotExposedError(
-            f"{self.owner} exposes no method {name!r}{nearest(name, names, quoted=True)}; "
+            f"{self.owner} exposes no method {name!r}{suggest_name(name, names, quoted=True)}; "
             f"it exposes {_list(names)}. Mark a function with @rpc to expose it",
             names,
         )

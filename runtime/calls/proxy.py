@@ -15,7 +15,7 @@ from runtime.calls import context
 from runtime.calls.actor import RoleActor
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.method import find_rpc_methods
-from runtime.errors import MisuseError, NotExposedError, nearest
+from runtime.errors import MisuseError, NotExposedError, suggest_name
 from runtime.job import ActorInfo
 
 C = TypeVar("C")
@@ -65,7 +65,7 @@ class UserRpcProxy:
         names = sorted(find_rpc_methods(self._cls))
         raise NotExposedError(
             f"{self._cls.__qualname__}.{attribute} is not marked with @rpc"
-            f"{nearest(attribute, names, quoted=True)}; marked are: {', '.join(names)}",
+            f"{suggest_name(attribute, names, quoted=True)}; marked are: {', '.join(names)}",
             names,
         )
 
@@ -102,7 +102,7 @@ def find_actor(directory: context.Directory, name: str) -> ActorInfo:
         return known[name]
     listed = ", ".join(list(known)[:40]) or "none"
     raise MisuseError(
-        f"the job has no actor {name!r}{nearest(str(name), known, quoted=True)}; its actors are: {listed}"
+        f"the job has no actor {name!r}{suggest_name(str(name), known, quoted=True)}; its actors are: {listed}"
     )
 
 

@@ -17,7 +17,7 @@ from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import StubBase
 from runtime.calls.sequence import FutureSequence
-from runtime.errors import MisuseError, nearest
+from runtime.errors import MisuseError, suggest_name
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -148,7 +148,7 @@ def remote(role: str, *, how: str = "call") -> Any:
         raise MisuseError(f"@remote({role!r}): say the role, as @remote('actor', how='call')")
     if how not in _FORMS:
         raise MisuseError(
-            f"@remote(how={how!r}): no such way{nearest(str(how), _FORMS, quoted=True)}; allowed are: "
+            f"@remote(how={how!r}): no such way{suggest_name(str(how), _FORMS, quoted=True)}; allowed are: "
             f"{', '.join(_FORMS)}"
         )
     return lambda function: Stub(function, role, how, {})

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.base import limits
-from runtime.base.checks import seconds, whole
+from runtime.base.checks import check_int, check_seconds
 from runtime.calls.caller import Caller
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
@@ -21,7 +21,7 @@ from runtime.wire.codec import Encoded, encode_arguments
 
 def check_options(timeout: float | None, retry: int, idempotent: bool) -> CallOptions:
     """The options of a call, if they are any; else `MisuseError`."""
-    limit, tries = seconds("timeout", timeout, above_0=True), whole("retry", retry, 0)
+    limit, tries = check_seconds("timeout", timeout, above_0=True), check_int("retry", retry, 0)
     return CallOptions(limit, tries, bool(idempotent))
 
 

@@ -11,7 +11,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import OutgoingCall
 from runtime.calls.relay import RELAY
-from runtime.errors import PeerLostError, listed
+from runtime.errors import PeerLostError, join_names
 from runtime.wire import messages
 
 logger = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ async def finish_calls(
 
 def describe_calls(calls: Collection[OutgoingCall]) -> str:
     """Name the first few of these calls, for a message."""
-    return listed(sorted({repr(call) for call in calls}), _NAMED_CALLS)
+    return join_names(sorted({repr(call) for call in calls}), _NAMED_CALLS)
 
 
 def _announce_wait(endpoint: Endpoint, roles: Collection[str], timeout_s: float) -> None:

@@ -19,7 +19,7 @@ from runtime.checkpoint.reading import read_whole
 from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.safetensors_files import LazyTensor
 from runtime.checkpoint.saved import SavedStep
-from runtime.errors import CheckpointError, MisuseError, listed
+from runtime.errors import CheckpointError, MisuseError, join_names
 
 log = logging.getLogger(__name__)
 
@@ -139,7 +139,7 @@ class Export:
             log.warning(
                 "step %d: these tensors differ between the ranks, and are the first rank's: %s",
                 self._step.number,
-                listed([format_path(copies[0].path) for copies in differing], 3),
+                join_names([format_path(copies[0].path) for copies in differing], 3),
             )
         return [copies[0] for copies in self._copies.values()]
 
@@ -312,5 +312,5 @@ def _descend(node: Any, reached: Selection, key: str) -> Selection:
         raise LookupError(
             f"{format_path(reached.path)} is a {kind}, which has no keys: no --key {key}"
         )
-    known = listed(list(map(repr, children)), 8)
+    known = join_names(list(map(repr, children)), 8)
     raise LookupError(f"{format_path(reached.path)} was saved without {key!r}; it has {known}")

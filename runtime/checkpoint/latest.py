@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, NamedTuple
 
-from runtime.base.checks import as_json, whole
+from runtime.base.checks import check_int, encode_metadata
 from runtime.control.client import ControlClient
 from runtime.control.public import run_with_client, run_with_client_async
 
@@ -67,13 +67,13 @@ def make_notification(
 ) -> dict[str, Any]:
     if not os.fspath(path):
         log.warning("notify_checkpoint has no path: give the folder or address of the checkpoint")
-    size = None if size is None else whole("size", size, 0)
+    size = None if size is None else check_int("size", size, 0)
     return {
         "op": "notify",
-        "step": whole("step", step, 0),
+        "step": check_int("step", step, 0),
         "path": os.fspath(path),
         "size": size,
-        "metadata": as_json(metadata),
+        "metadata": encode_metadata(metadata),
     }
 
 

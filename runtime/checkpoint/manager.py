@@ -18,8 +18,8 @@ from functools import partial
 from typing import Any, ClassVar, Literal, ParamSpec, TypeVar
 
 from runtime import config
-from runtime.base.aio import first_done
-from runtime.base.checks import as_json, whole
+from runtime.base.aio import signal_first_done
+from runtime.base.checks import check_int, encode_metadata
 from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.base.serial import SerialExecutor
 from runtime.calls import context
@@ -94,7 +94,7 @@ class CheckpointManager:
     ) -> None:
         settings = config.read_config()
         keep = settings.checkpoint.keep_last_n if keep_last_n == "config" else keep_last_n
-        self._keep = None if keep is None else whole("keep_last_n", keep, 1)
+        self._keep = None if keep is None else check_int("keep_last_n", keep, 1)
         compression = settings.checkpoint.compression if compression is None else compression
         compression = None if compression == "none" else compression
         compress.check(compression)
@@ -105,7 +105,7 @@ class CheckpointManager:
         self._backend = storage_path
         self._address = attach_own_lease(locate_series(storage_path.address, name))
         self._path = self._address.path
-        self._rank = None if rank is None else whole("rank", rank, 0)
+        self._rank = None if rank is None else check_int("rank", rank, 0)
         self._series = Series(
             open_store(self._address, self._files),
             rank=config.own_rank() if self._rank is None else self._rank,
@@ -137,7 +137,7 @@ class CheckpointManager:
         `metadata` is JSON, and rank 0's is kept."""
         from runtime.checkpoint.snapshot import Snapshot  # and numpy
 
-        step, snapshot = whole("step", step, 0), Snapshot(state)
+        step, snapshot = check_int("step", step, 0), Snapshot(state)
         is_alone = alone or identify_saver().world == 1
         if is_alone and snapshot.first_part is not None and not self._saves_lone_shards:
             self._wait_for_states()
@@ -148,7 +148,7 @@ class CheckpointManager:
             "address": self._address,
             "roles": config.own_role(),
             "keep_last_n": self._keep,
-            "metadata": as_json(metadata),
+            "metadata": encode_metadata(metadata),
         }
         self._handing = Stager.of(self._path)  # another one after a fork
         return self._handing.save(
@@ -177,7 +177,7 @@ class CheckpointManager:
         from runtime.checkpoint.dcp import DcpWriter
 
         self._wait_for_states()
-        return DcpWriter(self._address, whole("step", step, 0), self._keep, config.own_role())
+        return DcpWriter(self._address, check_int("step", step, 0), self._keep, config.own_role())
 
     def dcp_reader(self, step: int | None = None) -> Any:
         """A `storage_reader` for `torch.distributed.checkpoint.load`. None: of the newest step."""
@@ -186,7 +186,7 @@ class CheckpointManager:
         self._wait_for_states()
         return DcpReader(
             self._shelf,
-            self._shelf.newest_state() if step is None else whole("step", step, 0),
+            self._shelf.newest_state() if step is None else check_int("step", step, 0),
             *self._rank_and_world(),
         )
 
@@ -197,7 +197,7 @@ class CheckpointManager:
         first of them. A step that exists is replaced. What goes wrong later, `wait` raises; a worker that ends
         without having asked has failed.
         """
-        payload, step = _checked_data(data), whole("step", step, 0)
+        payload, step = _checked_data(data), check_int("step", step, 0)
         while (first := self._first_of_too_many()) is not None:
             await self._until(first, None, f"the save before step {step}")
         self._in_background(step, *self._commit_of(payload, step))
@@ -205,7 +205,7 @@ class CheckpointManager:
     def save_sync(self, data: Bytes, step: int) -> None:
         """Save bytes as `step`. Returns when it is durable, and raises what went wrong with it."""
         self._refuse_on_loop("save_async")
-        payload, step = _checked_data(data), whole("step", step, 0)
+        payload, step = _checked_data(data), check_int("step", step, 0)
         while (first := self._first_of_too_many()) is not None:
             wait_for_all([first])
         written = self._submit(step, *self._commit_of(payload, step))
@@ -243,18 +243,18 @@ class CheckpointManager:
 
     async def delete(self, step: int) -> None:
         """Remove `step`. Of bytes, a rank other than 0 removes its own file only."""
-        await self._run(self._shelf.delete, whole("step", step, 0))
+        await self._run(self._shelf.delete, check_int("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
-        self._run_sync("delete", self._shelf.delete, whole("step", step, 0))
+        self._run_sync("delete", self._shelf.delete, check_int("step", step, 0))
 
     async def verify(self, step: int) -> bool:
         """Read all files of `step` and compare them with their digests: True when they agree (else
         `CheckpointCorrupt`), False when one was put there by hand and has none."""
-        return await self._run(self._shelf.verify, whole("step", step, 0))
+        return await self._run(self._shelf.verify, check_int("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
-        return self._run_sync("verify", self._shelf.verify, whole("step", step, 0))
+        return self._run_sync("verify", self._shelf.verify, check_int("step", step, 0))
 
     async def wait(self, timeout: float | None = None) -> None:
         """Return when all saves so far are durable. Raises what went wrong with any in the background, once;
@@ -344,7 +344,7 @@ class CheckpointManager:
 
     async def _until(self, future: SafeFuture[None], timeout: float | None, what: str) -> None:
         """Wait until `future` is done, well or not; a caller that gives up does not cancel it."""
-        done = first_done(future)
+        done = signal_first_done(future)
         quiet = _SAY_AFTER_S if timeout is None else min(timeout, _SAY_AFTER_S)
         if await _is_set(done, quiet):
             return
@@ -409,7 +409,7 @@ async def _is_set(event: asyncio.Event, limit: float | None) -> bool:
 
 
 def _step_or_none(step: int | None) -> int | None:
-    return None if step is None else whole("step", step, 0)
+    return None if step is None else check_int("step", step, 0)
 
 
 def _commit(series: Series, step: int, data: memoryview) -> tuple[int, int]:

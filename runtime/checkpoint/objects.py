@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from runtime.checkpoint.index import SCALARS, Path, is_flat_list
 from runtime.checkpoint.snapshot import find_stateful, strip_compile_prefix
 from runtime.checkpoint.tensors import is_tensor, is_torch_instance, is_wrapper
-from runtime.errors import listed
+from runtime.errors import join_names
 
 
 class Template(dict[Any, Any]):
@@ -58,7 +58,7 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
         for name, about in own_versions.items()
     }
     sides = {"not saved": names.keys() - keys, "only saved": keys.keys() - names}
-    odd = [f"{side}: {listed(sorted(some), 5)}" for side, some in sides.items() if some]
+    odd = [f"{side}: {join_names(sorted(some), 5)}" for side, some in sides.items() if some]
     # A module converts what an older version of it has saved.
     if odd and own._metadata == own_versions:
         raise LookupError(f"and what was saved have different entries ({'; '.join(odd)})")

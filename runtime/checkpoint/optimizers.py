@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from runtime.checkpoint.objects import ObjectPlan, Template
 from runtime.checkpoint.snapshot import strip_compile_prefix
 from runtime.checkpoint.tensors import identify_memory, is_sharded, is_torch_instance, is_wrapper
-from runtime.errors import listed
+from runtime.errors import join_names
 
 log = logging.getLogger(__name__)
 
@@ -248,7 +248,7 @@ def _refuse_other_kind(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:
     if missing:
         raise LookupError(
             f"is {type(optimizer).__name__}, but was saved by another kind of optimizer, without "
-            f"{listed(sorted(missing), 5)}: leave it out of the state to start it anew"
+            f"{join_names(sorted(missing), 5)}: leave it out of the state to start it anew"
         )
 
 

@@ -45,7 +45,7 @@ from runtime.checkpoint.tensors import (
     is_torch_instance,
     list_parts,
 )
-from runtime.errors import CheckpointError, listed
+from runtime.errors import CheckpointError, join_names
 from runtime.storage.store import Store
 
 
@@ -217,7 +217,7 @@ class StateRestorer:
         parts, context = list_parts(target) or ({}, "")
         if type(target).__name__ != node["subclass"] or parts.keys() != saved.keys():
             raise MisfitError(
-                f"{format_path(path)} was saved as a {node['subclass']} of {listed(list(saved))}, but is "
+                f"{format_path(path)} was saved as a {node['subclass']} of {join_names(list(saved))}, but is "
                 f"a {type(target).__name__} here: convert the model in the same way first"
             )
         # The text of an object without __repr__ has its address, and so says nothing.
@@ -321,8 +321,8 @@ def _refuse_subclass(target: Any, path: Path) -> None:
 def _refuse_missing(keys: list[Any], saved: Mapping[Any, Any], path: Path) -> None:
     if keys:
         raise MisfitError(
-            f"{format_path(path)} was saved without {listed(list(map(repr, keys)), 5)}; "
-            f"it has {listed(list(map(repr, saved)), 8)}"
+            f"{format_path(path)} was saved without {join_names(list(map(repr, keys)), 5)}; "
+            f"it has {join_names(list(map(repr, saved)), 8)}"
         )
 
 

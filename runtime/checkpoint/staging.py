@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime import config
 from runtime.base import limits
-from runtime.base.aio import first_done
+from runtime.base.aio import signal_first_done
 from runtime.base.futures import SafeFuture, wait_for_any
 from runtime.calls import context
 from runtime.checkpoint import background_saves
@@ -67,7 +67,7 @@ class Stage:
             self._save.result()
 
     def __await__(self) -> Generator[Any, None, None]:
-        yield from first_done(self._reached, self._save).wait().__await__()
+        yield from signal_first_done(self._reached, self._save).wait().__await__()
         self.result()
 
 

@@ -13,7 +13,7 @@ from typing import Any, Self
 import numpy as np
 import torch
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.cluster import packing
 from runtime.cluster.columns import (
     Joiner,
@@ -27,7 +27,7 @@ from runtime.cluster.columns import (
     take_rows,
     truncate,
 )
-from runtime.errors import MisuseError, nearest
+from runtime.errors import MisuseError, suggest_name
 
 log = logging.getLogger(__name__)
 
@@ -122,7 +122,7 @@ class BatchedDataDict(dict[str, Any]):
 
     def chunk(self, rank: int, chunks: int) -> Self:
         """One of so many equal parts."""
-        if self.size % whole("chunks", chunks, 1) or whole("rank", rank, 0) >= chunks:
+        if self.size % check_int("chunks", chunks, 1) or check_int("rank", rank, 0) >= chunks:
             raise MisuseError(
                 f"chunk({rank}, {chunks}): the chunks must divide the {self.size} rows, and rank be one of them"
             )
@@ -130,7 +130,7 @@ class BatchedDataDict(dict[str, Any]):
 
     def repeat_interleave(self, repeats: int) -> Self:
         """Each row so many times. Items of lists and object arrays are copied, so that each can be changed by itself."""
-        made = self.select_indices(np.arange(self.size).repeat(whole("repeats", repeats, 0)))
+        made = self.select_indices(np.arange(self.size).repeat(check_int("repeats", repeats, 0)))
         for key, column in made.items():
             made[key] = copy_objects(column)
         return made
@@ -162,8 +162,8 @@ class BatchedDataDict(dict[str, Any]):
         With dynamic batching or packing it always does, and all shards have equally many micro-batches. Both take
         `max_tokens_per_microbatch`, `input_lengths_key` and `input_key`; the first `sequence_length_round`, the second
         `sequence_length_pad_multiple` and `algorithm`."""
-        shards, total = whole("shards", shards, 1), self.size
-        size = (total or shards) if batch_size is None else whole("batch_size", batch_size, 1)
+        shards, total = check_int("shards", shards, 1), self.size
+        size = (total or shards) if batch_size is None else check_int("batch_size", batch_size, 1)
         if (total % size or size % shards) and not allow_uneven_shards:
             raise MisuseError(
                 f"{total} rows in batches of {size} cannot be {shards} equal shards; allow_uneven_shards=True accepts that"
@@ -213,13 +213,13 @@ class BatchedDataDict(dict[str, Any]):
     def get_batch(self, batch_idx: int, batch_size: int | None = None) -> Self:
         """A shard's part of one global batch. `batch_size` is the shard's own; one with micro-batches knows it."""
         if self.micro_batch_indices is None or self.micro_batch_lengths is None:
-            size = whole("batch_size", batch_size, 1)
+            size = check_int("batch_size", batch_size, 1)
             starts: Sequence[int] = range(0, self.size + size, size)
         else:
             starts = list(
                 accumulate((ranges[-1][1] for ranges in self.micro_batch_indices), initial=0)
             )
-        if whole("batch_idx", batch_idx, 0) >= len(starts) - 1:
+        if check_int("batch_idx", batch_idx, 0) >= len(starts) - 1:
             raise MisuseError(f"batch_idx={batch_idx}: there are {len(starts) - 1} batches")
         made = self.slice(starts[batch_idx], starts[batch_idx + 1])
         if self.micro_batch_indices and self.micro_batch_lengths:
@@ -230,7 +230,7 @@ class BatchedDataDict(dict[str, Any]):
 
     def make_microbatch_iterator(self, microbatch_size: int) -> Iterator[Self]:
         """Slices of that size, which must divide the rows."""
-        if self.size % whole("microbatch_size", microbatch_size, 1):
+        if self.size % check_int("microbatch_size", microbatch_size, 1):
             raise MisuseError(
                 f"microbatch_size={microbatch_size} does not divide the {self.size} rows"
             )
@@ -280,7 +280,7 @@ class BatchedDataDict(dict[str, Any]):
 
     def truncate_tensors(self, dim: int, truncated_len: int) -> Self:
         """In place: cut all that have this dimension."""
-        dim, length = whole("dim", dim, 0), whole("truncated_len", truncated_len, 0)
+        dim, length = check_int("dim", dim, 0), check_int("truncated_len", truncated_len, 0)
         for key, column in self.items():
             self[key] = truncate(column, dim, length)
         return self
@@ -331,7 +331,7 @@ def _warn_of_unused_pad_value(key: Any, padded: tuple[str, ...]) -> None:
     log.warning(
         "pad_value_dict has %r, which is no column%s; padded with 0: %s",
         key,
-        nearest(str(key), padded, quoted=True),
+        suggest_name(str(key), padded, quoted=True),
         ", ".join(padded),
     )
 
@@ -357,7 +357,7 @@ def _limits(
     if (algorithm := settings.get("algorithm", _ALGORITHMS[-1])) not in _ALGORITHMS:
         raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_ALGORITHMS)}")
     key = _PAD if packs else _ROUND
-    unit, budget = whole(key, settings.get(key, 1), 1), whole(_BUDGET, settings[_BUDGET], 1)
+    unit, budget = check_int(key, settings.get(key, 1), 1), check_int(_BUDGET, settings[_BUDGET], 1)
     column = batch[settings[_LENGTHS]]
     if is_pandas(column):  # torch would read it by label
         column = column.to_numpy().tolist()

@@ -63,7 +63,7 @@ class Bundles:
     def reserve_port(self, node: int) -> tuple[str, int]:
         """Return the address of a node of the cluster, and a new port there."""
         host = self.job_nodes[self.placed[node].node_rank]
-        port = implicit_job.ask_agent(implicit_job.agent_of(host), "reserve", *self._ports)
+        port = implicit_job.ask_agent(implicit_job.get_agent_address(host), "reserve", *self._ports)
         return host["ip"] or "127.0.0.1", port
 
     def vacate(self, supervisor: GroupSupervisor) -> None:

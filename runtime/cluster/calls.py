@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from runtime.base import futures
-from runtime.base.aio import first_done
+from runtime.base.aio import signal_first_done
 from runtime.calls import context, submit
 from runtime.calls.future import Future
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
@@ -19,7 +19,7 @@ from runtime.cluster import lockstep
 from runtime.cluster.lockstep import GroupStep, Lockstep
 from runtime.cluster.step_gate import TICKET
 from runtime.errors import Failure, PeerLostError, RemoteError, Timeout, WorkerFailureError
-from runtime.job import actor_name
+from runtime.job import format_actor_name
 
 _LAST_LINES_S = 0.3
 _AFTER_DEATH_S = 0.5
@@ -56,7 +56,7 @@ class GroupCaller:
         self._role = role
         self._agents = agents
         self._endpoint = context.get_current().endpoint
-        self._names = [actor_name(role, rank) for rank in range(len(agents))]
+        self._names = [format_actor_name(role, rank) for rank in range(len(agents))]
         self.open: list[dict[Future[Any], float]] = [{} for _ in agents]
         self.lost: set[int] = set()
         self.lockstep = Lockstep(role, self._endpoint, self.open)
@@ -286,7 +286,7 @@ class MultiWorkerFuture(list[Future[Any]]):
             future.add_done_callback(one_done)
         try:
             if self.futures:
-                await first_done(decided).wait()
+                await signal_first_done(decided).wait()
             return self.result() if self.done() else await asyncio.to_thread(self.result)
         except asyncio.CancelledError:
             self.cancel()

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Self
 
 from runtime.api import implicit_job
 from runtime.base import program
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
@@ -31,8 +31,8 @@ from runtime.errors import (
     NotExposedError,
     RuntimeFault,
     WorkerFailureError,
-    listed,
-    nearest,
+    join_names,
+    suggest_name,
 )
 from runtime.status.overview import group_workers_by_role
 from runtime.status.records import WorkerStatus
@@ -223,7 +223,7 @@ class WorkerGroup:
     def run_single_worker_single_data_async(
         self, method_name: str, worker_idx: int, *args: Any, **kwargs: Any
     ) -> Future[Any]:
-        if (rank := whole("worker_idx", worker_idx, 0)) >= self.world_size:
+        if (rank := check_int("worker_idx", worker_idx, 0)) >= self.world_size:
             raise MisuseError(f"worker_idx={rank}: {self.name} has {self.world_size} workers")
         self._check(method_name)
         self._supervisor.ready(only_rank=rank)
@@ -314,7 +314,7 @@ class WorkerGroup:
     def _check(self, method: str) -> None:
         if method not in (known := self._supervisor.methods):
             raise NotExposedError(
-                f"{self.name} has no public method {method!r}{nearest(str(method), known)}; it has {listed(sorted(known))}"
+                f"{self.name} has no public method {method!r}{suggest_name(str(method), known)}; it has {join_names(sorted(known))}"
             )
 
     def _send(self, method: str, parts: list[CallPart], kept: Sequence[int]) -> MultiWorkerFuture:
@@ -372,7 +372,7 @@ def _choose_strategy(given: str | None, balances: bool) -> str:
 def _count_restarts(max_restarts: int, restart_on_failure: bool) -> int:
     """Return how often the group restarts by itself. Warn if `max_restarts` has no effect."""
     if restart_on_failure:
-        return whole("max_restarts", max_restarts, 0)
+        return check_int("max_restarts", max_restarts, 0)
     if max_restarts not in (0, _USUAL_RESTARTS):
         log.warning("max_restarts=%r has no effect without restart_on_failure=True", max_restarts)
     return 0

@@ -19,7 +19,7 @@ from runtime.calls import role_owners, unfinished
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.supervisor import GroupSupervisor
 from runtime.control.public import run_with_client
-from runtime.errors import Closed, ResourceInsufficientError, listed
+from runtime.errors import Closed, ResourceInsufficientError, join_names
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +94,7 @@ def _finish_calls(
             "asyncio.to_thread",
         )
     except Closed:
-        return [f"the job has ended while {listed(sorted(roles))} was being shut down"]
+        return [f"the job has ended while {join_names(sorted(roles))} was being shut down"]
     if not late:
         return []
     calls = unfinished.describe_calls(late)
@@ -153,7 +153,7 @@ def with_room(take: Callable[[], T], bundles: Bundles) -> T:
     except ResourceInsufficientError as error:
         if names := [supervisor.name for supervisor in implicit_job.list_supervisors()]:
             error.add_note(
-                f"This program still uses {listed(names)}. To free a group's bundles, call its "
+                f"This program still uses {join_names(names)}. To free a group's bundles, call its "
                 "shutdown(), or delete all that refers to it."
             )
         raise

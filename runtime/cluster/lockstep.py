@@ -26,7 +26,7 @@ from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.cluster.collectives import Counts
 from runtime.cluster.step_gate import METHOD_PREFIX, Ticket
 from runtime.errors import RuntimeFault, Timeout, WorkerFailureError
-from runtime.job import actor_name
+from runtime.job import format_actor_name
 from runtime.wire.codec import encode_arguments
 
 log = logging.getLogger(__name__)
@@ -295,7 +295,7 @@ class Lockstep:
             if not answer.done():
                 answer.set_result(value if error is None else error)
 
-        name = actor_name(self._role, rank)
+        name = format_actor_name(self._role, rank)
         try:
             parcel = encode_arguments(args)
             self._endpoint.caller.call(name, METHOD_PREFIX + what, parcel, tell, how)

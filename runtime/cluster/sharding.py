@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from runtime.errors import MisuseError, nearest
+from runtime.errors import MisuseError, suggest_name
 
 
 class NamedSharding:
@@ -40,7 +40,7 @@ class NamedSharding:
         """Raises `MisuseError` for a name that it does not have, as the other methods do."""
         if name not in self.names:
             raise MisuseError(
-                f"no axis {name!r}{nearest(str(name), self.names)}; there are {', '.join(self.names)}"
+                f"no axis {name!r}{suggest_name(str(name), self.names)}; there are {', '.join(self.names)}"
             )
         return self.names.index(name)
 

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from runtime.api import implicit_job
-from runtime.api.roles import addition
+from runtime.api.roles import build_add_request
 from runtime.base import futures
 from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
@@ -31,7 +31,7 @@ from runtime.errors import (
     ResourceInsufficientError,
     RuntimeFault,
     WorkerFailureError,
-    listed,
+    join_names,
 )
 from runtime.job import ENV_NAME, IDENTITY_ENV, Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.plan import shipping
@@ -98,7 +98,9 @@ class GroupSupervisor:
         """By rank: its node of the job, and its GPU, if it has one."""
         self._has_gpus = bool(placed[0].gpu_ids)
         self._shares_gpus = self._has_gpus and len(set(self.places)) < len(self.places)
-        self.agents = [implicit_job.agent_of(bundles.job_nodes[node]) for node, _ in self.places]
+        self.agents = [
+            implicit_job.get_agent_address(bundles.job_nodes[node]) for node, _ in self.places
+        ]
         self.caller = GroupCaller(name, self.agents)
         self.methods = set[str]()
         self.group: weakref.ref[object] | None = None
@@ -147,7 +149,7 @@ class GroupSupervisor:
             entry=Entry("object", f"{_HOST}:GroupWorker"),
             preload=(*preload, _HOST, "runtime.plan.by_value"),
         )
-        request = addition(JobSpec(self.name, {self.name: role}))
+        request = build_add_request(JobSpec(self.name, {self.name: role}))
         request["roles"][0]["reservation"] = self.bundles.key
         implicit_job.ask(**request)
 
@@ -407,7 +409,7 @@ class GroupSupervisor:
         ]
         if not failed:
             return []
-        return [f"{listed(sorted(failed), 4)} failed or did not end in time at the shutdown"]
+        return [f"{join_names(sorted(failed), 4)} failed or did not end in time at the shutdown"]
 
     def _release_port(self) -> None:
         if (

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from runtime.api import implicit_job
 from runtime.base import program
-from runtime.base.checks import seconds, whole
+from runtime.base.checks import check_int, check_seconds
 from runtime.cluster import lifetimes
 from runtime.cluster.bundles import Bundles, PlacementGroup
 from runtime.control.membership.reservations import Assign, Reserve
@@ -61,7 +61,9 @@ class VirtualCluster:
         self._max_groups = None if enable_colocation else 1
         """How many groups may have one bundle. None: any number."""
         if max_colocated_worker_groups is not None:
-            self._max_groups = whole("max_colocated_worker_groups", max_colocated_worker_groups, 1)
+            self._max_groups = check_int(
+                "max_colocated_worker_groups", max_colocated_worker_groups, 1
+            )
         self.communication_backend = _check_backend(communication_backend)
         self.gpus_per_bundle = _check_share(gpus_per_bundle)
         self.name = name or f"VirtualCluster({self._counts})"
@@ -190,7 +192,7 @@ class VirtualCluster:
 def _check_counts(counts: Sequence[int]) -> list[int]:
     if not isinstance(counts, Sequence) or not any(counts):
         raise MisuseError(f"VirtualCluster({counts!r}): give the bundles of each node, as [8, 8]")
-    return [whole("a node's bundles", count, 0) for count in counts]
+    return [check_int("a node's bundles", count, 0) for count in counts]
 
 
 def _check_backend(backend: str | None) -> str | None:
@@ -216,7 +218,7 @@ def _check_share(share: float) -> float:
 def _check_timeout(timeout: float | None, wait: bool) -> float | None:
     if timeout is not None and not wait:
         raise MisuseError(f"timeout={timeout!r}: give it together with wait=True")
-    return seconds("timeout", timeout, above_0=True)
+    return check_seconds("timeout", timeout, above_0=True)
 
 
 def _check_ports(ports: tuple[int, int] | None) -> tuple[int, int]:
@@ -249,7 +251,7 @@ def _check_workers_per_node(per_node: int | Sequence[int] | None, sizes: list[in
     if per_node is None:
         return []
     given = per_node if isinstance(per_node, Sequence) else [per_node] * len(sizes)
-    counts = [whole("workers_per_node", count, 0) for count in given]
+    counts = [check_int("workers_per_node", count, 0) for count in given]
     is_too_many = any(count > size for count, size in zip(counts, sizes, strict=False))
     if len(counts) != len(sizes) or not any(counts) or is_too_many:
         raise MisuseError(
@@ -280,4 +282,4 @@ def _split_gpu_ids(gpu_ids: Any, counts: list[int]) -> list[list[int]]:
             f"gpu_ids={gpu_ids!r}: write 'auto', or as many different numbers as the nodes have "
             f"bundles, {counts}"
         )
-    return [[whole("a GPU's id", number, 0) for number in ids] for ids in by_node]
+    return [[check_int("a GPU's id", number, 0) for number in ids] for ids in by_node]

@@ -21,7 +21,7 @@ from typing import Any
 
 from runtime.control.messages import Operation, asked, flag, operation, text
 from runtime.control.state_machine import CallId, Effect, Fail, Message, Reply
-from runtime.errors import BarrierBroken, MisuseError, listed
+from runtime.errors import BarrierBroken, MisuseError, join_names
 
 EVERYBODY = "*"
 """The scope that holds every actor of the job."""
@@ -93,7 +93,7 @@ class Barrier:
         missing = [_described(n, member) for n, member in names.items() if n not in arrived]
         return (
             f"{_called(key)}: {len(arrived)} of {len(names)} have arrived, "
-            f"waiting for {listed(missing)}"
+            f"waiting for {join_names(missing)}"
         )
 
     def dump(self) -> dict[str, Any]:
@@ -133,11 +133,13 @@ class Barrier:
         names = self._expected(role)
         if not names:
             roles = sorted({member.role for member in self._members.values()})
-            raise MisuseError(f"barrier {name!r}: no role {role!r}; the job has {listed(roles)}")
+            raise MisuseError(
+                f"barrier {name!r}: no role {role!r}; the job has {join_names(roles)}"
+            )
         if actor not in names:
             raise MisuseError(
                 f"{actor} cannot arrive at barrier {name!r} of role {role!r}: it is no member of it; "
-                f"members are {listed(list(names))}"
+                f"members are {join_names(list(names))}"
             )
         broken = self._broken((role, name))
         if broken is not None:
@@ -184,7 +186,7 @@ class Barrier:
         gone = [name for name, member in self._expected(key[0]).items() if member.gone]
         causes = [f"{name} ({self._members[name].cause or 'ended'})" for name in gone]
         return BarrierBroken(
-            f"{_called(key)} cannot complete: gone for good: {listed(causes)}",
+            f"{_called(key)} cannot complete: gone for good: {join_names(causes)}",
             name=key[1],
             missing=gone,
         )

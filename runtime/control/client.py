@@ -19,7 +19,7 @@ from runtime.calls.directory import PeerAddress
 from runtime.control.requester import Requester
 from runtime.control.state_machine import Message
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
-from runtime.job import ActorInfo, ranks_of
+from runtime.job import ActorInfo, build_actor_infos
 
 if TYPE_CHECKING:
     from runtime.calls.endpoint import Endpoint
@@ -243,7 +243,7 @@ class ControlClient(Service):
         self._roles = {
             role: old[role]
             if hosts is None
-            else ranks_of(role, hosts, old[role][0].spec if role in old else None)
+            else build_actor_infos(role, hosts, old[role][0].spec if role in old else None)
             for role, hosts in news["roles"].items()
         }
         for peer in news["lost"]:

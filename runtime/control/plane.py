@@ -30,7 +30,7 @@ from runtime.control.membership.state_machine import Membership
 from runtime.control.messages import asked, decode_error, encode_error, mapping, text, whole
 from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import CallId, Effect, Emit, Fail, Machine, Message, Reply
-from runtime.errors import MisuseError, listed
+from runtime.errors import MisuseError, join_names
 
 _FENCED_KEPT = 4096
 """So many processes that have exited are remembered; the oldest are forgotten first."""
@@ -217,7 +217,7 @@ class ControlPlane:
                 name = text(message, "machine")
                 if name not in self._machines:
                     raise MisuseError(
-                        f"no machine {name!r}; there are {listed(sorted(self._machines))}"
+                        f"no machine {name!r}; there are {join_names(sorted(self._machines))}"
                     )
                 effects = self._machines[name].handle(mapping(message, "message"), call, now)
             else:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime import config
-from runtime.base.checks import as_json, whole
+from runtime.base.checks import check_int, encode_metadata
 from runtime.base.version import VERSION
 from runtime.calls import context
 from runtime.checkpoint.latest import RecoveryInfo, make_notification, make_recovery_info
@@ -40,11 +40,13 @@ class TrainingOrchestrator:
             else CoordinatorLink(url or config.read_config().coordinator.address)
         )
         told = self._link.knows_rank
-        self.rank = (self._link.rank if told else None) if rank is None else whole("rank", rank, 0)
+        self.rank = (
+            (self._link.rank if told else None) if rank is None else check_int("rank", rank, 0)
+        )
         self.world_size = (
             (self._link.world_size if told else None)
             if world_size is None
-            else whole("world_size", world_size, 1)
+            else check_int("world_size", world_size, 1)
         )
         default = f"worker-{os.urandom(4).hex() if self.rank is None else self.rank}"
         self.worker_id = str(
@@ -63,7 +65,7 @@ class TrainingOrchestrator:
         """Take the rank, or a free one; gives the worker's id. A process with the same id is replaced. The arguments are only recorded."""
         if isinstance(link := self._link, CoordinatorLink):
             host = {"ip": ip, "port": port, "gpu_count": gpu_count, "memory_bytes": memory_bytes}
-            about = json.loads(as_json({**host, "metadata": metadata}))
+            about = json.loads(encode_metadata({**host, "metadata": metadata}))
             who = {"worker_id": self.worker_id, "rank": self.rank, "world": self.world_size}
             # The coordinator may be a new one.
             await self._ask("workers", {"op": "hello", "version": VERSION})
@@ -92,7 +94,7 @@ class TrainingOrchestrator:
             if value is not None
         }
         link.progress[self.worker_id] = link.progress.get(self.worker_id, {}) | json.loads(
-            as_json(said)
+            encode_metadata(said)
         )
         await self._ask("master", {"op": "heartbeat", "steps": dict(link.progress)})
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from concurrent.futures import Future
 
-from runtime.base.aio import Service, first_done
+from runtime.base.aio import Service, signal_first_done
 from runtime.base.loop_thread import LoopThread
 from runtime.calls.endpoint import Endpoint
 from runtime.config import Config, read_config
@@ -41,13 +41,13 @@ class CoordinatorService(Service):
     async def _on_start(self) -> None:
         listening = Future[None]()
         self._aside = LoopThread(self._serve(listening), "runtime-coordinator")
-        await first_done(listening, self._aside.future).wait()
+        await signal_first_done(listening, self._aside.future).wait()
         if not listening.done():
             self._aside.result()
         self.serve(self._watch(self._aside), "plane")
 
     async def _watch(self, aside: LoopThread[None]) -> None:
-        await first_done(aside.future).wait()
+        await signal_first_done(aside.future).wait()
         if self.running:
             aside.result()
 

@@ -20,7 +20,7 @@ from runtime.control.state_machine import (
     Reply,
     Waitless,
 )
-from runtime.errors import ConfigError, MisuseError, listed
+from runtime.errors import ConfigError, MisuseError, join_names
 
 _LARGEST_WORLD = 65_536
 
@@ -105,7 +105,8 @@ class WorkerRegistry(Waitless):
         missing = [str(rank) for rank, one in enumerate(self._ranks) if one["state"] == "expected"]
         if missing or not self._ranks:
             return Later(
-                "workers", f"waiting for register_worker() of rank {listed(missing or ['0'], 8)}"
+                "workers",
+                f"waiting for register_worker() of rank {join_names(missing or ['0'], 8)}",
             )
         return None
 
@@ -139,7 +140,7 @@ def _rank_for(name: str, wished: int | None, ranks: list[dict[str, Any]]) -> int
         why = (
             f"that id has rank {own[0]}"
             if own
-            else f"of {len(ranks)} ranks these are free: {listed(list(map(str, free)), 8)}"
+            else f"of {len(ranks)} ranks these are free: {join_names(list(map(str, free)), 8)}"
         )
         raise MisuseError(f"{name} cannot register with rank={wished}: {why}")
     return free[0] if wished is None else wished

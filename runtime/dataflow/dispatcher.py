@@ -185,7 +185,7 @@ class Dispatcher:
         return remote.role_name(name, f"{self._mark}{list(self._nodes).index(name)}")
 
     def _run(self) -> Result:
-        job = implicit_job.used(self.env.hosts, self.env.launch_options)
+        job = implicit_job.use(self.env.hosts, self.env.launch_options)
         try:
             with job if self._is_remote else nullcontext(), suppress(Aborted):
                 try:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.dispatcher import Dispatcher, Result
 from runtime.dataflow.factory import TaskFactory
@@ -64,7 +64,7 @@ class LocalEnvironment:
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(f"service {name}: arguments are for the constructor of a class")
         node = GraphNode("service", service, args, kwargs, name=self.graph.unused(name))
-        node.concurrency = whole("concurrency", concurrency, 1)
+        node.concurrency = check_int("concurrency", concurrency, 1)
         check_keywords(node, ["concurrency"])
         if concurrency != 1:
             warn_of_taken_keywords(node, ["concurrency"])

@@ -10,10 +10,10 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, Self
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.dataflow import callables
 from runtime.dataflow.packets import STRATEGIES
-from runtime.errors import MisuseError, nearest
+from runtime.errors import MisuseError, suggest_name
 
 log = logging.getLogger(__name__)
 
@@ -84,8 +84,8 @@ class ExecutionGraph:
         node = GraphNode(kind, operator, args, kwargs, [one.name for one in inputs], **options)
         node.replay = kind == "join"
         node.name = self.unused(node.name or self._name_for(node))
-        node.parallelism = whole("parallelism", node.parallelism, 1)
-        node.queue_size = whole("queue_size", node.queue_size, 1)
+        node.parallelism = check_int("parallelism", node.parallelism, 1)
+        node.queue_size = check_int("queue_size", node.queue_size, 1)
         self._prepare_object(node)
         _check(node, inputs)
         warn_of_taken_keywords(node, options)
@@ -184,7 +184,7 @@ def check_keywords(node: GraphNode, options: Sequence[str]) -> None:
     except ValueError:
         pass  # a builtin without a signature
     except TypeError as error:
-        hints = "".join(nearest(key, options) for key in node.kwargs)
+        hints = "".join(suggest_name(key, options) for key in node.kwargs)
         raise MisuseError(f"{node.name}: {error}{hints}") from None
 
 
@@ -222,7 +222,7 @@ class NodeHandle:
         if gpus is not None:
             self._node.gpus = gpus
         if restarts is not None:
-            self._node.restarts = whole("restarts", restarts, 0)
+            self._node.restarts = check_int("restarts", restarts, 0)
         if replay is not None:
             self._node.replay = replay
         return self

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from runtime.api import implicit_job
-from runtime.api.roles import addition
+from runtime.api.roles import build_add_request
 from runtime.calls.actor import RoleActor
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
@@ -125,7 +125,7 @@ def request(role: str, wiring: Wiring, factory: TaskFactory) -> dict[str, Any]:
         shipping.pickle_for_workers(
             node.operator
         )  # which finds out whether workers can import its module
-        return addition(JobSpec(role, {role: spec}, config=(wiring, factory)))
+        return build_add_request(JobSpec(role, {role: spec}, config=(wiring, factory)))
     except ValueError as error:
         raise MisuseError(f"{node.name} {error}") from None
 

@@ -12,11 +12,11 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from runtime.base import gpu
-from runtime.base.checks import seconds
+from runtime.base.checks import check_seconds
 from runtime.base.threads import ThreadRunner
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
-from runtime.errors import MisuseError, Timeout, nearest
+from runtime.errors import MisuseError, Timeout, suggest_name
 
 _ASYNC_CALLS = 64
 
@@ -66,7 +66,7 @@ class ServiceManager:
         """Raise `NoService` for an unknown name. A service cannot call itself."""
         if name not in self._services or name == self.caller:
             known = [other for other in self._services if other != self.caller]
-            hint = f"{nearest(name, known)}; it has: {', '.join(known) or 'none'}"
+            hint = f"{suggest_name(name, known)}; it has: {', '.join(known) or 'none'}"
             raise NoService(f"{self.caller} has no service {name!r}{hint}")
         return self._services[name]
 
@@ -155,7 +155,7 @@ class ProxyManager:
         proceed: Callable[[ServiceCall], Any] = partial(self.service_manager.call, patient=patient)
         for interceptor in reversed(self._interceptors):
             proceed = partial(_intercept, interceptor, proceed)
-        timeout = seconds("timeout", timeout)
+        timeout = check_seconds("timeout", timeout)
         caller = self.service_manager.caller
         return proceed(ServiceCall(name, method, args, kwargs, timeout, caller))
 

@@ -26,7 +26,7 @@ from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
 from runtime.dataflow.service_calls import NoService, Request, settle
 from runtime.dataflow.tasks import Task
-from runtime.errors import NotExposedError, nearest
+from runtime.errors import NotExposedError, suggest_name
 
 OPEN = "open"
 DRAIN = "drain"
@@ -167,7 +167,7 @@ class BaseServiceTask(Task):
             return function
         known = _list_methods(self.operator)
         raise NotExposedError(
-            f"the service {self.ctx.name} has no method {method!r}{nearest(method, known)}; "
+            f"the service {self.ctx.name} has no method {method!r}{suggest_name(method, known)}; "
             f"method= can be: {', '.join(known) or 'none'}"
         )
 

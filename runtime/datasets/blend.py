@@ -15,13 +15,13 @@ from numbers import Real
 from typing import Any
 
 from runtime import config
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.datasets.blend_order import WHOLE, BlendOrder
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.registry import announce
 from runtime.datasets.source import SampleSource
-from runtime.errors import MisuseError, listed
+from runtime.errors import MisuseError, join_names
 
 
 def blend(
@@ -65,7 +65,7 @@ class Blend(SampleSource):
     def __init__(
         self, sources: Sequence[SampleSource], weights: Sequence[float], epoch_size: int | str
     ) -> None:
-        self.name = f"blend of {listed([source.name for source in sources], 4)}"
+        self.name = f"blend of {join_names([source.name for source in sources], 4)}"
         self._sources = sources
         self._sizes = [len(source) for source in sources]
         self._order = BlendOrder(weights)
@@ -133,7 +133,7 @@ class Blend(SampleSource):
             else f"{count / len(source):,.2f} times the {len(source):,} in {source.name!r}"
             for source, count in zip(self._sources, counts, strict=True)
         ]
-        return f"an epoch of the blend has {self._length:,} samples: {listed(shares)}"
+        return f"an epoch of the blend has {self._length:,} samples: {join_names(shares)}"
 
     def _measure_epoch(self, epoch_size: int | str) -> int:
         if epoch_size == "first_exhausted":
@@ -145,7 +145,7 @@ class Blend(SampleSource):
                 f"epoch_size={epoch_size!r}: allowed are 'first_exhausted', 'all_exhausted' "
                 "and a number of samples"
             )
-        return whole("epoch_size", epoch_size, 1)
+        return check_int("epoch_size", epoch_size, 1)
 
 
 class _Mapped(SampleSource):

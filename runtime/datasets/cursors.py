@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from runtime.checkpoint.positions import RANKS_DIFFERED
 from runtime.datasets.source import SampleSource
-from runtime.errors import MisuseError, listed
+from runtime.errors import MisuseError, join_names
 
 log = logging.getLogger(__name__)
 
@@ -257,7 +257,7 @@ class OrderedCursor(Cursor):
         names = [f"sample {position} of epoch {epoch}" for epoch, position in places]
         message = (
             f"the {len(places)} ranks that saved this position in {self.source.name!r} had taken "
-            f"different amounts, as in a loop that packs sequences ({listed(names, 4)})"
+            f"different amounts, as in a loop that packs sequences ({join_names(names, 4)})"
         )
         # Ranks that read all by themselves need not agree, nor need those that do not read at
         # all, such as the middle stages of a pipeline.

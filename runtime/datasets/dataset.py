@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset, get_worker_info
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.datasets.cursors import Cursor, ReadTask
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.opening import choose_seed, make_cursor, open_files, open_source
@@ -51,7 +51,7 @@ class ShardedDataset(IterableDataset[Any]):
             # A rank has only the shard that it has leased, so it can neither mix nor read ahead.
             self._source = FileSource(files.name, files.index, mix=1)
 
-        self._size = None if batch_size is None else whole("batch_size", batch_size, 1)
+        self._size = None if batch_size is None else check_int("batch_size", batch_size, 1)
         self._stages: tuple[Stage, ...] = ()
         self._progress = ReadProgress(make_cursor(self._source, files, mode, epoch, options))
         self._source.prepare()
@@ -67,11 +67,11 @@ class ShardedDataset(IterableDataset[Any]):
 
     def batch(self, size: int, drop_last: bool = False) -> ShardedDataset:
         """Put so many items into each list."""
-        return self._add_stage("batch", (whole("size", size, 1), drop_last))
+        return self._add_stage("batch", (check_int("size", size, 1), drop_last))
 
     def prefetch(self, count: int) -> ShardedDataset:
         """Have a thread keep so many items ready."""
-        return self._add_stage("prefetch", whole("count", count, 1))
+        return self._add_stage("prefetch", check_int("count", count, 1))
 
     @property
     def epoch(self) -> int:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from runtime.datasets import storage
 from runtime.datasets.splits import DatasetSplit, find_splits
 from runtime.datasets.storage import Listing
-from runtime.errors import DatasetError, MisuseError, listed, nearest
+from runtime.errors import DatasetError, MisuseError, join_names, suggest_name
 
 _ENDINGS = {
     "arrow": "arrows?|feather|ipc",
@@ -118,7 +118,7 @@ def _list_members(path: str) -> list[Listing]:
     if 0 < len(missing) < len(listings):
         raise DatasetError(
             f"{path} lacks {len(missing)} of its {len(listings)} members: "
-            f"{listed(missing, _SHOWN)}",
+            f"{join_names(missing, _SHOWN)}",
             missing[0],
         )
     return listings
@@ -183,7 +183,7 @@ def _read_saved_files(listing: Listing) -> dict[str, set[str]]:
                 ) from None
         missing = sorted(name for name in saved[folder] if f"{folder}/{name}" not in listing.sizes)
         if missing:
-            raise DatasetError(f"{path} lists files that are missing: {listed(missing)}", path)
+            raise DatasetError(f"{path} lists files that are missing: {join_names(missing)}", path)
     return saved
 
 
@@ -276,9 +276,11 @@ def _refuse_missing_splits(
     for name in wanted:
         if name in present:
             continue
-        there = f"there are {listed(present)}" if splits else "no name of a file tells of a split"
+        there = (
+            f"there are {join_names(present)}" if splits else "no name of a file tells of a split"
+        )
         raise DatasetError(
-            f"{listed(list(paths), _SHOWN)} has no split {name!r}{nearest(name, present)}: {there}",
+            f"{join_names(list(paths), _SHOWN)} has no split {name!r}{suggest_name(name, present)}: {there}",
             paths[0],
         )
 
@@ -310,7 +312,7 @@ def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], found: DatasetFiles) 
     names = sorted(set(files_by_split) - {"no split"})
     example = "train" if "train" in names else names[0]
     found.warnings.append(
-        f"its files are of several splits, and all are taken: {listed(parts, 8)}. Choose with "
+        f"its files are of several splits, and all are taken: {join_names(parts, 8)}. Choose with "
         f"split={example!r}, or write split='all' if you mean that"
     )
 
@@ -321,7 +323,7 @@ def _warn_of_configs(
     configs = sorted({splits[file].config or "." for file in files if file in splits})
     if len(configs) > 1:
         found.warnings.append(
-            f"{listing.path} has several configs, and all are taken: {listed(configs, 8)}. "
+            f"{listing.path} has several configs, and all are taken: {join_names(configs, 8)}. "
             "Give the folder of one, or a list of those that you mean"
         )
 
@@ -402,7 +404,7 @@ def _find_common_folder(files: Iterable[str]) -> str:
 def _name_files(files: Collection[str], limit: int = _SHOWN) -> str:
     """Name some of the files, without the folder that they have in common."""
     folder = _find_common_folder(files)
-    return listed([_below(folder, file) for file in files], limit)
+    return join_names([_below(folder, file) for file in files], limit)
 
 
 def _count(number: int, thing: str) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime import config
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.calls import context
 from runtime.coordinator.links import ControlLink, InProcessLink, get_link
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
@@ -26,8 +26,8 @@ _MOST_COMPARED = 100
 
 def find_group(link: ControlLink, options: Mapping[str, Any]) -> ReaderGroup:
     """Return the group that the options `rank` and `world_size` name, or else all ranks."""
-    rank = whole("rank", options.get("rank", link.rank), 0)
-    world = whole("world_size", options.get("world_size", link.world_size), 1)
+    rank = check_int("rank", options.get("rank", link.rank), 0)
+    world = check_int("world_size", options.get("world_size", link.world_size), 1)
     if not (link.knows_rank or "world_size" in options):
         raise MisuseError(
             "this process has no rank yet: await register_worker() first, "

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Self
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.datasets.cursors import OrderedCursor, ReadTask
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.leases import DynamicCursor
@@ -59,7 +59,7 @@ class ShardIterator:
                 "ordered mode needs batch_size=, that of all ranks together; "
                 "dynamic mode gives whole shards, and takes none"
             )
-        self._size = 1 if batch_size is None else whole("batch_size", batch_size, 1)
+        self._size = 1 if batch_size is None else check_int("batch_size", batch_size, 1)
         self._slices: Iterator[Shard] | None = None
         self._last: ReadTask | None = None
         self._leasing: Future[Any] | None = None
@@ -153,7 +153,7 @@ class ShardIterator:
         cursor = self._cursor
         if not isinstance(cursor, OrderedCursor):
             raise MisuseError("dynamic mode has no steps: ack() each shard")
-        step = whole("step", step, 0)
+        step = check_int("step", step, 0)
         last = self._last
         if last is None or step > last.first // self._size:
             raise MisuseError(

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Sampler
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.datasets import groups, trainer
 from runtime.datasets.batches import Batches, Collate, collate_as_torch, keep
 from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
@@ -66,10 +66,10 @@ def loader(
 
     rank_sizes = [size for size, _ in batch_stages]
     if batch_size is not None:
-        rank_sizes.append(whole("batch_size", batch_size, 1))
+        rank_sizes.append(check_int("batch_size", batch_size, 1))
     global_sizes = [] if dataset._size is None else [dataset._size]
     if global_batch_size is not None:
-        global_sizes.append(whole("global_batch_size", global_batch_size, 1))
+        global_sizes.append(check_int("global_batch_size", global_batch_size, 1))
     world = dataset._progress.cursor.world
     if len(rank_sizes) > 1 or len({size * world for size in rank_sizes} | set(global_sizes)) > 1:
         raise MisuseError(
@@ -151,7 +151,7 @@ class ShardedLoader(DataLoader[Any]):
     def skip(self, steps: int) -> ShardedLoader:
         """Return a loader with the same position whose loops begin at this step of their epoch."""
         skipping = copy(self)
-        skipping._skipped = (self._skipped or 0) + whole("num_batches", steps, 0)
+        skipping._skipped = (self._skipped or 0) + check_int("num_batches", steps, 0)
         return skipping
 
     def _make_inner(self, cursor: Cursor) -> Iterable[tuple[ReadTask, Any]]:
@@ -232,7 +232,7 @@ class _EpochSampler(Sampler[None]):
 
         # A validation starts at the beginning, though the sanity check has left it early.
         if not torch.is_grad_enabled() and not cursor.is_at_loaded_position:
-            self._progress.move(lambda cursor: cursor.go(whole("epoch", epoch, 0)))
+            self._progress.move(lambda cursor: cursor.go(check_int("epoch", epoch, 0)))
             return
 
         # Training that stopped within an epoch, as with `limit_train_batches`, goes on there.

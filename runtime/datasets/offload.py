@@ -8,7 +8,7 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.errors import MisuseError
 
 if TYPE_CHECKING:
@@ -31,8 +31,8 @@ class DataLoaderIter(Generic[T]):
 
         if not isinstance(dataloader, DataLoader):
             raise MisuseError(f"DataLoaderIter takes a DataLoader, not {type(dataloader).__name__}")
-        processes = whole("num_actors", num_actors, 1)
-        prefetch = whole("prefetch", prefetch, 1)
+        processes = check_int("num_actors", num_actors, 1)
+        prefetch = check_int("prefetch", prefetch, 1)
 
         loader = copy(dataloader)
         is_stream = isinstance(loader.dataset, IterableDataset)
@@ -62,8 +62,8 @@ def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], Non
     from torch.utils.data import DataLoader
 
     before = DataLoader._get_iterator
-    processes = whole("num_actors", num_actors, 1)
-    prefetch = whole("prefetch", prefetch, 1)
+    processes = check_int("num_actors", num_actors, 1)
+    prefetch = check_int("prefetch", prefetch, 1)
 
     def make_iterator(loader: Any) -> Any:
         if current_process().daemon:  # a helper can have none

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime import config
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.coordinator.links import get_link
 from runtime.datasets.cursors import Cursor, OrderedCursor
 from runtime.datasets.file_source import FileSource
@@ -39,7 +39,7 @@ def open_source(dataset: Any, *, seed: int | None = None, mix: int = 16) -> Samp
 def open_files(dataset: RegisteredDataset, mix: int) -> FileSource:
     """Return the source that reads registered files in ordered mode."""
     is_shuffled = dataset.index.seed is not None
-    shards_together = whole("mix", mix, 1) if is_shuffled else 1
+    shards_together = check_int("mix", mix, 1) if is_shuffled else 1
     ahead = config.read_config().dataset.prefetch_shards
     return FileSource(dataset.name, dataset.index, shards_together, ahead)
 
@@ -54,7 +54,7 @@ def choose_seed(dataset: Any, shuffle: bool, seed: int | None) -> int | None:
         raise MisuseError(f"{dataset.name!r} has its order: give shuffle and seed where it is made")
     if not shuffle:
         raise MisuseError(f"seed={seed!r} has no effect without shuffle=True")
-    return 0 if seed is None else whole("seed", seed, 0)
+    return 0 if seed is None else check_int("seed", seed, 0)
 
 
 def make_cursor(
@@ -77,7 +77,7 @@ def make_cursor(
 
     if epoch is None:
         epoch = files.epoch if files else 0
-    epoch = whole("epoch", epoch, 0)
+    epoch = check_int("epoch", epoch, 0)
 
     if mode == "ordered":
         link = files.link if files else get_link(None)

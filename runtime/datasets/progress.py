@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import get_worker_info
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.datasets import callers, groups
 from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
 from runtime.datasets.file_source import FileSource
@@ -80,7 +80,7 @@ class ReadProgress:
 
     def set_epoch(self, epoch: int) -> None:
         """Go to the beginning of an epoch, unless it is the current one."""
-        epoch = whole("epoch", epoch, 0)
+        epoch = check_int("epoch", epoch, 0)
         callers.refuse_second_sharding(self._cursor)
         current = self.get_epoch()
         if epoch == current:

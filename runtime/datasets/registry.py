@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from runtime import config
-from runtime.base.checks import as_json, whole
+from runtime.base.checks import check_int, encode_metadata
 from runtime.coordinator.links import ControlLink, JobLink, get_link
 from runtime.datasets import storage
 from runtime.datasets.cache.parts import read_ends
@@ -122,7 +122,7 @@ class DatasetRegistry:
         format = check_options(format, options)
         if shard_size is None:
             shard_size = config.read_config().dataset.default_shard_size
-        total = 0 if total_samples is None else whole("total_samples", total_samples, 1)
+        total = 0 if total_samples is None else check_int("total_samples", total_samples, 1)
         if isinstance(path, Mapping):
             raise MisuseError(
                 f"path is a dict with the keys {list(path)}: register each split under an id of "
@@ -144,9 +144,9 @@ class DatasetRegistry:
             sizes=list(found.files.values()) or [1] * len(paths),
             content=content_of(found.files),
             options=options,
-            metadata=as_json(metadata),
-            shard_size=whole("shard_size", shard_size, 1),
-            seed=whole("seed", seed or 0, 0) if shuffle else None,
+            metadata=encode_metadata(metadata),
+            shard_size=check_int("shard_size", shard_size, 1),
+            seed=check_int("seed", seed or 0, 0) if shuffle else None,
             total=total,
         )
         refuse_many(index.shards)
@@ -195,7 +195,7 @@ class DatasetRegistry:
         Each file has one owner, and they are balanced by samples.
         """
         index = self._look_up(dataset_id).index
-        epoch = whole("epoch", epoch, 0)
+        epoch = check_int("epoch", epoch, 0)
         members = self._members(worker_rank, f"{dataset_id} {epoch}")
         order = shuffled(len(index.files), index.seed, epoch)
         numbers = share_of(worker_rank, members, order, index.weights())
@@ -206,7 +206,7 @@ class DatasetRegistry:
     ) -> list[ShardAssignment]:
         """Return a worker's shards. Each has one owner, and shares differ by one shard at most."""
         index = self._look_up(dataset_id).index
-        epoch = whole("epoch", epoch, 0)
+        epoch = check_int("epoch", epoch, 0)
         members = self._members(worker_rank, f"{dataset_id} {epoch}")
         assignments = []
         for shard in share_of(worker_rank, members, index.order(epoch).shards):

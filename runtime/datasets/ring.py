@@ -7,7 +7,7 @@ from bisect import bisect
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.errors import MisuseError
 
 
@@ -37,7 +37,7 @@ class ConsistentHash:
         vnodes: int = 128,
         weights: Mapping[str, float] | None = None,
     ) -> None:
-        self._vnodes = whole("vnodes", vnodes, 1)
+        self._vnodes = check_int("vnodes", vnodes, 1)
         self._weights: dict[str, float] = {}
         self._points: list[tuple[int, str]] = []
         """The ring. It is empty after a change, until it is needed."""

@@ -11,10 +11,10 @@ import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.datasets.order import shuffled
 from runtime.datasets.ring import checked_weight
-from runtime.errors import MisuseError, listed
+from runtime.errors import MisuseError, join_names
 
 MOST_SHARDS = 1_000_000
 _TRIES = 16
@@ -105,8 +105,8 @@ def id_of(worker: int | str, changes: Changes) -> str:
     known = list(dict(changes))
     if worker in known:
         return worker
-    if isinstance(worker, str) or whole("worker_rank", worker, 0) >= len(known):
-        names = listed(list(map(str, known)), 8)
+    if isinstance(worker, str) or check_int("worker_rank", worker, 0) >= len(known):
+        names = join_names(list(map(str, known)), 8)
         raise MisuseError(f"there is no worker {worker!r}; there are {len(known)}: {names}")
     return known[worker]
 
@@ -142,12 +142,12 @@ class ShardManager:
         shuffle: bool = False,
     ) -> None:
         self.dataset_id = dataset_id
-        self.total_shards = whole("total_shards", total_shards, 0)
+        self.total_shards = check_int("total_shards", total_shards, 0)
         if self.total_shards > MOST_SHARDS:
             raise MisuseError(f"total_shards={total_shards}: at most {MOST_SHARDS:,} are allowed")
         if isinstance(workers, int | str):
             raise MisuseError(f"workers={workers!r}: give a list of ids, or range(n)")
-        self._seed = whole("seed", seed or 0, 0) if shuffle else None
+        self._seed = check_int("seed", seed or 0, 0) if shuffle else None
         self._changes: Changes = tuple((worker, 1) for worker in workers)
 
     def add_worker(self, worker_id: str, weight: float = 1) -> None:
@@ -163,5 +163,5 @@ class ShardManager:
 
         At equal weights, shares differ by one shard at most.
         """
-        order = shuffled(self.total_shards, self._seed, whole("epoch", epoch, 0))
+        order = shuffled(self.total_shards, self._seed, check_int("epoch", epoch, 0))
         return share_of(worker, self._changes, order)

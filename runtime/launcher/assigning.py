@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from runtime.config import Config
-from runtime.errors import ConfigError, nearest
+from runtime.errors import ConfigError, suggest_name
 from runtime.launcher import per_node
 from runtime.launcher.dial import build_remote_shell
 from runtime.launcher.flags import select_console_streams
@@ -168,7 +168,7 @@ def _readers(options: LaunchOptions, plan: Plan) -> dict[str, int]:
     if options.stdin is not None:
         if plan.launches and options.stdin not in workers:
             raise ConfigError(
-                f"--stdin {options.stdin}: no such worker runs on this machine{nearest(options.stdin, workers)}"
+                f"--stdin {options.stdin}: no such worker runs on this machine{suggest_name(options.stdin, workers)}"
             )
         return {options.stdin: fd}
     with suppress(OSError):

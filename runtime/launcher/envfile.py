@@ -6,7 +6,7 @@ import re
 from collections import ChainMap
 from collections.abc import Mapping
 
-from runtime.job import ENV_NAME, IDENTITY_ENV, raise_together
+from runtime.job import ENV_NAME, IDENTITY_ENV, raise_problems
 
 _DOLLAR = r"""\\(?P<escaped>\$)|\$(?P<bare>[A-Za-z_]\w*)|\$\{(?P<name>\w+)(:-(?P<default>[^}$]*))?\}|\$[({]"""
 _IF_SET = r"(?<!\\)\$\{(\w+):\+((?:[^{}]|\{\w+\})*)\}"
@@ -37,7 +37,7 @@ def parse_env_file(text: str, source: str, around: Mapping[str, str] = {}) -> di
             env[name] = _value(name, value, known)
         except ValueError as error:
             problems.append(f"{source}:{number}: {error}")
-    raise_together(problems)
+    raise_problems(problems)
     return env
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 
 from runtime.control.failures import HOST_LOST
 from runtime.control.leader import VOTER_COUNT
-from runtime.errors import ConfigError, RuntimeFault, listed
+from runtime.errors import ConfigError, RuntimeFault, join_names
 from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import derive_remote_shell
 from runtime.processes.disks import run_on_disk
@@ -220,7 +220,7 @@ class _Search:
         return [number for number in numbers if not self._job.hosts[number].lost]
 
     def _name(self, numbers: list[int]) -> str:
-        return listed([self._job.hosts[number].name for number in numbers], 8)
+        return join_names([self._job.hosts[number].name for number in numbers], 8)
 
 
 async def _has_logs(ask: AdminConnection) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from runtime.errors import ConfigError, nearest
+from runtime.errors import ConfigError, suggest_name
 from runtime.job import Entry, JobSpec, parse_entry
 from runtime.launcher.flags import (
     ADVICE_BY_FOREIGN_FLAG,
@@ -170,7 +170,7 @@ def _scan(argv: Sequence[str], problems: list[str]) -> tuple[list[_Given], list[
                 words.pop(0)  # its value
         elif flag is None:
             problems.append(
-                f"{word}: unknown option{nearest(name, FLAGS_BY_NAME)}; --help lists all"
+                f"{word}: unknown option{suggest_name(name, FLAGS_BY_NAME)}; --help lists all"
             )
         elif flag.convert is None:
             given += _switches(flag, name, attached, problems)

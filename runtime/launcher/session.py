@@ -20,7 +20,7 @@ from runtime.base import aio
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.leader import VOTER_COUNT
 from runtime.errors import ConfigError, WireError
-from runtime.job import actor_name
+from runtime.job import format_actor_name
 from runtime.launcher.link import AgentLink
 from runtime.plan.assignment import Assignment
 from runtime.processes import spawn
@@ -112,7 +112,7 @@ class LaunchSession(aio.Service):
         self._has_joined = self._assignment.node_rank < 0
         self._silence_s = self._assignment.settings.coordinator.heartbeat_timeout_ms / 1000
         self._started: set[str] = set()
-        self._ours = {actor_name(*worker) for host in job.hosts for worker in host.ranks}
+        self._ours = {format_actor_name(*worker) for host in job.hosts for worker in host.ranks}
         """The workers on the hosts that we have started."""
         self._begun = self._detaching = self._draining = False
         self._restarts = 0

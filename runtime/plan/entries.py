@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from importlib.machinery import PathFinder
 
-from runtime.job import JobSpec, RoleSpec, raise_together
+from runtime.job import JobSpec, RoleSpec, raise_problems
 
 _MOST_FILES, _MOST_BYTES = 64, 1 << 20
 _IMPORT = r"(?m)(?:^|;)[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import[ \t]*(\([^)]*|[ \t][\w., ]*)"
@@ -41,7 +41,7 @@ def check_entries(job: JobSpec, cwd: str) -> JobSpec:
             forked = "sets" not in steps and role.python is None and role.start_method == "fork"
             wanted = steps or role.sets_up_process_group or role.checks_node
             roles[name] = replace(role, preload=("torch",) if forked and wanted else ())
-    raise_together(problems)
+    raise_problems(problems)
     return replace(job, roles=roles)
 
 

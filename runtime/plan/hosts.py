@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from runtime.errors import ConfigError, nearest
+from runtime.errors import ConfigError, suggest_name
 from runtime.plan.plan import Host
 
 MAX_HOSTS = 16_384
@@ -207,7 +207,9 @@ def _hosts_of_line(words: Sequence[str]) -> list[Host]:
                 f"{word!r}: write one host a line, as: worker-0 slots=8; titles and comments begin with #"
             )
         if key not in _KEYS:
-            raise ValueError(f"{word!r}{nearest(key, _KEYS)}: allowed are {'=, '.join(_KEYS)}=")
+            raise ValueError(
+                f"{word!r}{suggest_name(key, _KEYS)}: allowed are {'=, '.join(_KEYS)}="
+            )
         if key in values or (key == "slots" and hosts[0].slots is not None):
             raise ValueError(f"{key} is said twice")
         values[key] = _KEYS[key](key, text)
@@ -255,7 +257,7 @@ def _selection(text: str, hosts: Sequence[Host], flag: str) -> dict[str, frozens
         for name in names:
             if name not in known:
                 raise ConfigError(
-                    f"{flag} {text}: no host is called {name!r}{nearest(name, known)}; "
+                    f"{flag} {text}: no host is called {name!r}{suggest_name(name, known)}; "
                     f"the hosts are {', '.join(known)}"
                 )
             if name in chosen:

@@ -12,8 +12,8 @@ from runtime.job import (
     Entry,
     JobSpec,
     RoleSpec,
-    raise_together,
-    ranks_of,
+    build_actor_infos,
+    raise_problems,
     validate,
 )
 from runtime.plan.devices import (
@@ -114,7 +114,7 @@ def _enough_hosts(job: JobSpec, hosts: Sequence[Host]) -> Sequence[Host]:
         )
     unknown = [host for host in hosts if host.role is not None and host.role not in job.roles]
     roles = ", ".join(job.roles)
-    raise_together(
+    raise_problems(
         [f"host {h.name}: role={h.role} is no role of the job ({roles})" for h in unknown]
     )
     return hosts[: job.node_num]
@@ -185,5 +185,7 @@ def _picked(host: str, slots: Sequence[int], mask: str | None) -> list[str]:
 def list_actors(job: JobSpec, placed: Mapping[str, Sequence[str]]) -> tuple[ActorInfo, ...]:
     """Every instance of the job, by role and rank. `placed`: the host of each."""
     return tuple(
-        a for name, hosts in placed.items() for a in ranks_of(name, hosts, job.roles.get(name))
+        a
+        for name, hosts in placed.items()
+        for a in build_actor_infos(name, hosts, job.roles.get(name))
     )

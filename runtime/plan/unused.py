@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import logging
 
-from runtime.config import Checkpoint, Config
+from runtime.config import CheckpointConfig, Config
 from runtime.job import JobSpec
 
 log = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ def warn_of_resources(job: JobSpec) -> None:
 
 def warn_of_settings(config: Config) -> None:
     """Warn if the settings ask for saves at an interval."""
-    if config.checkpoint.interval_steps != Checkpoint().interval_steps:
+    if config.checkpoint.interval_steps != CheckpointConfig().interval_steps:
         _warn_once(
             "[checkpoint] interval_steps: no effect. A checkpoint is saved only when your loop "
             "calls save()"

@@ -115,12 +115,12 @@ def fill_standard_streams() -> None:
 
 def become_subreaper() -> None:
     """Orphans among our descendants become our children instead of init's."""
-    syscalls.libc("prctl", _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    syscalls.call_libc("prctl", _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def die_with_parent(parent: int) -> bool:
     """SIGKILL for us when our parent dies. False when `parent` is not (or no longer) our parent."""
-    syscalls.libc("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    syscalls.call_libc("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     return os.getppid() == parent
 
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from runtime.base import futures
-from runtime.base.checks import seconds, whole
+from runtime.base.checks import check_int, check_seconds
 from runtime.calls.context import get_current
 from runtime.calls.future import Future
 from runtime.calls.gpu_staging import is_in_event_loop
@@ -120,11 +120,11 @@ class DataQueue(Generic[T]):
     ) -> None:
         """Raises `MisuseError` when a living process owns the name already."""
         _check_name(name)
-        size = whole("size", size, 1)
+        size = check_int("size", size, 1)
         if max_bytes is not None:
-            max_bytes = whole("max_bytes", max_bytes, 1)
+            max_bytes = check_int("max_bytes", max_bytes, 1)
         self._name = name
-        self._lease_s = lease_s = seconds("lease_s", lease_s, above_0=True)
+        self._lease_s = lease_s = check_seconds("lease_s", lease_s, above_0=True)
         self._context = get_current()
         self._refused: RuntimeFault | None = None
         endpoint, method = self._context.endpoint, f"{RESERVED_PREFIX}queue:{name}"
@@ -186,9 +186,9 @@ class DataQueue(Generic[T]):
         self, objs: tuple[T, ...], timeout: float | None, version: int | None, group: object
     ) -> Future[tuple[Any, list[Encoded]]]:
         """The answer is for `_taken`."""
-        timeout = seconds("timeout", timeout)
+        timeout = check_seconds("timeout", timeout)
         if version is not None:
-            version = whole("version", version, 0)
+            version = check_int("version", version, 0)
         wait_for_gpu = not is_in_event_loop()
         encoded = [
             codec.encode(item, what=f"item {place}", wait_for_gpu=wait_for_gpu)
@@ -266,12 +266,15 @@ class DataQueue(Generic[T]):
         min_version: int | None,
     ) -> PendingRequest:
         """Return the request of a get. It is still to be started."""
-        batch_size, min_size = whole("batch_size", batch_size, 1), whole("min_size", min_size, 1)
-        timeout = seconds("timeout", timeout)
+        batch_size, min_size = (
+            check_int("batch_size", batch_size, 1),
+            check_int("min_size", min_size, 1),
+        )
+        timeout = check_seconds("timeout", timeout)
         if min_size > batch_size:
             raise MisuseError(f"min_size={min_size} is more than batch_size={batch_size}")
         if min_version is not None:
-            min_version = whole("min_version", min_version, -(2**63))  # below 0: any
+            min_version = check_int("min_version", min_version, -(2**63))  # below 0: any
         arguments = ["get", min_size, batch_size, min_version, lease]
         if self._refused is not None:
             raise self._refused

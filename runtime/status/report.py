@@ -17,7 +17,7 @@ from datetime import datetime
 from typing import Any
 
 from runtime.control.failures import Death
-from runtime.errors import listed
+from runtime.errors import join_names
 
 MIN_WIDTH = 40
 MAX_TRACEBACK_LINES = 60
@@ -89,7 +89,9 @@ _HINTS = {
 
 def describe_waiting(names: list[str], limit: int = 8) -> str:
     """ "waiting for 3 ranks: trainer-0, trainer-1, evaluator-0"; long lists are counted."""
-    return f"waiting for {len(names)} rank{'' if len(names) == 1 else 's'}: {listed(names, limit)}"
+    return (
+        f"waiting for {len(names)} rank{'' if len(names) == 1 else 's'}: {join_names(names, limit)}"
+    )
 
 
 def describe_restart(event: Mapping[str, Any]) -> str:
@@ -97,7 +99,7 @@ def describe_restart(event: Mapping[str, Any]) -> str:
     failure, names = event["failure"], event["names"]
     what = names[0] if len(names) == 1 else f"all {len(names)} of {event['role']}"
     if failure is None:
-        return f"restarting {what} on {listed(event['hosts'], 4)}"
+        return f"restarting {what} on {join_names(event['hosts'], 4)}"
     how = describe_cause(Death.of(failure)) if failure.get("error") else failure["cause"]
     why = "; ".join(filter(None, (how, failure.get("evidence"))))
     return (

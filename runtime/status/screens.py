@@ -12,7 +12,7 @@ from datetime import datetime
 from math import isfinite
 from typing import Any, NamedTuple
 
-from runtime.errors import listed
+from runtime.errors import join_names
 from runtime.status import report
 from runtime.status.records import (
     HostStatus,
@@ -50,7 +50,7 @@ def describe_start(job: JobRecord) -> str:
         f"{n} worker{'s' * (n > 1)}" if role == "default" else f"{n} × {role}"
         for role, n in counts.items()
     )
-    where = listed([host.name for host in job.hosts if host.ranks], 3)
+    where = join_names([host.name for host in job.hosts if host.ranks], 3)
     return f"job {job.job_id} ({job.name}): starting {what} on {where}; logs in {job.log_dir}"
 
 

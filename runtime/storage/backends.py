@@ -9,7 +9,7 @@ from functools import partial
 from typing import TypeVar
 
 from runtime import config
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.calls import context
 from runtime.errors import CheckpointError, MisuseError
 from runtime.processes import lease
@@ -36,9 +36,9 @@ class StorageBackend:
 
     async def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         """Read `size` bytes from `start` on, or as many as there are."""
-        start = whole("start", start, 0)
+        start = check_int("start", start, 0)
         if size is not None:
-            size = whole("size", size, 0)
+            size = check_int("size", size, 0)
         return await self._run_on_file(name, lambda store, file: store.read(file, start, size))
 
     async def write(self, name: str, data: bytes) -> None:

@@ -32,7 +32,7 @@ class FileSystem:
         """Ask the kernel to begin writing a range to the disk. Only `fsync` makes it durable."""
         # A file system may refuse the advice. An error of the disk stays for fsync to report.
         with suppress(OSError):
-            syscalls.libc(
+            syscalls.call_libc(
                 "sync_file_range", fd, c_int64(offset), c_int64(size), _SYNC_FILE_RANGE_WRITE
             )
 

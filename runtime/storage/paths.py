@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from runtime.config import Storage
+from runtime.config import StorageConfig
 from runtime.errors import MisuseError
 from runtime.storage.files import FileSystem
 from runtime.storage.folder import FolderStore
@@ -30,7 +30,7 @@ def open_store(address: StoreAddress, files: FileSystem | None = None) -> Store:
 def resolve_address(
     path: str | os.PathLike[str] | None,
     backend: str | None,
-    settings: Storage,
+    settings: StorageConfig,
     region: str | None,
     endpoint_url: str | None,
 ) -> StoreAddress:

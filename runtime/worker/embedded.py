@@ -27,7 +27,7 @@ from typing import Any, Literal, NamedTuple
 from runtime.base.loop_thread import LoopThread
 from runtime.config import read_config
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
-from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, actor_name
+from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, format_actor_name
 from runtime.plan.assignment import Assignment, EmbeddedRanks
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.worker_spec import WorkerSpec
@@ -279,7 +279,7 @@ def _actors(ranks: list[dict[str, Any]], nodes: list[list[int]]) -> tuple[ActorI
         role, rank, node = record["role"], record["role_rank"], node_of[number]
         actors.append(
             ActorInfo(
-                actor_name(role, rank),
+                format_actor_name(role, rank),
                 role,
                 rank,
                 node_rank=node,

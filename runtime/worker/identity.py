@@ -8,7 +8,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime.base.checks import whole
+from runtime.base.checks import check_int
 from runtime.calls import context
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo, JobInfo
@@ -98,7 +98,7 @@ class Worker:
         that is negative, or not a whole number.
         """
         if step is not None:
-            step = whole("step", step, 0)
+            step = check_int("step", step, 0)
         elif self._progress is not None:
             step = self._progress.step
         self._publish_progress(step, metrics)

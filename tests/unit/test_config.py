@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.config import (
-    Checkpoint,
+    CheckpointConfig,
     Config,
-    Coordinator,
+    CoordinatorConfig,
     LogSpec,
     load_config,
     own_rank,
@@ -26,8 +26,8 @@ def problems(text: str, **env: str) -> list[str]:
 
 def test_nothing_said_gives_the_defaults() -> None:
     assert load_config("", "", {}) == Config()
-    assert Config().coordinator == Coordinator(1000, 30_000)
-    assert Config().checkpoint == Checkpoint(1000, 5, "none")
+    assert Config().coordinator == CoordinatorConfig(1000, 30_000)
+    assert Config().checkpoint == CheckpointConfig(1000, 5, "none")
     assert Config().log == LogSpec(30)
 
 
@@ -35,8 +35,8 @@ def test_environment_beats_file_beats_default() -> None:
     text = "[coordinator]\nheartbeat_interval_ms = 500\n[checkpoint]\nkeep_last_n = 2\ninterval_steps = 10"
     env = {"RUNTIME_CHECKPOINT_KEEP_LAST_N": " 7 ", "RUNTIME_CHECKPOINT_COMPRESSION": "zstd"}
     found = load_config(text, "f.toml", env)
-    assert found.coordinator == Coordinator(500, 30_000)
-    assert found.checkpoint == Checkpoint(10, 7, "zstd")
+    assert found.coordinator == CoordinatorConfig(500, 30_000)
+    assert found.checkpoint == CheckpointConfig(10, 7, "zstd")
     assert found.source == "f.toml"
 
 

@@ -15,7 +15,7 @@ from runtime.errors import (
     RuntimeFault,
     Timeout,
     WorkerFailureError,
-    nearest,
+    suggest_name,
 )
 
 KINDS = sorted(
@@ -107,4 +107,4 @@ def test_a_group_of_failed_calls_can_be_split() -> None:
     ],
 )
 def test_a_suggestion_is_near_or_absent(name: str, known: list[str], words: str) -> None:
-    assert nearest(name, known) == words
+    assert suggest_name(name, known) == words

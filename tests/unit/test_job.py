@@ -16,7 +16,7 @@ from runtime.job import (
     Resource,
     Restart,
     RoleSpec,
-    actor_name,
+    format_actor_name,
     parse_entry,
     validate,
 )
@@ -438,4 +438,4 @@ def test_equality_is_of_what_is_said() -> None:
 
 
 def test_instances_are_named_by_role_and_rank() -> None:
-    assert actor_name("a", 3) == "a-3"
+    assert format_actor_name("a", 3) == "a-3"

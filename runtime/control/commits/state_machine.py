@@ -20,7 +20,7 @@ from typing import Any
 
 from runtime.control.messages import asked, mapping, operation, text, whole
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Later, Message, Reply
-from runtime.errors import listed
+from runtime.errors import join_names
 
 BEGIN_TIMEOUT_S = 300.0
 """A save fails if some rank has not begun it so long after the first."""
@@ -110,7 +110,7 @@ class Commits:
     def tick(self, now: float) -> list[Effect]:
         for token, save in list(self._open.items()):
             if save.until <= now and save.missing:
-                late = listed([str(rank) for rank in save.missing], 8)
+                late = join_names([str(rank) for rank in save.missing], 8)
                 self._end(
                     token,
                     f"rank {late} did not save it within {BEGIN_TIMEOUT_S:g} s; {EVERY_RANK_ADVICE}",

@@ -12,7 +12,7 @@ from runtime.control.membership import last_saves
 from runtime.control.membership.state import Actor, JobState
 from runtime.control.messages import text, whole
 from runtime.control.state_machine import Later, Message
-from runtime.errors import MisuseError, PeerLostError, listed
+from runtime.errors import MisuseError, PeerLostError, join_names
 
 _PUBLIC = (
     "name",
@@ -98,7 +98,7 @@ def resolve(job: JobState, message: Message) -> Any:
             role, _, rank = name.rpartition("-")
             raise PeerLostError(f"{name} is gone: {cause}", "", role, int(rank), "", cause)
         raise MisuseError(
-            f"the job has no actor {name!r}; it has {listed([a.name for a in job.actors()])}"
+            f"the job has no actor {name!r}; it has {join_names([a.name for a in job.actors()])}"
         )
     reason = f": {actor.cause}" if actor.cause else ""
     if actor.gone:

@@ -29,7 +29,7 @@ from runtime.control.membership.state import (
     WaitingRequest,
 )
 from runtime.control.state_machine import CallId, Fail, Message, Reply
-from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, listed
+from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, join_names
 from runtime.plan.devices import take_devices
 
 
@@ -53,7 +53,7 @@ class _Entry:
         names = [one.name for one in fields(cls)]
         missing = [name for name in names if name not in message]
         if missing:
-            raise MisuseError(f"{cls.op!r} needs {listed(missing)}")
+            raise MisuseError(f"{cls.op!r} needs {join_names(missing)}")
         return cls(**{name: message[name] for name in names})
 
 
@@ -152,7 +152,7 @@ def assign(job: JobState, entry: Assign) -> list[list[Any]]:
         if max_roles == 1:
             advice = "enable_colocation=True lets groups share them"
         raise ResourceInsufficientError(
-            f"{listed(list(reservation.roles))} has these bundles of {reservation.name}; {advice}"
+            f"{join_names(list(reservation.roles))} has these bundles of {reservation.name}; {advice}"
         )
     # Lists, since a copy of the state on another voter has lists in place of tuples.
     assigned = [[node, list(bundles)] for node, bundles in tied]
@@ -250,7 +250,7 @@ def _find_usable_hosts(job: JobState, wish: Reserve) -> list[int]:
     if unknown:
         # This is no lack of room, so a request does not wait for it to change.
         raise ResourceInsufficientError(
-            f"{wish.name}: the job has {listed(list(numbers), 8)}, not {listed(unknown, 8)}. Its "
+            f"{wish.name}: the job has {join_names(list(numbers), 8)}, not {join_names(unknown, 8)}. Its "
             "hosts are those of the cluster that is used first, as far as they can be reached"
         )
     return [numbers[name] for name in wish.hosts or numbers]
@@ -292,7 +292,7 @@ def _describe_lack(
     sizes = [f"{job.nodes[host].name} has {len(job.nodes[host].devices)}" for host in usable]
     own = sum(len(one.devices) for one in placed) * wish.gpus_per_bundle
     parts = [
-        f"no host has {wanted} for node {node} of {wish.name}: {listed(sizes, 8)}",
+        f"no host has {wanted} for node {node} of {wish.name}: {join_names(sizes, 8)}",
         placement.holders(job),
         f"its earlier nodes take {own:.3g}" if own else "",
     ]

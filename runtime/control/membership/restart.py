@@ -21,7 +21,7 @@ from runtime.control.failures import HOST_LOST, Death, find_first_failure, sort_
 from runtime.control.membership import bad_hosts, last_saves, placement, stop_order
 from runtime.control.membership.state import Actor, JobState, Role
 from runtime.control.state_machine import Changed, Emit, Message
-from runtime.errors import listed
+from runtime.errors import join_names
 from runtime.job import WITNESS
 
 _SAME_FAILURES = 3
@@ -286,7 +286,7 @@ def _leave_failing_hosts(job: JobState) -> set[str]:
             _stop_partners(job, running, why)
             waiting |= {actor.name for actor in bundle}
         else:
-            names = listed([actor.name for actor in bundle], 4)
+            names = join_names([actor.name for actor in bundle], 4)
             job.say(f"{why}: moving {names} to {job.nodes[stand_in].name}")
             placement.move_to_stand_in(job, bundle, stand_in)
     return waiting
@@ -351,7 +351,7 @@ def _wait_for_host(job: JobState, role: Role, stuck: list[Actor]) -> None:
     if not stuck or (role.kind == "simple" and shrinking):
         role.deadline = None
         return
-    names = listed([actor.name for actor in stuck if job.is_unplaced(actor)], 4)
+    names = join_names([actor.name for actor in stuck if job.is_unplaced(actor)], 4)
     if role.reservation:
         # A host that joins has none of the group's bundles, so there is nothing to wait for.
         return _give_up(job, role, stuck, f"the host of {names} is lost")
@@ -427,7 +427,7 @@ def _give_up(job: JobState, role: Role, actors: list[Actor], reason: str) -> Non
     if first is not None:
         role.actors[first.rank].cause = first.summary
         reason = f"{first.name} failed ({first.summary})"
-    job.say(f"{reason}; the job goes on without {listed([actor.name for actor in actors], 4)}")
+    job.say(f"{reason}; the job goes on without {join_names([actor.name for actor in actors], 4)}")
     dismiss(job, role, actors, reason)
 
 

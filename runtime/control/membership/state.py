@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from runtime.control.failures import Death
 from runtime.control.state_machine import CallId, Changed, Effect, Emit
-from runtime.job import Kind, actor_name
+from runtime.job import Kind, format_actor_name
 
 _KEPT = 8192
 """So many ended processes, and removed actors, are remembered beyond the size of the job."""
@@ -353,7 +353,9 @@ class JobState:
             self.removed[actor.name] = why
             self.touch(actor)
         new = range(len(role.actors), len(places))
-        role.actors[len(places) :] = [Actor(actor_name(role.name, n), role.name, n) for n in new]
+        role.actors[len(places) :] = [
+            Actor(format_actor_name(role.name, n), role.name, n) for n in new
+        ]
         before: dict[int, int] = {}
         for actor, (node, devices) in zip(role.actors, places, strict=True):
             actor.node, actor.host, actor.devices = node, self.nodes[node].name, devices

@@ -15,8 +15,8 @@ from runtime.control.membership import admission, last_saves, queries, reservati
 from runtime.control.membership.state import Actor, JobNode, JobSettings, JobState, Role
 from runtime.control.messages import asked, flag, mapping, operation, text, whole
 from runtime.control.state_machine import CallId, Effect, Emit, Later, Message, Reply
-from runtime.errors import MisuseError, listed, nearest
-from runtime.job import actor_name
+from runtime.errors import MisuseError, join_names, suggest_name
+from runtime.job import format_actor_name
 
 
 class Membership:
@@ -234,7 +234,7 @@ class Membership:
         free = (a for a in role.actors if owner or (a.gone and (a.rank or not job.held)))
         if (actor := next(free, None)) is None:
             rank = len(role.actors)
-            role.actors.append(actor := Actor(actor_name(role.name, rank), role.name, rank))
+            role.actors.append(actor := Actor(format_actor_name(role.name, rank), role.name, rank))
         job.fence(actor, "it has attached again")
         actor.node, actor.host, role.version = job.node_of(call.client) or 0, host, job.announce()
         job.incarnate(actor, actor.incarnation + 1)
@@ -336,6 +336,6 @@ class Membership:
         ours = {role.name: role for role in self._job.roles.values() if role.policy != "none"}
         if name is not None and name not in ours:
             raise MisuseError(
-                f"the job has no role {name!r}{nearest(name, ours)}; it has started {listed(list(ours))}"
+                f"the job has no role {name!r}{suggest_name(name, ours)}; it has started {join_names(list(ours))}"
             )
         return list(ours.values()) if name is None else [ours[name]]

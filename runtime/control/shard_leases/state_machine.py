@@ -12,7 +12,7 @@ from typing import Any
 
 from runtime.control.messages import asked, operation, text, whole
 from runtime.control.state_machine import CallId, Changed, Effect, Later, Message, Reply, Waitless
-from runtime.errors import LeaseLost, MisuseError, listed, nearest
+from runtime.errors import LeaseLost, MisuseError, join_names, suggest_name
 
 
 @dataclass(slots=True)
@@ -97,7 +97,7 @@ class ShardLeases(Waitless):
     def _of(self, message: Message) -> _Dataset:
         if (name := text(message, "dataset")) not in self._datasets:
             raise MisuseError(
-                f"no dataset {name!r} is registered{nearest(name, self._datasets)}; there are: {listed(list(self._datasets))}. "
+                f"no dataset {name!r} is registered{suggest_name(name, self._datasets)}; there are: {join_names(list(self._datasets))}. "
                 "Every rank may call register()"
             )
         dataset = self._datasets[name]
@@ -231,7 +231,7 @@ class ShardLeases(Waitless):
             return False
         return Later(
             "shard_leases",
-            f"the last shards of {message['dataset']!r} are leased to {listed(sorted(map(_name, holders)), 5)}",
+            f"the last shards of {message['dataset']!r} are leased to {join_names(sorted(map(_name, holders)), 5)}",
         )
 
     def _snapshot(self, message: Message, client: str) -> list[list[Any]]:

@@ -16,7 +16,7 @@ from typing import IO, Any, NamedTuple
 
 from runtime.datasets.formats import arrow, compression, csv, json, tables, text, tfrecord
 from runtime.datasets.formats.scanning import Decoder, FileScan, How
-from runtime.errors import DatasetError, MisuseError, nearest
+from runtime.errors import DatasetError, MisuseError, suggest_name
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ def check_options(format: str, options: Mapping[str, Any]) -> str:
     name = _ALIASES.get(name, name)
     if name not in _FORMATS:
         allowed = ", ".join(["json", *_FORMATS])
-        raise MisuseError(f"format={format!r}{nearest(name, _FORMATS)}: allowed are {allowed}")
+        raise MisuseError(f"format={format!r}{suggest_name(name, _FORMATS)}: allowed are {allowed}")
 
     known = _FORMATS[name].options
     for option, value in options.items():

@@ -10,7 +10,7 @@ from typing import Any
 from runtime.datasets.formats.json_stream import JsonStream
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW
 from runtime.datasets.formats.scanning import Decoder, FileScan, How, import_package
-from runtime.errors import listed
+from runtime.errors import join_names
 
 ORIENTS = ("columns", "index", "split")
 """The layouts of `DataFrame.to_json` in which a row is not one item of an array."""
@@ -158,7 +158,7 @@ def _scan_field(current: FileScan, field: str) -> Iterator[int]:
             is_found = True
             yield from _scan_items(stream)
     if not is_found:
-        raise current.error(f"has no field {field!r}, but {listed(list(map(repr, keys)), 8)}")
+        raise current.error(f"has no field {field!r}, but {join_names(list(map(repr, keys)), 8)}")
     _expect_end(stream, "field= is for a file with one document; for jsonl, leave it out")
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from runtime.agent.session import AgentSession
 from runtime.calls.endpoint import Endpoint
-from runtime.config import Config, Coordinator
+from runtime.config import Config, CoordinatorConfig
 from runtime.control.membership.admission import AGENT_TIMEOUT_S
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
@@ -64,7 +64,7 @@ def _assignment(rank: int, hosts: int, policy: str) -> Assignment:
         "settings": {"fewest": hosts},
     }
     more = {
-        "settings": Config(Coordinator(500, int(TIMEOUT_S * 1000))),
+        "settings": Config(CoordinatorConfig(500, int(TIMEOUT_S * 1000))),
         "entry": {} if rank else begin,
     }
     return Assignment(
@@ -331,7 +331,7 @@ async def test_a_stop_before_the_beginning_ends_the_job(op: str) -> None:
 class Replicated(Several):
     def __init__(self, hosts):
         super().__init__(hosts)
-        settings = Config(Coordinator(1000, 10_000))
+        settings = Config(CoordinatorConfig(1000, 10_000))
         self.assignments = [replace(a, address="x", settings=settings) for a in self.assignments]
         self.assignments[0].entry["roles"][0]["nnodes"] = [1, hosts]
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runtime.base.textfile import decoded
+from runtime.base.textfile import decode_text
 from runtime.errors import ConfigError
 from runtime.job_toml import job_from_toml
 from runtime.launcher.envfile import parse_env_file
@@ -19,7 +19,7 @@ from runtime.plan.hosts import parse_hostfile, parse_hosts
 )
 def test_encodings_and_line_ends_make_no_difference(encoding, end):
     def saved(text):
-        return decoded(f"# größer\n{text}  # é\n".replace("\n", end).encode(encoding), "f")
+        return decode_text(f"# größer\n{text}  # é\n".replace("\n", end).encode(encoding), "f")
 
     assert parse_hostfile(saved("a slots=2\nb:3"), "f") == parse_hosts("a:2,b:3")
     assert parse_env_file(saved("A=1\nB='2'"), "f") == {"A": "1", "B": "2"}
@@ -61,14 +61,14 @@ def test_variables_in_an_env_file_are_replaced(line, value):
 )
 def test_what_cannot_be_read_says_what_to_write(parse, data, words):
     with pytest.raises(ConfigError, match=words):
-        parse(decoded(data, "f"), "f")
+        parse(decode_text(data, "f"), "f")
 
 
 @given(st.binary() | st.text("aA1=$'\"{}[]:-,;#\\ \n@").map(str.encode))
 def test_any_bytes_give_a_value_or_a_config_error(data):
     for parse in (parse_hostfile, parse_env_file, job_from_toml):
         with suppress(ConfigError):
-            assert parse(decoded(data, "f"), "f") is not None
+            assert parse(decode_text(data, "f"), "f") is not None
 
 
 def test_a_backslash_escapes_a_quote_only_inside_double_quotes():

@@ -13,7 +13,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from runtime.config import Config, Coordinator
+from runtime.config import Config, CoordinatorConfig
 from runtime.job import JobSpec
 from runtime.launcher.session import LaunchSession
 from runtime.plan.assignment import Assignment
@@ -130,7 +130,7 @@ async def play(
     """Run a session on hosts of these names beside the block; it must end soon after that. `detached`: the
     workers of a job that it is to leave when they run; `started`: all agents have been heard of."""
     hosts = tuple(Host(name, 1, local=local) for name in names)
-    beat = Coordinator(heartbeat_timeout_ms=int(silence_s * 1000))
+    beat = CoordinatorConfig(heartbeat_timeout_ms=int(silence_s * 1000))
     assignments = [
         Assignment(
             "job-1",

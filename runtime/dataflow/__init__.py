@@ -1,4 +1,19 @@
-"""Pipelines of operators and services. The parts that can be used or replaced by themselves are named here."""
+"""Runs pipelines of operators and services, on threads or in the processes of a job.
+
+Begin with `environment.py`, where a program describes a pipeline, and then read `dispatcher.py`,
+which runs it. An *operator* is one step of the pipeline, and a *service* is an object that
+operators call. Both are *nodes* of the graph. A node has one or more *replicas*, and a *task* runs
+one replica. A *packet* is an item together with the key and the strategy that route it.
+
+    describing a pipeline   environment, graph (`Stream`), nodes, callables, items
+    running it              dispatcher; remote gives each replica a process
+    one replica             tasks (the common part), operator_task, service_task, factory,
+                            contexts (`self.ctx`)
+    between operators       packets, router, connection, queues
+    calling services        service_calls
+
+The names below are the parts that a program can use or replace one by one.
+"""
 
 from runtime.dataflow.connection import Connection as Connection
 from runtime.dataflow.contexts import BaseRuntimeContext as BaseRuntimeContext
@@ -11,6 +26,7 @@ from runtime.dataflow.environment import Environment as Environment
 from runtime.dataflow.environment import LocalEnvironment as LocalEnvironment
 from runtime.dataflow.factory import TaskFactory as TaskFactory
 from runtime.dataflow.graph import ExecutionGraph as ExecutionGraph
+from runtime.dataflow.operator_task import BaseTask as BaseTask
 from runtime.dataflow.packets import Packet as Packet
 from runtime.dataflow.packets import StopSignal as StopSignal
 from runtime.dataflow.queues import QueueDescriptor as QueueDescriptor
@@ -20,4 +36,3 @@ from runtime.dataflow.service_calls import ProxyManager as ProxyManager
 from runtime.dataflow.service_calls import ServiceCall as ServiceCall
 from runtime.dataflow.service_calls import ServiceManager as ServiceManager
 from runtime.dataflow.service_task import BaseServiceTask as BaseServiceTask
-from runtime.dataflow.tasks import BaseTask as BaseTask

@@ -1,7 +1,8 @@
-"""Operators that are objects with `__call__`.
+"""Inspects operators that are objects with `__call__`.
 
-One with `open`, `flush` or `close` is treated like an object with `execute`. Any other is treated
-like a function, and threads share it: it may be a large model, or one that the program updates.
+Such an object is treated like one with `execute` if it has `open`, `flush` or `close`. Otherwise
+it is treated like a function, and threads share it: it may be a large model, or one that the
+program updates.
 """
 
 from __future__ import annotations
@@ -10,16 +11,19 @@ import inspect
 from typing import Any
 
 HOOKS = ("open", "flush", "close")
+"""The optional methods of an operator, which its task calls without arguments."""
+
 _CONTAINERS = (list, dict, set)
 
 
 def is_callable_object(operator: Any) -> bool:
-    is_function = inspect.isroutine(operator) or inspect.isclass(operator)
-    return callable(operator) and not is_function and not hasattr(operator, "execute")
+    """Return whether `operator` can be called, but is no function or class and has no `execute`."""
+    is_function_or_class = inspect.isroutine(operator) or inspect.isclass(operator)
+    return callable(operator) and not is_function_or_class and not hasattr(operator, "execute")
 
 
 def has_hook(operator: Any, name: str) -> bool:
-    """Tell whether it has that method, and whether that can be called without arguments."""
+    """Return whether `operator` has a method `name` that can be called without arguments."""
     method = getattr(operator, name, None)
     if not callable(method):
         return False
@@ -32,7 +36,7 @@ def has_hook(operator: Any, name: str) -> bool:
     return True
 
 
-class Attributes:
+class AttributeSnapshot:
     """An object's attributes at one moment, with the lengths of its lists, dicts and sets."""
 
     def __init__(self, operator: Any) -> None:
@@ -45,10 +49,12 @@ class Attributes:
         }
 
     def list_changed(self) -> list[str]:
-        now = Attributes(self._operator)
-        return [
-            name
-            for name, value in now._values.items()
-            if value is not self._values.get(name)
-            or now._lengths.get(name) != self._lengths.get(name)
-        ]
+        """Return the attributes that were replaced, or changed their length, since the snapshot."""
+        current = AttributeSnapshot(self._operator)
+        changed = []
+        for name, value in current._values.items():
+            is_replaced = value is not self._values.get(name)
+            is_resized = current._lengths.get(name) != self._lengths.get(name)
+            if is_replaced or is_resized:
+                changed.append(name)
+        return changed

@@ -1,4 +1,4 @@
-"""`Connection`: the way from one replica to the queue of one replica after it."""
+"""Carries batches of packets from one replica to the queue of one downstream replica."""
 
 from __future__ import annotations
 
@@ -8,21 +8,23 @@ import threading
 import time
 from typing import Any
 
-from runtime.dataflow.packets import StopSignal
+from runtime.base.threads import start_daemon
+from runtime.dataflow.packets import PICKLE_PROTOCOL, StopSignal
 from runtime.dataflow.queues import Aborted, QueueDescriptor
 from runtime.errors import Closed, Timeout
 
 _BATCH_BYTES = 1 << 20
-_ROOM_S = 0.02
-"""How long the sender itself waits for room in a queue."""
+"""A batch of this size is full, however few packets it has."""
+_FIRST_PUT_TIMEOUT_S = 0.02
+"""How long the sender itself waits for room in a queue, before a thread takes over."""
 
 
 class Connection:
     """Gathers packets into batches, and puts these into the `queue` of one replica, in order.
 
     A batch for which the queue has no room waits on a thread of its own, and the next one grows
-    behind it. So the sender can go on serving other replicas. A subclass may override `put`; the
-    other methods are the router's, which holds the lock of `changed` when it calls them.
+    behind it. So the sender can go on serving other replicas. A subclass may override `put`. The
+    other methods are for the router, which holds the lock of `changed` when it calls them.
     """
 
     def __init__(
@@ -40,12 +42,12 @@ class Connection:
         self._changed = changed
 
         self.added = 0
-        """The packets and stop signals that it was given."""
+        """How many packets and stop signals this connection was given."""
         self.delivered = 0
-        """Those of them that have reached the queue."""
+        """How many of them have reached the queue."""
         self.is_full = False
         self.blocked_since = math.inf
-        """When the batch that waits for room began to."""
+        """The time since which a batch waits for room, or infinity if none does."""
 
         self._packets: list[Any] = []
         self._bytes = 0
@@ -57,7 +59,7 @@ class Connection:
         self.queue.put(entry, timeout)
 
     def add(self, packet: Any, size: int) -> None:
-        """Add a packet to the batch, which leaves if that fills it."""
+        """Add a packet to the batch, and send the batch if it is full now."""
         self._packets.append(packet)
         self._bytes += size
         self.added += 1
@@ -66,34 +68,34 @@ class Connection:
             self.offer()
 
     def end(self, sender: str) -> None:
-        """Let a stop signal follow the last packet."""
+        """Queue a stop signal behind the last packet."""
         self._stop_signal = StopSignal(sender, self.input_index)
         self.added += 1
 
     def offer(self) -> None:
-        """Hand over what has gathered, unless an earlier batch still waits for room."""
+        """Send the packets that have gathered, unless an earlier batch still waits for room."""
         if self._error is not None:
             raise self._error
         if self._packets and self.blocked_since == math.inf:
-            batch = (self.input_index, pickle.dumps(self._packets, 5))
-            self._hand_over(batch, len(self._packets))
+            batch = (self.input_index, pickle.dumps(self._packets, PICKLE_PROTOCOL))
+            self._send(batch, len(self._packets))
             self._packets = []
             self._bytes = 0
         if self._stop_signal is not None and self.blocked_since == math.inf:
-            self._hand_over(self._stop_signal, 1)
+            self._send(self._stop_signal, 1)
             self._stop_signal = None
 
-    def _hand_over(self, entry: Any, count: int) -> None:
-        if self._try_to_put(entry, _ROOM_S):
-            self.delivered += count
+    def _send(self, entry: Any, packet_count: int) -> None:
+        """Put `entry` into the queue, or leave it to a thread if the queue is full."""
+        if self._try_to_put(entry, _FIRST_PUT_TIMEOUT_S):
+            self.delivered += packet_count
             self.is_full = False
             return
         self.blocked_since = time.monotonic()
-        name = f"to {self.queue.queue_id}"
-        threading.Thread(target=self._insist, args=(entry, count), name=name, daemon=True).start()
+        start_daemon(f"to {self.queue.queue_id}", self._put_until_accepted, entry, packet_count)
 
-    def _insist(self, entry: Any, count: int) -> None:
-        """Put the entry however long that takes, and wake the sender."""
+    def _put_until_accepted(self, entry: Any, packet_count: int) -> None:
+        """Put `entry` into the queue however long that takes, and then wake the sender."""
         failure = None
         try:
             while not self._try_to_put(entry, self.queue.longest_wait):
@@ -103,12 +105,13 @@ class Connection:
         with self._changed:
             self._error = failure
             if failure is None:
-                self.delivered += count
+                self.delivered += packet_count
                 self.is_full = self._bytes >= _BATCH_BYTES
                 self.blocked_since = math.inf
             self._changed.notify_all()
 
     def _try_to_put(self, entry: Any, timeout: float | None) -> bool:
+        """Put `entry` into the queue. Return False if that is still full after `timeout`."""
         if self._aborted.is_set():
             raise Aborted
         try:
@@ -116,5 +119,5 @@ class Connection:
         except Timeout:
             return False
         except Closed:
-            pass  # Its reader has had all, and only a restarted sender has more.
+            pass  # The reader has finished. Only a restarted sender repeats packets after that.
         return True

@@ -1,4 +1,4 @@
-"""What an operator or service knows of its place, as `self.ctx`; and its calls to services."""
+"""Gives each operator and service its `self.ctx`, with its place in the pipeline and its calls."""
 
 from __future__ import annotations
 
@@ -9,64 +9,77 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
-from runtime.dataflow.graph import GraphNode
+from runtime.dataflow.nodes import GraphNode
 from runtime.dataflow.packets import Packet
 from runtime.dataflow.queues import QueueDescriptor
 from runtime.dataflow.router import Edge, Router
-from runtime.dataflow.service_calls import Interceptor, ProxyManager, Service, ServiceManager
+from runtime.dataflow.service_calls import Interceptor, ProxyManager, ServiceHandle, ServiceManager
 from runtime.errors import MisuseError
 
 
-class _Current(threading.local):
-    """Of this thread's item: the key and the strategy with which its results are sent on, and the fields of its packet."""
+class _CurrentItem(threading.local):
+    """The item that this thread is processing."""
 
-    route: tuple[Any, str | None] = None, None
+    route: tuple[Any, str | None] = (None, None)
+    """The key and the strategy with which the item's results are sent on."""
     packet: tuple[Any, ...] | None = None
+    """The fields of the item's `Packet`, with the payload still packed."""
 
 
-class _Answer(Future[Any]):
-    """`failed` gets what a callback raises, which a plain future would only log."""
+class _ServiceCallFuture(Future[Any]):
+    """A future that passes the errors of its callbacks on. A plain future would only log them."""
 
-    def __init__(self, failed: Callable[[Exception], None]) -> None:
+    def __init__(self, on_callback_error: Callable[[Exception], None]) -> None:
         super().__init__()
-        self._failed = failed
+        self._on_callback_error = on_callback_error
 
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
-        def guarded(future: Future[Any]) -> None:
+        def run_callback(future: Future[Any]) -> None:
             try:
                 fn(future)
             except Exception as error:  # noqa: BLE001 - the error policy decides
-                self._failed(error)
+                self._on_callback_error(error)
 
-        super().add_done_callback(guarded)
+        super().add_done_callback(run_callback)
 
 
 class Wiring(NamedTuple):
-    """What all replicas of a node are told."""
+    """How a node is connected to the rest of its pipeline. All of its replicas get the same."""
 
     node: GraphNode
     queues: Sequence[QueueDescriptor]
+    """The input queue of each replica."""
     producers: int
+    """How many stop signals a replica waits for: one for each upstream replica and input."""
     edges: Sequence[Edge]
+    """The downstream inputs that get the node's results."""
     reports: QueueDescriptor
-    services: Mapping[str, Service]
+    """The queue from which the dispatcher reads the reports of all tasks."""
+    services: Mapping[str, ServiceHandle]
     interceptors: Sequence[Interceptor]
     service_manager_class: type[ServiceManager] = ServiceManager
 
 
 class BaseRuntimeContext:
-    """What operators and services have: `name`, `parallel_index`, `parallelism`, `restart_count`,
-    `logger`, and the `proxy` and `service_manager` that their calls go through."""
+    """The part of `self.ctx` that operators and services have in common.
 
-    _callback_failed: Callable[[tuple[Any, ...] | None, Exception], None]
-    """Set by its task."""
+    It has `name`, `parallel_index`, `parallelism`, `restart_count` and `logger`. Calls to services
+    go through its `proxy` and its `service_manager`.
+    """
+
+    _on_callback_error: Callable[[tuple[Any, ...] | None, Exception], None]
+    """Applies the error policy to a callback that has raised. The task sets it."""
 
     def __init__(self, wiring: Wiring, parallel_index: int = 0, restart_count: int = 0) -> None:
-        self.wiring, self.parallel_index, self.restart_count = wiring, parallel_index, restart_count
-        self.name, self.parallelism = wiring.node.name, wiring.node.parallelism
+        self.wiring = wiring
+        self.parallel_index = parallel_index
+        self.restart_count = restart_count
+        self.name = wiring.node.name
+        self.parallelism = wiring.node.parallelism
         self.logger = logging.getLogger(f"dataflow.{self.name}")
-        self.input_qd, self.aborted = wiring.queues[parallel_index], threading.Event()
-        self.current = _Current()
+        self.input_qd = wiring.queues[parallel_index]
+        self.aborted = threading.Event()
+        self.current = _CurrentItem()
         self.service_manager = wiring.service_manager_class(self.name, wiring.services)
         self.proxy = ProxyManager(self.service_manager, wiring.interceptors)
 
@@ -79,27 +92,33 @@ class BaseRuntimeContext:
         timeout: float | None = 10,
         **kwargs: Any,
     ) -> Any:
-        """Raises what the service raises, and `Timeout` after so many seconds, the wait for its turn included."""
+        """Call a method of the service `name`, and return its result or raise its error.
+
+        Raises `Timeout` after `timeout` seconds, which include the wait for the call's turn.
+        """
         return self.proxy.call_sync(name, *args, method=method, timeout=timeout, **kwargs)
 
     def call_service_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Begin the same call, and return a `concurrent.futures.Future`. Its wait for a turn does
-        not count towards `timeout` while the service answers others. This waits while 64 calls of
-        the replica are open."""
+        """Begin a call like that of `call_service`, and return a `concurrent.futures.Future`.
+
+        The wait for a turn does not count towards `timeout` while the service answers others.
+        This method blocks while 64 calls of the replica are open.
+        """
         route = self.current.route
         packet = self.current.packet
 
-        def take_up_item() -> None:
+        def restore_current_item() -> None:
+            # Callbacks run on another thread, and what they send keeps the key of this item.
             self.current.route = route
             self.current.packet = packet
 
-        answer = _Answer(partial(self._callback_failed, packet))
+        answer = _ServiceCallFuture(partial(self._on_callback_error, packet))
         answer.add_done_callback(partial(self._log_failure, name))
-        self.proxy.begin(answer, name, (args, kwargs), take_up_item)
+        self.proxy.begin(answer, name, (args, kwargs), restore_current_item)
         return answer
 
     def wait_for_calls(self) -> None:
-        """Until those of `call_service_async` are over, with their callbacks."""
+        """Wait until all calls of `call_service_async` have ended and their callbacks have run."""
         self.proxy.wait_for_calls()
 
     def _log_failure(self, service: str, answer: Future[Any]) -> None:
@@ -113,22 +132,33 @@ class ServiceContext(BaseRuntimeContext):
 
 
 class TaskContext(BaseRuntimeContext):
-    """An operator's `self.ctx`: `name`, `parallel_index`, `parallelism`, `restart_count`, `logger`, and the `key` of the item."""
+    """An operator's `self.ctx`.
+
+    It has `name`, `parallel_index`, `parallelism`, `restart_count`, `logger`, and the `key` of the
+    current item.
+    """
 
     def __init__(self, wiring: Wiring, parallel_index: int = 0, restart_count: int = 0) -> None:
         super().__init__(wiring, parallel_index, restart_count)
-        replica = f"{self.name}-{parallel_index}"
-        self.router = Router(replica, wiring.edges, self.aborted, first_turn=parallel_index)
+        replica_name = f"{self.name}-{parallel_index}"
+        self.router = Router(replica_name, wiring.edges, self.aborted, first_turn=parallel_index)
 
     @property
     def key(self) -> Any:
-        """Of the item at hand."""
-        return self.current.route[0]
+        """Return the key of the current item."""
+        key, _ = self.current.route
+        return key
 
     def send_packet(self, packet: Packet) -> None:
-        """Send an item on, beside what `execute` returns; also in `close`. Without a key of its own it has that of the item at hand."""
+        """Send an item downstream, in addition to what `execute` returns. `close` may do so, too.
+
+        A packet without a key gets the key of the current item.
+        """
         if not isinstance(packet, Packet):
             raise MisuseError(f"send_packet takes Packet(item), not {type(packet).__name__}")
-        own = packet.partition_key
-        key, strategy = self.current.route if own is None else (own, "hash")
+        if packet.partition_key is None:
+            key, strategy = self.current.route
+        else:
+            key = packet.partition_key
+            strategy = "hash"
         self.router.send(packet.payload, key, packet.partition_strategy or strategy)

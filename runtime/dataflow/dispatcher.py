@@ -1,4 +1,7 @@
-"""Runs a graph: services first, then the operators, and at their end the services again, last to first.
+"""Runs the graph of a pipeline, and follows the reports of its tasks.
+
+The services are opened first, and then the operators start. When the operators have finished, the
+services are closed, from the last to the first.
 
 All queues belong to the submitting program, so they outlive any replica.
 """
@@ -12,42 +15,52 @@ import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Iterable
-from contextlib import nullcontext, suppress
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from runtime.api import implicit_job
 from runtime.base import alarms, gpu
 from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.dataflow import remote
+from runtime.dataflow.connection import Connection
 from runtime.dataflow.contexts import Wiring
-from runtime.dataflow.factory import make_task
-from runtime.dataflow.graph import IN_PROGRAM, SOURCES, ExecutionGraph, GraphNode
+from runtime.dataflow.factory import TaskFactory, make_task
+from runtime.dataflow.graph import ExecutionGraph
+from runtime.dataflow.nodes import IN_PROGRAM_KINDS, SOURCE_KINDS, GraphNode
 from runtime.dataflow.packets import StopSignal, unpack
 from runtime.dataflow.queues import Aborted, QueueDescriptor
 from runtime.dataflow.remote import ActorWrapper
 from runtime.dataflow.router import Edge
-from runtime.dataflow.service_calls import settle
+from runtime.dataflow.service_calls import Interceptor, ServiceManager, settle_future
 from runtime.dataflow.service_task import DRAIN, OPEN
-from runtime.dataflow.tasks import DeadLetter, Report, Task
+from runtime.dataflow.tasks import DeadLetter, ReplicaTask, TaskReport
 from runtime.errors import DataflowError, MisuseError, RuntimeFault, Timeout
 from runtime.plan import by_value
 from runtime.wire import codec
 
-if TYPE_CHECKING:
-    from runtime.dataflow.environment import LocalEnvironment
-
 log = logging.getLogger(__name__)
 
-_BATCH, _LOOK_S, _MEMBERS_S, _END_S = 256, 0.1, 0.5, 5.0
-_known = weakref.WeakValueDictionary[str, "Dispatcher"]()
+_MAX_BATCH_PACKETS = 256
+_POLL_S = 0.1
+"""How long the dispatcher waits for a report before it checks whether it is to stop."""
+_DEATH_CHECK_INTERVAL_S = 0.5
+"""How often the master is asked whether the process of a replica has ended for good."""
+_THREAD_END_TIMEOUT_S = 5.0
+"""How long the threads of stopped tasks get to return."""
+
+_dispatchers_by_id = weakref.WeakValueDictionary[str, "Dispatcher"]()
 
 
 class Result(NamedTuple):
-    """`counts`: "in", "out" and "errors" by operator and service. `dead_letters` have `operator`, `replica`, `packet`, `error`.
-    `restarts`: of processes; after one, items may have come twice."""
+    """The outcome of one run of a pipeline.
+
+    `counts` has "in", "out" and "errors" for each operator and service. Each of the `dead_letters`
+    has `operator`, `replica`, `packet` and `error`. `restarts` counts the restarted processes;
+    after a restart, items may have come twice.
+    """
 
     counts: dict[str, dict[str, int]]
     dead_letters: list[DeadLetter]
@@ -55,42 +68,77 @@ class Result(NamedTuple):
     restarts: int = 0
 
 
-class Dispatcher:
-    """One run of a graph, as `submit(blocking=False)` gives it. `id`; `status`: "created", "running", "finished", "stopped", "failed"."""
+class PipelineEnvironment(Protocol):
+    """The part of a `LocalEnvironment` or an `Environment` that this module uses."""
 
-    def __init__(self, graph: ExecutionGraph, env: LocalEnvironment) -> None:
+    name: str
+    platform: str
+    hosts: str | Sequence[str] | None
+    launch_options: dict[str, Any]
+    task_factory: TaskFactory
+    interceptors: list[Interceptor]
+    queue_class: type[QueueDescriptor]
+    connection_class: type[Connection]
+    service_manager_class: type[ServiceManager]
+
+    def submit(self, blocking: bool = True) -> Any:
+        """Run the pipeline. Without `blocking`, return its `Dispatcher` at once."""
+
+
+class Dispatcher:
+    """One run of a graph, as `submit(blocking=False)` returns it.
+
+    It has an `id` and a `status`: "created", "running", "finished", "stopped" or "failed".
+    """
+
+    def __init__(self, graph: ExecutionGraph, env: PipelineEnvironment) -> None:
         graph.check()
-        self._mark = os.urandom(3).hex()
-        self.graph, self.env, self.status = graph, env, "created"
-        self.id = f"{env.name}-{self._mark}"
-        self._nodes, self._is_remote = graph.service_nodes | graph.nodes, env.platform == "remote"
-        self._states = {
-            (name, n): "created"
-            for name, node in self._nodes.items()
-            for n in range(node.parallelism)
-        }
+        self._run_token = os.urandom(3).hex()
+        """Makes the names of this run's queues and roles unique."""
+        self.graph = graph
+        self.env = env
+        self.status = "created"
+        self.id = f"{env.name}-{self._run_token}"
+        self._nodes = graph.service_nodes | graph.nodes
+        self._is_remote = env.platform == "remote"
+
+        # What the tasks have reported.
+        self._states: dict[tuple[str, int], str] = {}
+        """The status of each task, by the name of its node and the index of its replica."""
+        for name, node in self._nodes.items():
+            for replica in range(node.parallelism):
+                self._states[name, replica] = "created"
         self._counts: dict[tuple[str, int, int], Counter[str]] = {}
-        """By name, replica and attempt."""
-        self._letters: list[DeadLetter] = []
+        """The newest counts, by node name, replica index and attempt."""
+        self._dead_letters: list[DeadLetter] = []
+
+        # The tasks, and the queues between them.
         self._tasks: dict[str, list[Any]] = {}
-        """By name, the task or `ActorWrapper` of each replica."""
+        """The task or `ActorWrapper` of each replica, by node name."""
         self._services: dict[str, Any] = {}
         self._tasks_are_made = threading.Event()
         self._roles: dict[str, str] = {}
-        """Of the nodes whose processes were asked for."""
-        self._sources_to_stop: set[str] = set()
-        self._queues = {name: self._queues_of(node) for name, node in self._nodes.items()}
-        self._reports = QueueDescriptor(f"flow.{self._mark}", shared=self._is_remote)
-        self._stopping, self._aborted = threading.Event(), threading.Event()
-        self._done = SafeFuture[Result]()
+        """The role of each node whose processes were requested, by node name."""
+        self._queues = {name: self._describe_queues(node) for name, node in self._nodes.items()}
+        self._reports = QueueDescriptor(f"flow.{self._run_token}", shared=self._is_remote)
+
+        # How the run ends.
         self._running_sources: list[str] = []
-        self._members_at = self._begun = 0.0
-        self._waiters, self._program_has_ended = 0, False
-        _known[self.id] = self
+        self._sources_to_stop: set[str] = set()
+        self._stopping = threading.Event()
+        self._aborted = threading.Event()
+        self._done = SafeFuture[Result]()
+        self._started_at = 0.0
+        self._next_death_check_at = 0.0
+        self._waiter_count = 0
+        self._program_has_ended = False
+        _dispatchers_by_id[self.id] = self
+
+    # -- what the program calls ---------------------------------------------------------------
 
     @property
     def tasks(self) -> dict[str, list[Any]]:
-        """By operator, the `BaseTask` of each replica, or its `ActorWrapper` if it has a process."""
+        """Return the replicas of each operator: `BaseTask`s, or `ActorWrapper`s for processes."""
         self._wait_for_tasks()
         return {
             name: list(tasks) for name, tasks in self._tasks.items() if name in self.graph.nodes
@@ -98,29 +146,32 @@ class Dispatcher:
 
     @property
     def services(self) -> dict[str, Any]:
-        """By service, its `BaseServiceTask`, or its `ActorWrapper` if it has a process."""
+        """Return each service's `BaseServiceTask`, or its `ActorWrapper` if it has a process."""
         self._wait_for_tasks()
         return dict(self._services)
 
-    def _wait_for_tasks(self) -> None:
-        while self.status == "running" and not self._tasks_are_made.wait(_LOOK_S):
-            pass
-
     def submit(self) -> None:
-        """Make the tasks, and `start` them."""
+        """Make the tasks and start them, as `start` does."""
         self.start()
 
     def start(self) -> None:
-        """Returns at once; again, it does nothing. The program does not exit before the pipeline has ended."""
-        if self.status == "created":
-            self.status, self._begun = "running", time.monotonic()
-            run = partial(settle, self._done, self._run)
-            name = f"pipeline {self.id}"
-            threading.Thread(target=gpu.bind_to_current(run), name=name, daemon=False).start()
+        """Start the pipeline and return at once. A second call does nothing.
+
+        The program does not exit before the pipeline has ended.
+        """
+        if self.status != "created":
+            return
+        self.status = "running"
+        self._started_at = time.monotonic()
+        run = gpu.bind_to_current(partial(settle_future, self._done, self._run))
+        threading.Thread(target=run, name=f"pipeline {self.id}", daemon=False).start()
 
     def wait(self, timeout: float | None = None) -> Result:
-        """Raises `DataflowError`, and `Timeout` while it goes on. Ctrl-C ends it."""
-        self._waiters += 1
+        """Wait for the end of the pipeline, and return its result. Ctrl-C ends the pipeline.
+
+        Raises `DataflowError` if it has failed, and `Timeout` if it is still running.
+        """
+        self._waiter_count += 1
         try:
             self.start()
             wait_for_all([self._done], timeout)
@@ -128,13 +179,16 @@ class Dispatcher:
             self.cleanup()
             raise
         finally:
-            self._waiters -= 1
+            self._waiter_count -= 1
         if not self._done.done():
             raise Timeout(f"{self.id} still runs after {timeout:g} s", timeout or 0.0)
         return self._done.result()
 
     def stop(self, timeout: float | None = None) -> Result:
-        """End the sources, and wait for what is under way; after `timeout` seconds that is dropped, and counts are not exact."""
+        """End the sources, and wait for the items that are under way.
+
+        After `timeout` seconds those items are dropped, and the counts are not exact.
+        """
         self._stopping.set()
         with suppress(Timeout):
             return self.wait(timeout)
@@ -145,70 +199,76 @@ class Dispatcher:
         return self._done.result()
 
     def cleanup(self) -> None:
-        """End all now, if it has not ended by itself."""
+        """End the pipeline now, unless it has ended by itself."""
         self._aborted.set()
         if self.status != "created":
             wait_for_all([self._done])
 
     def receive_stop_signal(self, source: str | StopSignal = "") -> None:
-        """End that source, or all, without waiting."""
-        if not (name := source.name if isinstance(source, StopSignal) else source):
+        """End the named source, or all sources, without waiting."""
+        name = source.name if isinstance(source, StopSignal) else source
+        if not name:
             self._stopping.set()
-        elif name not in self._nodes or self._nodes[name].kind not in SOURCES:
+        elif name not in self._nodes or self._nodes[name].kind not in SOURCE_KINDS:
             raise MisuseError(f"{self.id} has no source {name!r}")
         else:
             self._sources_to_stop.add(name)
 
     def get_task_status(self) -> dict[str, dict[str, Any]]:
-        """By operator and service: the states of its `replicas`, and its counts of a moment ago."""
-        states = self._states.items()
-        return {
-            name: {"replicas": [state for key, state in states if key[0] == name], **counts}
-            for name, counts in self._summed().items()
-        }
+        """Return the states of the `replicas` of each node, and its counts of a moment ago."""
+        status = {}
+        for name, counts in self._sum_counts().items():
+            states = [state for (node, _), state in self._states.items() if node == name]
+            status[name] = {"replicas": states, **counts}
+        return status
 
-    def _summed(self) -> dict[str, dict[str, int]]:
+    def _wait_for_tasks(self) -> None:
+        while self.status == "running" and not self._tasks_are_made.wait(_POLL_S):
+            pass
+
+    def _sum_counts(self) -> dict[str, dict[str, int]]:
+        """Return the counts of each node, summed over its replicas and their attempts."""
         sums = {name: Counter({"in": 0, "out": 0, "errors": 0}) for name in self._nodes}
-        for key, counts in self._counts.copy().items():
-            sums[key[0]].update(counts)
+        # The dispatcher's thread may add counts meanwhile, so this reads a copy.
+        for (name, _, _), counts in self._counts.copy().items():
+            sums[name].update(counts)
         return {name: dict(counts) for name, counts in sums.items()}
 
-    def _queues_of(self, node: GraphNode) -> list[QueueDescriptor]:
-        prefix = f"flow.{self._role_of(node.name)}"
-        batches = node.queue_size // _batch_of(node)
-        # The queue of a service or a source carries only the dispatcher's orders.
-        kind = self.env.queue_class if node.inputs else QueueDescriptor
-        return [kind(f"{prefix}.{n}", batches, self._is_remote) for n in range(node.parallelism)]
-
-    def _role_of(self, name: str) -> str:
-        """A name that no other node of any run has."""
-        return remote.role_name(name, f"{self._mark}{list(self._nodes).index(name)}")
+    # -- the run, on the dispatcher's thread --------------------------------------------------
 
     def _run(self) -> Result:
-        job = implicit_job.use(self.env.hosts, self.env.launch_options)
+        """Run the pipeline to its end, and release all that it has used."""
+        job: AbstractContextManager[None] = nullcontext()
+        if self._is_remote:
+            job = implicit_job.use(self.env.hosts, self.env.launch_options)
         try:
-            with job if self._is_remote else nullcontext(), suppress(Aborted):
+            with job, suppress(Aborted):
                 try:
                     self._run_nodes()
                 finally:
-                    self._end()
+                    self._tear_down()
         except Exception as error:
             self.status = "failed"
-            if not self._waiters:
+            if not self._waiter_count:
                 log.error("pipeline %s has failed: %s", self.id, error)
             raise
-        self.status = "stopped" if self._stopping.is_set() or self._aborted.is_set() else "finished"
-        restarts = sum(attempt > 0 for *_, attempt in self._counts)
-        return Result(self._summed(), self._letters, time.monotonic() - self._begun, restarts)
+
+        was_stopped = self._stopping.is_set() or self._aborted.is_set()
+        self.status = "stopped" if was_stopped else "finished"
+        restarts = sum(attempt > 0 for _, _, attempt in self._counts)
+        duration = time.monotonic() - self._started_at
+        return Result(self._sum_counts(), self._dead_letters, duration, restarts)
 
     def _run_nodes(self) -> None:
+        """Open the services, run the operators to their end, and close the services."""
         by_value.enable()
         alarms.warn_off_main_thread()
         for queue in (self._reports, *chain(*self._queues.values())):
             queue.create()
         services = list(self.graph.service_nodes)
-        sources = [name for name, node in self.graph.nodes.items() if node.kind in SOURCES]
-        operators = sorted(self.graph.nodes, key=sources.__contains__)  # sources last
+        sources = [name for name, node in self.graph.nodes.items() if node.kind in SOURCE_KINDS]
+        # The sources start last, when all that read from them are there.
+        operators = sorted(self.graph.nodes, key=lambda name: name in sources)
 
         # All services can be reached before the first is opened, which may call a later one.
         for name in services:
@@ -217,37 +277,57 @@ class Dispatcher:
         for name in services:
             self._launch(name)
         for name in services:
-            self._order(name, OPEN)
-            self._wait_until([name], "running")
+            self._send_order(name, OPEN)
+            self._wait_for_state([name], "running")
 
         for name in operators:
             self._make_tasks(name)
             self._launch(name)
         self._tasks_are_made.set()
         self._running_sources = sources
-        self._wait_until(operators, "finished")
+        self._wait_for_state(operators, "finished")
 
         for name in services[:-1]:  # They may still have calls under way to later ones.
-            self._order(name, DRAIN)
-            self._wait_until([name], "drained")
+            self._send_order(name, DRAIN)
+            self._wait_for_state([name], "drained")
         for name in reversed(services):
-            self._order(name, StopSignal())
-            self._wait_until([name], "finished")
+            self._send_order(name, StopSignal())
+            self._wait_for_state([name], "finished")
+
+    # -- starting nodes -----------------------------------------------------------------------
+
+    def _describe_queues(self, node: GraphNode) -> list[QueueDescriptor]:
+        """Return the input queue of each replica of `node`. The queues are created later."""
+        prefix = f"flow.{self._name_role(node.name)}"
+        max_batches = node.queue_size // _choose_batch_size(node)
+        # The queue of a service or a source carries only the dispatcher's orders.
+        queue_class = self.env.queue_class if node.inputs else QueueDescriptor
+        return [
+            queue_class(f"{prefix}.{replica}", max_batches, self._is_remote)
+            for replica in range(node.parallelism)
+        ]
+
+    def _name_role(self, name: str) -> str:
+        """Return a role name for the node `name` that no other node of any run has."""
+        index = list(self._nodes).index(name)
+        return remote.make_role_name(name, f"{self._run_token}{index}")
 
     def _has_processes(self, node: GraphNode) -> bool:
-        return self._is_remote and node.kind not in IN_PROGRAM
+        return self._is_remote and node.kind not in IN_PROGRAM_KINDS
 
-    def _wire(self, node: GraphNode) -> Wiring:
-        edges = [
-            Edge(self._queues[other.name], number, _batch_of(other), self.env.connection_class)
-            for other in self._nodes.values()
-            for number, source in enumerate(other.inputs)
-            if source == node.name
-        ]
+    def _make_wiring(self, node: GraphNode) -> Wiring:
+        """Return the queues, edges and services that connect `node` to the pipeline."""
+        edges = []
+        for reader in self._nodes.values():
+            queues = self._queues[reader.name]
+            batch_size = _choose_batch_size(reader)
+            for input_index, input_name in enumerate(reader.inputs):
+                if input_name == node.name:
+                    edges.append(Edge(queues, input_index, batch_size, self.env.connection_class))
         return Wiring(
             node=node,
             queues=self._queues[node.name],
-            producers=sum(self._nodes[source].parallelism for source in node.inputs),
+            producers=sum(self._nodes[input_name].parallelism for input_name in node.inputs),
             edges=edges,
             reports=self._reports,
             services=self._services,
@@ -256,45 +336,52 @@ class Dispatcher:
         )
 
     def _make_tasks(self, name: str) -> None:
+        """Make a task for each replica of a node, or a wrapper if the task is made elsewhere."""
         node = self._nodes[name]
         replicas = range(node.parallelism)
         if self._has_processes(node):
-            role = self._role_of(name)
-            self._tasks[name] = [ActorWrapper(role, n, node.restarts) for n in replicas]
+            role = self._name_role(name)
+            self._tasks[name] = [ActorWrapper(role, replica, node.restarts) for replica in replicas]
         else:
-            wiring = self._wire(node)
-            self._tasks[name] = [make_task(self.env.task_factory, wiring, n) for n in replicas]
+            wiring = self._make_wiring(node)
+            factory = self.env.task_factory
+            self._tasks[name] = [make_task(factory, wiring, replica) for replica in replicas]
 
     def _launch(self, name: str) -> None:
+        """Start the replicas of a node, as processes or as threads."""
         node = self._nodes[name]
         if self._has_processes(node):
-            self._roles[name] = self._role_of(name)
-            request = remote.request(self._roles[name], self._wire(node), self.env.task_factory)
-            implicit_job.ask(**request)
+            role = self._name_role(name)
+            self._roles[name] = role
+            remote.add_role(role, self._make_wiring(node), self.env.task_factory)
         else:
             for task in self._tasks[name]:
                 task.start()
 
-    def _order(self, name: str, order: str | StopSignal) -> None:
+    def _send_order(self, name: str, order: str | StopSignal) -> None:
+        """Put `OPEN`, `DRAIN` or a stop signal into the queue of each replica of a node."""
         for queue in self._queues[name]:
             queue.deliver(order, self._aborted)
 
-    def _wait_until(self, names: Iterable[str], state: str) -> None:
-        keys = [key for key in self._states if key[0] in names]
-        while any(self._states[key] != state for key in keys):
-            self._follow_program()
-            with suppress(Timeout):
-                self._take(self._reports.get(_LOOK_S))
-            if self._roles and time.monotonic() > self._members_at:
-                self._members_at = time.monotonic() + _MEMBERS_S
-                self._look_for_deaths()
+    # -- following the tasks ------------------------------------------------------------------
 
-    def _follow_program(self) -> None:
-        """Do what the program has asked for, or what follows from its end."""
-        is_attended = self._waiters or threading.main_thread().is_alive()
-        if not is_attended and not self._program_has_ended:
+    def _wait_for_state(self, names: Iterable[str], state: str) -> None:
+        """Handle reports until all replicas of the named nodes are in `state`."""
+        keys = [(name, replica) for name, replica in self._states if name in names]
+        while any(self._states[key] != state for key in keys):
+            self._handle_stop_requests()
+            with suppress(Timeout):
+                self._handle_report(self._reports.get(_POLL_S))
+            if self._roles and time.monotonic() > self._next_death_check_at:
+                self._next_death_check_at = time.monotonic() + _DEATH_CHECK_INTERVAL_S
+                self._check_for_deaths()
+
+    def _handle_stop_requests(self) -> None:
+        """Stop sources or abort the run, if the program has asked for that or has crashed."""
+        program_is_running = self._waiter_count or threading.main_thread().is_alive()
+        if not program_is_running and not self._program_has_ended:
             self._program_has_ended = True
-            if hasattr(sys, "last_value"):  # it has ended with a traceback
+            if hasattr(sys, "last_value"):  # The program has ended with a traceback.
                 raise Aborted
             log.warning("the program has ended and waits for %s: call wait() or stop()", self.id)
         if self._aborted.is_set():
@@ -302,83 +389,113 @@ class Dispatcher:
         for name in list(self._running_sources):
             if self._stopping.is_set() or name in self._sources_to_stop:
                 self._running_sources.remove(name)
-                self._order(name, StopSignal())
+                self._send_order(name, StopSignal())
 
-    def _take(self, report: Report) -> None:
-        key, letter = (*report.task, report.attempt), report.letter
+    def _handle_report(self, report: TaskReport) -> None:
+        """Record a task's counts, dead letter or status. Raises `DataflowError` for a failure."""
+        # Two threads of a task report, so counts may arrive out of order. `|` keeps the higher.
+        key = (*report.task, report.attempt)
         self._counts[key] = self._counts.get(key, Counter[str]()) | Counter[str](report.counts)
         if not report.status:
-            self._letters += [letter] if letter else []
+            if report.letter:
+                self._dead_letters.append(report.letter)
         elif self._states[report.task] != "finished":
             self._states[report.task] = report.status
-            if letter:
-                self._raise(letter, report.cause)
+            if report.letter:
+                self._raise_failure(report.letter, report.cause)
 
-    def _raise(self, letter: DeadLetter, cause: Any) -> None:
-        name, replica, packet, error, _ = letter
-        at = f" at {packet.payload!r:.200}" if packet else ""
-        cause = codec.decode_error(*unpack(cause)) if self._is_remote else cause
-        words = f"{name} (replica {replica}) has failed{at}: {error}"
-        raise DataflowError(words, name, replica, packet) from cause
+    def _raise_failure(self, letter: DeadLetter, cause: Any) -> None:
+        """Raise the `DataflowError` for a task that has failed."""
+        at_item = ""
+        if letter.packet:
+            at_item = f" at {letter.packet.payload!r:.200}"
+        if self._is_remote:
+            cause = codec.decode_error(*unpack(cause))
+        text = f"{letter.operator} (replica {letter.replica}) has failed{at_item}: {letter.error}"
+        raise DataflowError(text, letter.operator, letter.replica, letter.packet) from cause
 
-    def _look_for_deaths(self) -> None:
-        """Those after which the master starts no other process."""
-        names = {role: name for name, role in self._roles.items()}
+    def _check_for_deaths(self) -> None:
+        """Raise `DataflowError` if a replica has died and the master will not restart it."""
+        names_by_role = {role: name for name, role in self._roles.items()}
         for member in implicit_job.ask("members"):
-            if member["role"] in names and member["state"] in ("failed", "exited"):
-                for report in self._reports.get_queue().get_nowait(self._reports.maxsize):
-                    self._take(report)
-                if self._states[key := (names[member["role"]], member["rank"])] != "finished":
-                    self._states[key] = "failed"
-                    words = f"has ended on {member['host']} after {member['incarnation']} restarts: {member['cause']}"
-                    raise DataflowError(f"{key[0]} (replica {key[1]}) {words}", *key)
+            if member["role"] not in names_by_role or member["state"] not in ("failed", "exited"):
+                continue
+            # Its last report may say that it has finished, or why it has failed.
+            for report in self._reports.get_queue().get_nowait(self._reports.maxsize):
+                self._handle_report(report)
+            name = names_by_role[member["role"]]
+            replica = member["rank"]
+            if self._states[name, replica] != "finished":
+                self._states[name, replica] = "failed"
+                text = (
+                    f"{name} (replica {replica}) has ended on {member['host']} "
+                    f"after {member['incarnation']} restarts: {member['cause']}"
+                )
+                raise DataflowError(text, name, replica)
 
-    def _end(self) -> None:
-        """Operators first: their `close` may call services."""
+    # -- the end ------------------------------------------------------------------------------
+
+    def _tear_down(self) -> None:
+        """Stop all tasks that still run, and discard all queues."""
         with suppress(RuntimeFault):
             if self._is_remote:
                 self._reports.get_queue().close()
-        services = [[name] for name in reversed(self.graph.service_nodes)]
-        for names in (list(self.graph.nodes), *services):
-            in_program = [name for name in names if not self._has_processes(self._nodes[name])]
-            tasks: list[Task] = [task for name in in_program for task in self._tasks.get(name, ())]
-            until = time.monotonic() + _END_S
-            for task in tasks:
-                task.stop()
-            remote.remove([self._roles[name] for name in names if name in self._roles])
-            for queue in (queue for name in names for queue in self._queues[name]):
-                queue.discard()
-            for task in tasks:
-                task.cleanup(max(0.1, until - time.monotonic()))
+        # The operators end first, because their `close` may call services.
+        self._stop_nodes(list(self.graph.nodes))
+        for name in reversed(self.graph.service_nodes):
+            self._stop_nodes([name])
         self._reports.discard()
         for key, state in self._states.items():
             if state in ("running", "drained"):
                 self._states[key] = "stopped"
 
+    def _stop_nodes(self, names: list[str]) -> None:
+        """Stop the threads and processes of the named nodes, and discard their queues."""
+        local_tasks: list[ReplicaTask] = []
+        for name in names:
+            if not self._has_processes(self._nodes[name]):
+                local_tasks += self._tasks.get(name, ())
 
-def _batch_of(node: GraphNode) -> int:
-    return max(1, min(_BATCH, node.queue_size // 4))
+        deadline = time.monotonic() + _THREAD_END_TIMEOUT_S
+        for task in local_tasks:
+            task.stop()
+        remote.remove_roles([self._roles[name] for name in names if name in self._roles])
+        for name in names:
+            for queue in self._queues[name]:
+                queue.discard()
+        for task in local_tasks:
+            task.cleanup(max(0.1, deadline - time.monotonic()))
+
+
+def _choose_batch_size(node: GraphNode) -> int:
+    """Return the most packets in a batch for `node`, so that its queue holds four batches."""
+    return max(1, min(_MAX_BATCH_PACKETS, node.queue_size // 4))
 
 
 class JobManager:
-    """The pipelines of this program, by id."""
+    """Submits pipelines, and finds those of this program by their id."""
 
     def __init__(self) -> None:
-        self._own: list[Dispatcher] = []
-        """Kept, so that `status` finds them after their end."""
+        self._submitted: list[Dispatcher] = []
+        """Keeps the dispatchers alive, so that `status` finds them after their end."""
 
-    def submit(self, env: LocalEnvironment) -> str:
-        """Gives the id at once."""
-        self._own.append(env.submit(blocking=False))
-        return self._own[-1].id
+    def submit(self, env: PipelineEnvironment) -> str:
+        """Start the pipeline of `env`, and return its id at once."""
+        dispatcher: Dispatcher = env.submit(blocking=False)
+        self._submitted.append(dispatcher)
+        return dispatcher.id
 
     def status(self, job_id: str) -> dict[str, Any]:
-        return {"status": self[job_id].status, "tasks": self[job_id].get_task_status()}
+        """Return a pipeline's "status", and under "tasks" its `get_task_status()`."""
+        dispatcher = self[job_id]
+        return {"status": dispatcher.status, "tasks": dispatcher.get_task_status()}
 
     def stop(self, job_id: str) -> Result:
+        """End the sources of a pipeline, and wait for the items that are under way."""
         return self[job_id].stop()
 
     def __getitem__(self, job_id: str) -> Dispatcher:
-        if job_id not in _known:
-            raise MisuseError(f"no pipeline {job_id!r}; there are: {', '.join(_known) or 'none'}")
-        return _known[job_id]
+        if job_id not in _dispatchers_by_id:
+            known_ids = ", ".join(_dispatchers_by_id) or "none"
+            raise MisuseError(f"no pipeline {job_id!r}; there are: {known_ids}")
+        return _dispatchers_by_id[job_id]

@@ -1,4 +1,4 @@
-"""Where a pipeline is described, and submitted."""
+"""Lets a program describe a pipeline and submit it."""
 
 from __future__ import annotations
 
@@ -10,15 +10,9 @@ from runtime.base.checks import check_int
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.dispatcher import Dispatcher, Result
 from runtime.dataflow.factory import TaskFactory
-from runtime.dataflow.graph import (
-    ExecutionGraph,
-    GraphNode,
-    NodeHandle,
-    Stream,
-    check_keywords,
-    warn_of_taken_keywords,
-)
+from runtime.dataflow.graph import ExecutionGraph, NodeHandle, Stream
 from runtime.dataflow.items import check_collection
+from runtime.dataflow.nodes import GraphNode, check_keywords, warn_of_shadowed_keywords
 from runtime.dataflow.queues import QueueDescriptor
 from runtime.dataflow.service_calls import Interceptor, ServiceManager
 from runtime.errors import MisuseError
@@ -35,57 +29,67 @@ class LocalEnvironment:
     service_manager_class: type[ServiceManager] = ServiceManager
 
     def __init__(self, name: str = "pipeline") -> None:
-        self.name, self.graph, self.task_factory = name, ExecutionGraph(), TaskFactory(self)
+        self.name = name
+        self.graph = ExecutionGraph()
+        self.task_factory = TaskFactory(self)
         self.interceptors: list[Interceptor] = []
         self.hosts: str | Sequence[str] | None = None
         self.launch_options: dict[str, Any] = {}
         self._dispatcher: Dispatcher | None = None
 
     def from_source(self, source: Any, /, *args: Any, **kwargs: Any) -> Stream:
-        """`execute()` gives the next item, or None if there is none now; at the end it raises `StopIteration` or gives
-        `StopSignal`. Or it yields all. Each replica runs the whole source: share it out by `ctx.parallel_index`."""
+        """Add a source whose `execute()` returns the next item, or None if there is none yet.
+
+        At its end the source raises `StopIteration` or returns `StopSignal`. It may also yield all
+        its items. Each replica runs the whole source, so divide the work by `ctx.parallel_index`.
+        """
         return self.graph.add("source", source, args, kwargs)
 
     def from_batch(self, source: Any, /, *args: Any, **kwargs: Any) -> Stream:
-        """A source that ends with its first None."""
+        """Add a source that ends when it first returns None."""
         return self.graph.add("batch", source, args, kwargs)
 
     def from_collection(self, items: Iterable[Any], name: str | None = None) -> Stream:
-        """Send the items of a list, a file or a generator, or the rows of a table as dicts. This
-        program reads them, as there is room."""
+        """Add a source for the items of a list, a file or a generator, or a table's rows as dicts.
+
+        This program reads the items, as fast as the pipeline has room for them.
+        """
         check_collection(items)
         return self.graph.add("collection", items, (), {"name": name})
 
     def register_service(
         self, name: str, service: Any, /, *args: Any, concurrency: int = 1, **kwargs: Any
     ) -> NodeHandle:
-        """One object, `service(*args, **kwargs)`, that all operators can call, `concurrency` calls at a time. It is opened
-        before the first operator and closed after the last, and may call the other services."""
+        """Add one object, `service(*args, **kwargs)`, that all operators can call.
+
+        It serves `concurrency` calls at a time. It is opened before the first operator and closed
+        after the last, and it may call the other services.
+        """
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(f"service {name}: arguments are for the constructor of a class")
         node = GraphNode("service", service, args, kwargs, name=self.graph.unused(name))
         node.concurrency = check_int("concurrency", concurrency, 1)
         check_keywords(node, ["concurrency"])
         if concurrency != 1:
-            warn_of_taken_keywords(node, ["concurrency"])
+            warn_of_shadowed_keywords(node, ["concurrency"])
         self.graph.service_nodes[name] = node
         return NodeHandle(self.graph, node)
 
     def add_interceptor(self, interceptor: Interceptor) -> None:
-        """`interceptor(call, proceed)` runs in the caller around each call of a service, and returns `proceed(call)` or its
-        own answer. `call` has `service`, `method`, `args`, `kwargs`, `timeout` and `caller`. The first one is outermost."""
+        """Run `interceptor(call, proceed)` in the caller, around each call of a service.
+
+        It returns `proceed(call)`, or an answer of its own. `call` has `service`, `method`, `args`,
+        `kwargs`, `timeout` and `caller`. The first interceptor is the outermost.
+        """
         self.interceptors.append(interceptor)
 
     def submit(self, blocking: bool = True) -> Any:
-        """Run it. Gives the `Result`, or raises `DataflowError`; without `blocking`, gives the `Dispatcher` at once."""
-        if self._dispatcher and self._dispatcher.status == "running":
-            raise MisuseError(f"{self.name} runs already")
-        for name in self._dispatcher.get_task_status() if self._dispatcher else ():
-            node = self.graph.nodes.get(name)
-            if node and node.kind == "collection" and isinstance(node.operator, Iterator):
-                raise MisuseError(
-                    f"{name} is an iterator that the last run has read: give a list, or build the pipeline anew"
-                )
+        """Run the pipeline, and return its `Result` or raise `DataflowError`.
+
+        With `blocking=False`, return the `Dispatcher` at once.
+        """
+        if self._dispatcher is not None:
+            self._check_can_run_again(self._dispatcher)
         self._dispatcher = Dispatcher(self.graph, self)
         if blocking:
             return self._dispatcher.wait()
@@ -93,13 +97,30 @@ class LocalEnvironment:
         return self._dispatcher
 
     def stop(self, timeout: float | None = None) -> Result | None:
-        """As `Dispatcher.stop`; None if it was never submitted."""
-        return self._dispatcher.stop(timeout) if self._dispatcher else None
+        """Stop the pipeline as `Dispatcher.stop` does. Return None if it was never submitted."""
+        if self._dispatcher is None:
+            return None
+        return self._dispatcher.stop(timeout)
+
+    def _check_can_run_again(self, last_run: Dispatcher) -> None:
+        """Raise `MisuseError` if the last run still goes on, or has used up an iterator."""
+        if last_run.status == "running":
+            raise MisuseError(f"{self.name} runs already")
+        for name in last_run.get_task_status():
+            node = self.graph.nodes.get(name)
+            if node and node.kind == "collection" and isinstance(node.operator, Iterator):
+                raise MisuseError(
+                    f"{name} is an iterator that the last run has read: "
+                    "give a list, or build the pipeline anew"
+                )
 
 
 class Environment(LocalEnvironment):
-    """A pipeline whose replicas are processes of this program's job. If it has none, one is started, with `hosts` and the
-    other options of `runtime.start`."""
+    """A pipeline whose replicas are processes of this program's job.
+
+    If the program has no job, one is started, with `hosts` and the other options of
+    `runtime.start`.
+    """
 
     platform = "remote"
 
@@ -110,4 +131,5 @@ class Environment(LocalEnvironment):
         **launch_options: Any,
     ) -> None:
         super().__init__(name)
-        self.hosts, self.launch_options = hosts, launch_options
+        self.hosts = hosts
+        self.launch_options = launch_options

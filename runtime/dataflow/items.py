@@ -1,4 +1,4 @@
-"""What counts as several items: the rows of a table do, and the keys of a mapping do not."""
+"""Decides what counts as several items: the rows of a table do, the keys of a mapping do not."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from runtime.errors import MisuseError
 log = logging.getLogger(__name__)
 
 _SINGLE_VALUES = (str, bytes, int, float)
-_ROWS_AT_ONCE = 1024
-_AS_ROWS = "[dict(zip(columns, row)) for row in zip(*columns.values())]"
+_ROWS_PER_SLICE = 1024
+_ROWS_EXPRESSION = "[dict(zip(columns, row)) for row in zip(*columns.values())]"
 
 
 def check_collection(items: Any) -> None:
@@ -22,29 +22,31 @@ def check_collection(items: Any) -> None:
     is_iterable = hasattr(items, "__iter__") or hasattr(items, "__getitem__")
     if isinstance(items, str | bytes) or not is_iterable:
         raise MisuseError(f"from_collection takes a list or another iterable, not {items!r:.60}")
-    if not _gives_keys(items):
-        iterate_rows(items)  # which refuses tables that it cannot read
+    if not _iterates_over_keys(items):
+        iterate_rows(items)  # This refuses the tables that it cannot read.
         return
-    words = (
+    message = (
         f"from_collection would give only the keys of a {type(items).__name__}: "
-        f"give its .keys(), .values() or .items(), or its rows as {_AS_ROWS}"
+        f"give its .keys(), .values() or .items(), or its rows as {_ROWS_EXPRESSION}"
     )
-    # The results of tokenizers and our batches hold columns. Of a plain dict, the keys may be meant.
+    # A tokenizer's result and a `BatchedDataDict` hold columns, so their keys are never meant.
+    # The keys of a plain dict may be.
     if isinstance(items, UserDict) or hasattr(items, "shard_by_batch_size"):
-        raise MisuseError(words)
-    log.warning("%s", words)
+        raise MisuseError(message)
+    log.warning("%s", message)
 
 
-def take_apart(result: Any, giver: str) -> Any:
+def iterate_results(result: Any, producer: str) -> Any:
     """Return the items of what an operator has returned. Refuse what is meant as one item."""
     if type(result) is list:
         return result
     if result is None:
         return ()
-    is_pair = giver == "join" and isinstance(result, tuple) and result
-    if is_pair or isinstance(result, _SINGLE_VALUES) or _gives_keys(result):
+    is_pair = producer == "join" and isinstance(result, tuple) and result
+    if is_pair or isinstance(result, _SINGLE_VALUES) or _iterates_over_keys(result):
         raise MisuseError(
-            f"{giver} has returned a {type(result).__name__}: return a list of items, or yield them"
+            f"{producer} has returned a {type(result).__name__}: "
+            "return a list of items, or yield them"
         )
     return iterate_rows(result)
 
@@ -65,20 +67,20 @@ def iterate_rows(items: Any) -> Any:
 
 
 def _read_dataframe(table: Any) -> Iterator[dict[Any, Any]]:
-    for start in range(0, len(table), _ROWS_AT_ONCE):
-        yield from table.iloc[start : start + _ROWS_AT_ONCE].to_dict("records")
+    for start in range(0, len(table), _ROWS_PER_SLICE):
+        yield from table.iloc[start : start + _ROWS_PER_SLICE].to_dict("records")
 
 
 def _read_arrow(table: Any) -> Iterator[dict[str, Any]]:
-    for start in range(0, len(table), _ROWS_AT_ONCE):
-        yield from table.slice(start, _ROWS_AT_ONCE).to_pylist()
+    for start in range(0, len(table), _ROWS_PER_SLICE):
+        yield from table.slice(start, _ROWS_PER_SLICE).to_pylist()
 
 
-def _gives_keys(items: Any) -> bool:
+def _iterates_over_keys(items: Any) -> bool:
     # A TensorDict is a mapping, but iterates over its rows.
     return isinstance(items, Mapping) and not _is_instance(items, "tensordict", "TensorDictBase")
 
 
 def _is_instance(value: Any, module: str, class_name: str) -> bool:
-    """Tell without importing the library: who has one of its objects has done that."""
+    """Test the class without importing its library, which is loaded if an instance exists."""
     return isinstance(value, getattr(sys.modules.get(module), class_name, ()))

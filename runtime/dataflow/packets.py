@@ -1,4 +1,7 @@
-"""What travels between operators. A payload is copied when it is sent, in one process too, so both environments give the same."""
+"""Packs the items that travel between operators, and hashes their keys.
+
+An item is copied when it is sent, even within one process, so that both environments behave alike.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,18 @@ from runtime.errors import MisuseError
 from runtime.wire import codec
 
 STRATEGIES = ("round_robin", "hash", "broadcast")
-_AS_THEY_ARE = frozenset({int, float, bool, str, type(None)})
-_BY_CODEC = b"+"
-"""Ends what the codec has packed; a plain pickle ends with a dot."""
+PICKLE_PROTOCOL = 5
+
+_IMMUTABLE_TYPES = frozenset({int, float, bool, str, type(None)})
+_CODEC_SUFFIX = b"+"
+"""The last byte of a value that the codec has packed. A plain pickle ends with a dot."""
 
 
 class Packet(NamedTuple):
-    """An item, the input at which it arrives, and how it is routed: "hash" of its key, "broadcast", or by turns."""
+    """An item, with the input at which it arrives and the way in which it is routed.
+
+    The strategy is "hash" (by the key), "broadcast", or "round_robin", which is the default.
+    """
 
     payload: Any
     input_index: int = 0
@@ -30,62 +38,76 @@ class Packet(NamedTuple):
 
 
 class StopSignal(NamedTuple):
-    """A source returns it, or the class, at its end. Between operators: the replica `name` sends no more to that input."""
+    """Marks the end of a stream. A source returns an instance, or the class, at its end.
+
+    Between operators it says that the replica `name` sends nothing more to that input.
+    """
 
     name: str = ""
     input_index: int = 0
 
 
-class _PlainOnly(pickle.Pickler):
-    """Several times as fast as the codec of calls, which does all other types."""
+class _BuiltinsPickler(pickle.Pickler):
+    """Pickles builtin types only, several times as fast as the codec that takes all others."""
 
     def reducer_override(self, value: Any) -> Any:
         raise NotImplementedError
 
 
 def pack(value: Any) -> Any:
-    """A copy in plain types. Raises `MisuseError` for what cannot be sent."""
-    if type(value) in _AS_THEY_ARE:
+    """Return a copy of `value` as a scalar or bytes. Raises `MisuseError` if it cannot be sent."""
+    if type(value) in _IMMUTABLE_TYPES:
         return value
+    stream = io.BytesIO()
     try:
-        _PlainOnly(stream := io.BytesIO(), 5).dump(value)
+        _BuiltinsPickler(stream, PICKLE_PROTOCOL).dump(value)
         return stream.getvalue()
     except NotImplementedError:
-        pass
+        pass  # The value holds another type, such as a tensor.
     body, buffers = codec.encode(value, what="the item")
-    return pickle.dumps((bytes(body), list(map(bytearray, buffers))), 5) + _BY_CODEC
+    encoded = (bytes(body), list(map(bytearray, buffers)))
+    return pickle.dumps(encoded, PICKLE_PROTOCOL) + _CODEC_SUFFIX
 
 
 def unpack(packed: Any) -> Any:
+    """Return the value that `pack` was given."""
     if type(packed) is not bytes:
         return packed
     value = pickle.loads(packed)
-    return codec.decode(*value) if packed.endswith(_BY_CODEC) else value
+    if packed.endswith(_CODEC_SUFFIX):
+        return codec.decode(*value)
+    return value
 
 
-def plain_key(key: Any) -> Any:
-    """With its number in the place of a tensor, which a dict would tell from an equal one."""
+def normalize_key(key: Any) -> Any:
+    """Replace each scalar tensor in `key` by its number, since a dict tells equal tensors apart."""
     if type(key) is tuple:
-        return tuple(map(plain_key, key))
-    return key.item() if getattr(key, "ndim", None) == 0 and hasattr(key, "__len__") else key
+        return tuple(map(normalize_key, key))
+    # numpy's scalars have no `__len__`, and already compare like numbers.
+    if getattr(key, "ndim", None) == 0 and hasattr(key, "__len__"):
+        return key.item()
+    return key
 
 
-def key_hash(key: Any) -> int:
-    """The same in every process, and for keys that are equal, as 0, 0.0 and False are."""
+def hash_key(key: Any) -> int:
+    """Return a hash that is the same in every process, and for equal keys such as 0 and 0.0."""
     if isinstance(key, Enum):
-        return key_hash(key.value)
+        return hash_key(key.value)
     if isinstance(key, str | bytes) or key is None:
         return stable_hash(key or "")
     if isinstance(key, int | float | Decimal):
-        return stable_hash(int(key) if key % 1 == 0 else repr(float(key)))
+        if key % 1 == 0:
+            return stable_hash(int(key))
+        return stable_hash(repr(float(key)))
     if isinstance(key, tuple):
-        return stable_hash(str(list(map(key_hash, key))))
+        return stable_hash(str(list(map(hash_key, key))))
     if isinstance(key, datetime) and key.tzinfo:
         key = key.astimezone(UTC)
     if isinstance(key, date | UUID):
         return stable_hash(str(key))
     if getattr(key, "ndim", None) == 0:
-        return key_hash(key.item())
+        return hash_key(key.item())
     raise MisuseError(
-        f"a key is text, bytes, a number, a date, a UUID, None, or a tuple of these, not {type(key).__name__}"
+        "a key is text, bytes, a number, a date, a UUID, None, or a tuple of these, "
+        f"not {type(key).__name__}"
     )

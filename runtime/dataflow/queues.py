@@ -1,4 +1,4 @@
-"""`QueueDescriptor`: names a queue of this process, or a `DataQueue` of the job."""
+"""Names the queues between tasks: those of this process, and `DataQueue`s of the job."""
 
 from __future__ import annotations
 
@@ -13,18 +13,24 @@ from typing import Any, Self
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
 
-_LOOK_S, _ASK_AGAIN_S = 0.2, 5.0
+_POLL_S = 0.2
+"""How long a task waits on a local queue before it checks whether the pipeline has ended."""
+_LEASE_POLL_S = 5.0
+"""The same for a `DataQueue`, which wakes its readers by itself when it is closed."""
 
 _queues: dict[tuple[str, bool], Any] = {}
+"""The queues that this process has used, by their id and whether they are shared."""
 
 
 class Aborted(BaseException):
-    """The pipeline has ended. No operator's `except Exception` is to catch it."""
+    """Ends a task when its pipeline has ended. An operator's `except Exception` misses it."""
 
 
 @dataclass(frozen=True)
 class QueueDescriptor:
-    """Can be pickled. A `shared` one is a `DataQueue`, owned by the process that has called `create()`.
+    """A reference to a queue, which can be pickled.
+
+    A `shared` queue is a `DataQueue`, owned by the process that has called `create()`.
 
     For another transport, a subclass overrides `get_queue`, and `create` and `discard` if it has
     something to set up. Its queue needs the `put` and `get` of `queue.Queue`.
@@ -36,59 +42,71 @@ class QueueDescriptor:
     pid: int = field(default_factory=os.getpid)
 
     def create(self) -> Self:
+        """Make this process the owner of the queue, if it is shared. Return the descriptor."""
         if self.shared:
             _queues[self.queue_id, True] = DataQueue(self.queue_id, True, self.maxsize)
         return self
 
     def get_queue(self) -> Any:
-        """The `queue.Queue` or `DataQueue`."""
+        """Return the `queue.Queue` or the `DataQueue` itself."""
         if not self.shared and self.pid != os.getpid():
             raise MisuseError(
-                f"queue {self.queue_id!r} is in another process: make it with QueueDescriptor(..., shared=True).create()"
+                f"queue {self.queue_id!r} is in another process: "
+                "make it with QueueDescriptor(..., shared=True).create()"
             )
-        if (key := (self.queue_id, self.shared)) not in _queues:
-            made = DataQueue[Any](self.queue_id) if self.shared else queue.Queue[Any](self.maxsize)
-            _queues.setdefault(key, made)  # another thread may have been quicker
+        key = (self.queue_id, self.shared)
+        if key not in _queues:
+            # `setdefault` keeps the queue of another thread that was quicker.
+            if self.shared:
+                _queues.setdefault(key, DataQueue[Any](self.queue_id))
+            else:
+                _queues.setdefault(key, queue.Queue[Any](self.maxsize))
         return _queues[key]
 
     def put(self, item: Any, timeout: float | None = None) -> None:
-        """Waits for room. Raises `Timeout`."""
+        """Put `item` into the queue. Raises `Timeout` if there is no room in time."""
         try:
             self.get_queue().put(item, timeout=timeout)
         except queue.Full:
             raise Timeout(f"queue {self.queue_id!r} is still full", timeout or 0.0) from None
 
     def get(self, timeout: float | None = None) -> Any:
-        """Waits for an item. Raises `Timeout`."""
+        """Return the next item. Raises `Timeout` if none comes in time."""
         try:
-            got = self.get_queue().get(timeout=timeout)
+            received = self.get_queue().get(timeout=timeout)
         except queue.Empty:
             raise Timeout(f"queue {self.queue_id!r} is still empty", timeout or 0.0) from None
-        return got[0] if self._is_data_queue() else got
+        if self._is_data_queue():
+            return received[0]  # A `DataQueue` returns a list of items.
+        return received
 
     @property
     def redelivers(self) -> bool:
-        """Whether what `lease` has given comes back if its reader dies."""
+        """Return whether an item from `lease` comes back if its reader dies."""
         return self._is_data_queue()
 
     @property
     def longest_wait(self) -> float | None:
-        """The timeout for a task that has to notice the pipeline's end, which closes a `DataQueue`."""
-        return None if self._is_data_queue() else _LOOK_S
+        """Return how long a task may block on the queue and still notice the pipeline's end.
+
+        A `DataQueue` needs no limit, because the end of the pipeline closes it.
+        """
+        return None if self._is_data_queue() else _POLL_S
 
     def close(self) -> None:
-        """Note that its reader has done all, for the case that this is restarted."""
+        """Record that the reader has finished, so that it does no work again after a restart."""
         if self._is_data_queue():
             self.get_queue().close()
 
     def is_closed(self) -> bool:
+        """Return whether a reader has called `close`."""
         return self._is_data_queue() and self.get_queue().statistics().closed
 
     def _is_data_queue(self) -> bool:
         return self.shared and isinstance(self.get_queue(), DataQueue)
 
     def clone(self, queue_id: str | None = None) -> Self:
-        """Of the same queue, or of another like it."""
+        """Return a descriptor of the same queue, or of a like one named `queue_id`."""
         return replace(self, queue_id=queue_id or self.queue_id)
 
     def to_dict(self) -> dict[str, Any]:
@@ -99,29 +117,35 @@ class QueueDescriptor:
         return cls(**data)
 
     def discard(self) -> None:
-        """Forget the queue, with what is in it."""
-        if isinstance(found := _queues.pop((self.queue_id, self.shared), None), DataQueue):
+        """Forget the queue, and drop the items in it."""
+        discarded = _queues.pop((self.queue_id, self.shared), None)
+        if isinstance(discarded, DataQueue):
             with suppress(RuntimeFault):
-                found.close()
-                while found.get_nowait(1024):
+                discarded.close()
+                while discarded.get_nowait(1024):
                     pass
 
     def deliver(self, item: Any, aborted: threading.Event) -> None:
-        """`put`, for a task. A queue is closed when its reader has had all: only a restarted writer has more."""
+        """Put `item` into the queue, however long that takes. Raises `Aborted` if `aborted`."""
         while not aborted.is_set():
             with suppress(Timeout):
+                # The reader has finished. Only a restarted writer repeats items after that.
                 with suppress(Closed):
                     self.put(item, self.longest_wait)
                 return
         raise Aborted
 
     def lease(self, aborted: threading.Event) -> tuple[Any, Callable[[], object]]:
-        """`get`, for a task: an item, which comes back if this process dies, and what acknowledges it."""
+        """Wait for an item, and return it with the function that acknowledges it.
+
+        An item of a `DataQueue` comes back if this process dies before that. Raises `Aborted` when
+        the pipeline has ended.
+        """
         while not aborted.is_set():
             try:
                 if not self._is_data_queue():
-                    return self.get(_LOOK_S), lambda: None
-                (leased,) = self.get_queue().get(timeout=_ASK_AGAIN_S, lease=True)
+                    return self.get(_POLL_S), lambda: None
+                (leased,) = self.get_queue().get(timeout=_LEASE_POLL_S, lease=True)
                 return leased.value, leased.ack
             except Timeout:
                 continue

@@ -1,4 +1,7 @@
-"""Nodes as roles of the job: one process for each replica, placed and restarted by the master."""
+"""Runs nodes as roles of the job.
+
+Each replica gets a process, which the master places and restarts.
+"""
 
 from __future__ import annotations
 
@@ -19,30 +22,35 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
 from runtime.dataflow.contexts import Wiring
 from runtime.dataflow.factory import TaskFactory, make_task
-from runtime.dataflow.service_calls import Request
+from runtime.dataflow.service_calls import ServiceRequest
 from runtime.dataflow.service_task import BaseServiceTask
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
 from runtime.plan import by_value, shipping
 from runtime.worker.identity import current_worker
 
-_GRACE_S = 5.0
-_ANSWER_S = 5.0
+_STOP_GRACE_S = 5.0
+"""How long a process gets to end by itself when its role is removed."""
+_QUERY_TIMEOUT_S = 5.0
+"""How long a service gets to say for how long a call has waited."""
 
 
-class Host:
-    """The entry of such a role."""
+class ReplicaEntryPoint:
+    """The entry point of a replica's process. It runs the task, and answers `ActorWrapper`."""
 
     def __init__(self) -> None:
         by_value.enable()
-        me, (wiring, factory) = current_worker().actor_info, current_worker().job_info.user_config
-        self._task = make_task(factory, wiring, me.rank, me.restart_count)
+        worker = current_worker()
+        actor = worker.actor_info
+        wiring, factory = worker.job_info.user_config
+        self._task = make_task(factory, wiring, actor.rank, actor.restart_count)
 
     def run(self) -> None:
         self._task.run()
 
     @rpc
-    async def serve(self, method: str, arguments: Request) -> Any:
+    async def serve(self, method: str, arguments: ServiceRequest) -> Any:
+        """Run one call of this service, and return its packed result."""
         assert isinstance(self._task, BaseServiceTask)
         return await asyncio.wrap_future(self._task.submit(method, arguments))
 
@@ -61,7 +69,7 @@ class Host:
 
 
 class ActorWrapper:
-    """Stands for a task in another process: its `status` and its methods are asked there.
+    """Stands for a task in another process, and forwards `status` and method calls to it.
 
     It can be pickled, and used while the pipeline runs.
     """
@@ -75,15 +83,15 @@ class ActorWrapper:
     def status(self) -> str:
         return str(self._find_actor().call("get_status").result())
 
-    def submit(self, method: str, arguments: Request) -> Future[Any]:
-        """Begin a call of a service. One that is restarted gets its open calls again."""
+    def submit(self, method: str, arguments: ServiceRequest) -> Future[Any]:
+        """Begin a call of a service. A restarted service gets its open calls again."""
         service = self._find_actor().options(retry=self._restarts, idempotent=True)
         return service.call("serve", method, arguments)
 
     def measure_wait(self, call_id: str) -> float:
-        """Ask the service how long that call has waited; if it does not say, too long."""
+        """Ask the service how long a call has waited. Return infinity if it does not answer."""
         try:
-            service = self._find_actor().options(timeout=_ANSWER_S)
+            service = self._find_actor().options(timeout=_QUERY_TIMEOUT_S)
             return float(service.call("measure_wait", call_id).result())
         except RuntimeFault:
             return math.inf
@@ -103,36 +111,45 @@ class ActorWrapper:
         return RoleGroup(self.role)[self.replica]
 
 
-def role_name(node: str, mark: str) -> str:
-    return re.sub(r"[^A-Za-z0-9_]|^(?=\d)", "_", node[:40]) + f".{mark}"
+def make_role_name(node_name: str, suffix: str) -> str:
+    """Return a valid role name made of a node's name and `suffix`."""
+    identifier = re.sub(r"[^A-Za-z0-9_]|^(?=\d)", "_", node_name[:40])
+    return f"{identifier}.{suffix}"
 
 
-def request(role: str, wiring: Wiring, factory: TaskFactory) -> dict[str, Any]:
-    """The entry that adds the role."""
+def add_role(role: str, wiring: Wiring, factory: TaskFactory) -> None:
+    """Ask the master to start one process for each replica of a node."""
+    implicit_job.ask(**build_role_request(role, wiring, factory))
+
+
+def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> dict[str, Any]:
+    """Return the request that adds a role for the node of `wiring` to the job."""
     node = wiring.node
+    preload: tuple[str, ...] = (__name__,)
+    if "torch" in sys.modules:
+        preload = ("torch", __name__)
     spec = RoleSpec(
         role,
         "simple",
-        Entry("object", f"{__name__}:Host"),
+        Entry("object", f"{__name__}:ReplicaEntryPoint"),
         node.parallelism,
         driver=False,
-        preload=("torch", __name__) if "torch" in sys.modules else (__name__,),
+        preload=preload,
         resource=Resource(accelerator=node.gpus),
         # A task reports what its operator raises, so a process that fails has crashed.
         restart=Restart("one", node.restarts),
     )
     try:
-        shipping.pickle_for_workers(
-            node.operator
-        )  # which finds out whether workers can import its module
+        # Pickling the operator finds out whether workers can import its module.
+        shipping.pickle_for_workers(node.operator)
         return build_add_request(JobSpec(role, {role: spec}, config=(wiring, factory)))
     except ValueError as error:
         raise MisuseError(f"{node.name} {error}") from None
 
 
-def remove(roles: Sequence[str]) -> None:
-    """Returns when their processes are gone."""
+def remove_roles(roles: Sequence[str]) -> None:
+    """Remove `roles` from the job, and wait until their processes are gone."""
     for op in ("remove", "removed"):
         for role in roles:
-            with suppress(RuntimeFault):  # it was never added, or the job has ended
-                implicit_job.ask(op, role=role, grace_s=_GRACE_S)
+            with suppress(RuntimeFault):  # It was never added, or the job has ended.
+                implicit_job.ask(op, role=role, grace_s=_STOP_GRACE_S)

@@ -1,4 +1,4 @@
-"""`Router`: takes one replica's packets to the replicas of the operators after it, in batches."""
+"""Routes the packets of one replica to the replicas of the downstream operators."""
 
 from __future__ import annotations
 
@@ -9,26 +9,32 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from runtime.dataflow.connection import Connection
-from runtime.dataflow.packets import STRATEGIES, key_hash, pack, plain_key
+from runtime.dataflow.packets import STRATEGIES, hash_key, normalize_key, pack
 from runtime.dataflow.queues import Aborted, QueueDescriptor
 from runtime.errors import MisuseError
 
-_TURN_S = 1.0
+_STUCK_AFTER_S = 1.0
 """How long a replica with a full queue is waited for, before others take its turns."""
-_LOOK_S = 0.1
+_POLL_S = 0.1
+"""How long a blocked sender waits before it checks whether the pipeline has ended."""
 
 
 class Edge(NamedTuple):
-    """To one input of an operator: the queues of its replicas, and the most packets in a batch."""
+    """The way to one input of a downstream operator."""
 
     queues: Sequence[QueueDescriptor]
+    """The queue of each of the operator's replicas."""
     input_index: int = 0
     batch: int = 1
+    """The most packets in one batch."""
     connection_class: type[Connection] = Connection
 
 
 class Router:
-    """Each edge gets every packet. Sending waits while there is no room. Any thread may use it."""
+    """Sends each packet along every edge, to the replicas that its strategy chooses.
+
+    Sending blocks while a queue is full. Any thread may use a router.
+    """
 
     def __init__(
         self, name: str, edges: Sequence[Edge], aborted: threading.Event, first_turn: int = 0
@@ -37,13 +43,14 @@ class Router:
         self._aborted = aborted
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
-        self._edges = [self._connect(edge) for edge in edges]
-        self.connections = list(itertools.chain(*self._edges))
-        self._marks = dict.fromkeys(self.connections, 0)
+        self._connections_by_edge = [self._connect(edge) for edge in edges]
+        self.connections = list(itertools.chain(*self._connections_by_edge))
+        self._added_at_last_mark = dict.fromkeys(self.connections, 0)
         self._turn = itertools.count(first_turn)
         self._spare_turn = itertools.count(first_turn)
         self._has_ended = False
         self.sent = 0
+        """How many items were sent."""
 
     def _connect(self, edge: Edge) -> list[Connection]:
         return [
@@ -52,26 +59,27 @@ class Router:
         ]
 
     def send(self, payload: Any, key: Any = None, strategy: str | None = None) -> None:
-        """Send an item. Without a strategy it goes by turns, but not to a replica that is stuck."""
+        """Send an item. Without a strategy the replicas take turns, and stuck ones are skipped."""
         if strategy is not None and strategy not in STRATEGIES:
             raise MisuseError(
                 f"partition_strategy={strategy!r}: allowed are {', '.join(STRATEGIES)}"
             )
-        number = key_hash(key) if strategy == "hash" else next(self._turn)
+        position = hash_key(key) if strategy == "hash" else next(self._turn)
         packed = pack(payload)
-        packed_key = None if key is None else pack(plain_key(key))
-        packet = packed, packed_key, strategy
+        packed_key = None if key is None else pack(normalize_key(key))
+        packet = (packed, packed_key, strategy)
         size = len(packed) if isinstance(packed, (bytes, str)) else 0
 
         with self._lock:
             if self._has_ended:
-                raise self._too_late()
-            for replicas in self._edges:
-                chosen = (
-                    replicas if strategy == "broadcast" else (replicas[number % len(replicas)],)
-                )
+                raise self._make_ended_error()
+            for replicas in self._connections_by_edge:
+                chosen: Sequence[Connection] = replicas
+                if strategy != "broadcast":
+                    chosen = (replicas[position % len(replicas)],)
                 for connection in chosen:
                     if connection.is_full:
+                        # Only an item without a strategy may go to another replica.
                         spares = replicas if strategy is None else ()
                         self._wait_for_room(connection, spares).add(packet, size)
                     else:
@@ -79,27 +87,32 @@ class Router:
             self.sent += 1
 
     def offer(self) -> None:
-        """Hand over what has gathered, without waiting for queues that are full."""
+        """Send the packets that have gathered, without waiting for queues that are full."""
         with self._lock:
             self._offer()
 
     def flush(self) -> None:
-        """Return when all that was sent is in the queues."""
+        """Wait until every packet that was sent is in its queue."""
         with self._lock:
             self._flush()
 
     def mark(self) -> Callable[[], bool]:
-        """Return a test of whether all that was sent since the last mark is in the queues."""
+        """Return a function that tells whether the packets since the last mark are delivered."""
         with self._lock:
             ends = {
                 connection: connection.added
-                for connection, marked in self._marks.items()
+                for connection, marked in self._added_at_last_mark.items()
                 if connection.added > marked
             }
-            self._marks.update(ends)
-        return lambda: all(connection.delivered >= end for connection, end in ends.items())
+            self._added_at_last_mark.update(ends)
+
+        def is_delivered() -> bool:
+            return all(connection.delivered >= end for connection, end in ends.items())
+
+        return is_delivered
 
     def send_stop_signal(self) -> None:
+        """End all edges, and wait until their packets and stop signals are in the queues."""
         with self._lock:
             if not self._has_ended:
                 self._has_ended = True
@@ -116,26 +129,26 @@ class Router:
         while any(connection.delivered < connection.added for connection in self.connections):
             self._wait_for_change()
 
-    def _wait_for_room(self, due: Connection, spares: Sequence[Connection]) -> Connection:
-        """Return the connection whose turn it is or, once that is stuck, a spare one with room."""
-        due.offer()
-        while due.is_full:
-            if time.monotonic() - due.blocked_since >= _TURN_S:
+    def _wait_for_room(self, preferred: Connection, spares: Sequence[Connection]) -> Connection:
+        """Return `preferred` when it has room or, once it is stuck, a spare that has room."""
+        preferred.offer()
+        while preferred.is_full:
+            if time.monotonic() - preferred.blocked_since >= _STUCK_AFTER_S:
                 free = [spare for spare in spares if not spare.is_full]
                 if free:
                     return free[next(self._spare_turn) % len(free)]
             self._wait_for_change()
             if self._has_ended:
-                raise self._too_late()
-        return due
+                raise self._make_ended_error()
+        return preferred
 
     def _wait_for_change(self) -> None:
-        self._changed.wait(_LOOK_S)
+        self._changed.wait(_POLL_S)
         if self._aborted.is_set():
             raise Aborted
         self._offer()
 
-    def _too_late(self) -> MisuseError:
+    def _make_ended_error(self) -> MisuseError:
         return MisuseError(
             f"{self._name} sends an item after its end; wait for your threads in close()"
         )

@@ -1,4 +1,8 @@
-"""A replica's calls to services: `ProxyManager` begins them, `ServiceManager` gets their answers."""
+"""Makes a replica's calls to services.
+
+`ProxyManager` takes a call through the interceptors. `ServiceManager` then sends it to its
+service, and waits for the answer.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +22,16 @@ from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
 from runtime.errors import MisuseError, Timeout, suggest_name
 
-_ASYNC_CALLS = 64
+_MAX_ASYNC_CALLS = 64
+"""How many asynchronous calls one replica may have open."""
 
 
 class NoService(MisuseError):
-    """A mistake in the program, which no error policy passes over."""
+    """A call names a service that is unknown or closed. No error policy tolerates this."""
 
 
 class ServiceCall(NamedTuple):
-    """What an interceptor gets. `caller`: the operator's name."""
+    """One call of a service, as an interceptor gets it. `caller` is the operator's name."""
 
     service: str
     method: str
@@ -38,18 +43,18 @@ class ServiceCall(NamedTuple):
 
 Interceptor = Callable[[ServiceCall, Callable[[ServiceCall], Any]], Any]
 
-Request = tuple[str, Any]
+ServiceRequest = tuple[str, Any]
 """The id of a call, and its packed arguments."""
 
 
-class Service(Protocol):
+class ServiceHandle(Protocol):
     """A service's task in this process, or the `ActorWrapper` of one in another."""
 
-    def submit(self, method: str, arguments: Request) -> Future[Any]:
-        """Begin a call, whose result comes packed."""
+    def submit(self, method: str, arguments: ServiceRequest) -> Future[Any]:
+        """Begin a call, and return the future of its packed result."""
 
     def measure_wait(self, call_id: str) -> float:
-        """Return the seconds since the call got its turn or, before that, since the last answer."""
+        """Return the seconds since the call got its turn, or else since the last answer."""
 
 
 class ServiceManager:
@@ -58,12 +63,12 @@ class ServiceManager:
     A subclass may override `call`, for metrics or injected faults: see `service_manager_class`.
     """
 
-    def __init__(self, caller: str, services: Mapping[str, Service]) -> None:
+    def __init__(self, caller: str, services: Mapping[str, ServiceHandle]) -> None:
         self.caller = caller
         self._services = services
 
-    def get_service(self, name: str) -> Service:
-        """Raise `NoService` for an unknown name. A service cannot call itself."""
+    def get_service(self, name: str) -> ServiceHandle:
+        """Return the service `name`. Raises `NoService` if it is unknown or the caller."""
         if name not in self._services or name == self.caller:
             known = [other for other in self._services if other != self.caller]
             hint = f"{suggest_name(name, known)}; it has: {', '.join(known) or 'none'}"
@@ -71,19 +76,26 @@ class ServiceManager:
         return self._services[name]
 
     def call(self, call: ServiceCall, *, patient: bool = False) -> Any:
-        """Return the answer. A `patient` call waits for its turn as long as others are answered."""
+        """Send `call` to its service, and return the answer.
+
+        The timeout of a `patient` call does not run while it waits for its turn and other calls
+        are answered.
+        """
         service = self.get_service(call.service)
         call_id = os.urandom(8).hex()
         answer = service.submit(call.method, (call_id, pack((call.args, call.kwargs))))
 
         timeout = math.inf if call.timeout is None else call.timeout
-        left = call.timeout
-        while not wait([answer], left).done:
-            left = timeout - service.measure_wait(call_id) if patient else 0
-            if left <= 0 and answer.cancel():
-                detail = "" if patient else ", the wait for its turn or its restart included"
-                words = f"{call.service}.{call.method}() has not answered within {timeout:g} s"
-                raise Timeout(words + detail, timeout)
+        remaining_s = call.timeout
+        while not wait([answer], remaining_s).done:
+            remaining_s = 0
+            if patient:
+                remaining_s = timeout - service.measure_wait(call_id)
+            if remaining_s <= 0 and answer.cancel():
+                text = f"{call.service}.{call.method}() has not answered within {timeout:g} s"
+                if not patient:
+                    text += ", the wait for its turn or its restart included"
+                raise Timeout(text, timeout)
         return unpack(answer.result())
 
 
@@ -93,17 +105,17 @@ class ProxyManager:
     def __init__(self, manager: ServiceManager, interceptors: Sequence[Interceptor]) -> None:
         self.service_manager = manager
         self._interceptors = interceptors
-        self._threads = ThreadRunner("service calls", threads=_ASYNC_CALLS)
-        self._room = threading.Semaphore(_ASYNC_CALLS)
-        self._open: set[Future[None]] = set()
-        """One for each asynchronous call, until its callbacks have run, too."""
+        self._threads = ThreadRunner("service calls", threads=_MAX_ASYNC_CALLS)
+        self._free_slots = threading.Semaphore(_MAX_ASYNC_CALLS)
+        self._open_calls: set[Future[None]] = set()
+        """A future for each asynchronous call, which is done when the callbacks have run."""
 
     def call_sync(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call a service as `call_service` does."""
         return self._call(False, name, *args, **kwargs)
 
     def call_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Begin a call as `call_service_async` does, but with no item at hand in its callbacks."""
+        """Begin a call as `call_service_async` does, but with no current item in callbacks."""
         answer = Future[Any]()
         self.begin(answer, name, (args, kwargs), prepare=lambda: None)
         return answer
@@ -115,31 +127,35 @@ class ProxyManager:
         arguments: tuple[tuple[Any, ...], dict[str, Any]],
         prepare: Callable[[], None],
     ) -> None:
-        """Settle `answer` on a thread, which calls `prepare` first. Wait while too many are open."""
+        """Make a call on a thread, which runs `prepare` first, and give `answer` its outcome.
+
+        This method blocks while too many calls are open.
+        """
         self.service_manager.get_service(name)  # An unknown one is raised here, not by the future.
         args, kwargs = unpack(pack(arguments))  # The caller may change them from now on.
-        over = Future[None]()
+        finished = Future[None]()
 
         def run() -> None:
             prepare()
             try:
                 with suppress(Aborted):
-                    settle(answer, partial(self._call, True, name, *args, **kwargs))
+                    settle_future(answer, partial(self._call, True, name, *args, **kwargs))
             finally:
-                self._open.discard(over)
-                over.set_result(None)
+                self._open_calls.discard(finished)
+                finished.set_result(None)
 
-        self._room.acquire()
-        self._open.add(over)
-        answer.add_done_callback(lambda _: self._room.release())
+        self._free_slots.acquire()
+        self._open_calls.add(finished)
+        answer.add_done_callback(lambda _: self._free_slots.release())
         self._threads.submit(gpu.bind_to_current(run))
 
     def wait_for_calls(self) -> None:
         """Wait until the asynchronous calls are over, with their callbacks."""
-        while self._open:
-            wait(self._open.copy())
+        while self._open_calls:
+            wait(self._open_calls.copy())
 
     def close(self) -> None:
+        """End the threads of the asynchronous calls."""
         self._threads.stop()
 
     def _call(
@@ -152,6 +168,7 @@ class ProxyManager:
         timeout: float | None = 10,
         **kwargs: Any,
     ) -> Any:
+        """Take a call through the interceptors to the service manager, and return the answer."""
         proceed: Callable[[ServiceCall], Any] = partial(self.service_manager.call, patient=patient)
         for interceptor in reversed(self._interceptors):
             proceed = partial(_intercept, interceptor, proceed)
@@ -166,13 +183,17 @@ def _intercept(
     return interceptor(call, proceed)
 
 
-def settle(future: Future[Any], work: Callable[[], Any]) -> None:
-    """Give the future what `work` returns or raises. An asyncio future can carry neither `SystemExit` nor `StopIteration`."""
-    if future.set_running_or_notify_cancel():
-        try:
-            result = work()
-        except BaseException as error:  # noqa: BLE001 - it is the answer
-            is_plain = isinstance(error, Exception) and not isinstance(error, StopIteration)
-            future.set_exception(error if is_plain else RuntimeError(f"it has raised {error!r}"))
+def settle_future(future: Future[Any], work: Callable[[], Any]) -> None:
+    """Run `work`, unless `future` is cancelled, and give `future` its result or its error."""
+    if not future.set_running_or_notify_cancel():
+        return
+    try:
+        result = work()
+    except BaseException as error:  # noqa: BLE001 - it is the answer
+        if isinstance(error, Exception) and not isinstance(error, StopIteration):
+            future.set_exception(error)
         else:
-            future.set_result(result)
+            # An asyncio future can carry neither `SystemExit` nor `StopIteration`.
+            future.set_exception(RuntimeError(f"it has raised {error!r}"))
+    else:
+        future.set_result(result)

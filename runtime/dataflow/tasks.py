@@ -1,58 +1,53 @@
-"""One replica at work, on a thread or in a process. It reports its counts, dead letters and end to the dispatcher's queue.
+"""Runs one replica from its constructor to its `close`, on a thread or in a process.
 
-A batch is acknowledged when all that came of it is in the next queues. Stop signals are acknowledged only at the very
-end, so a replica that is restarted gets them again. A replica that is done closes its queue, and no restart does its work again.
+This is the part that operators and services share. A task reports its counts, its dead letters and
+its end to the dispatcher's queue.
+
+Stop signals are acknowledged only at the very end, so a replica that is restarted gets them again.
+A replica that has finished closes its queue, so that no restart does its work again.
 """
 
 from __future__ import annotations
 
 import inspect
-import math
-import pickle
 import threading
-import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import CoroutineType, GeneratorType
 from typing import Any, NamedTuple
 
 from runtime.base import gpu
+from runtime.base.threads import start_daemon
 from runtime.dataflow import callables
-from runtime.dataflow.contexts import BaseRuntimeContext, TaskContext
-from runtime.dataflow.graph import SOURCES
-from runtime.dataflow.items import iterate_rows, take_apart
-from runtime.dataflow.packets import Packet, StopSignal, pack, unpack
+from runtime.dataflow.contexts import BaseRuntimeContext
+from runtime.dataflow.packets import Packet, pack, unpack
 from runtime.dataflow.queues import Aborted
 from runtime.dataflow.service_calls import NoService
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.wire import codec
 
-_LINGER_S = 0.02
-_REPORT_S = 0.5
-_IDLE_S = 0.005
-_BLOCKED_S = 2.0
-_END_S = 5.0
-_ERRORS_LOGGED = 3
-_SOURCE_ERRORS_IN_A_ROW = 100
-_ASYNC = (CoroutineType, AsyncGeneratorType)
+_THREAD_END_TIMEOUT_S = 5.0
+_MAX_LOGGED_ERRORS = 3
+"""How many tolerated errors a replica logs. Later ones are only counted."""
 
 
 class NotRun(MisuseError):
-    """A call has only made a coroutine or a generator. No error policy passes over that."""
+    """An operator has only made a coroutine or a generator. No error policy tolerates this."""
 
     @classmethod
-    def of(cls, result: Any) -> NotRun:
+    def from_result(cls, result: Any) -> NotRun:
+        """Return the error for the coroutine or generator that an operator has returned."""
         if isinstance(result, GeneratorType):
             return cls(f"{result.__qualname__}() yields, so it never runs; use flat_map for that")
         if isinstance(result, CoroutineType):
-            result.close()
+            result.close()  # Otherwise Python warns that it was never awaited.
         return cls(f"{result.__qualname__}() is `async def`, so it never runs; services can be")
 
 
 class DeadLetter(NamedTuple):
-    """A packet at which an operator has raised; None of a source."""
+    """An error that an operator has raised, with the packet that caused it (None in a source)."""
 
     operator: str
     replica: int
@@ -61,44 +56,55 @@ class DeadLetter(NamedTuple):
     traceback: str
 
 
-class Report(NamedTuple):
-    """To the dispatcher. `status`: "" where it has not changed. `cause`: the error of "failed", packed if it crosses processes."""
+class TaskReport(NamedTuple):
+    """The message in which a task tells the dispatcher how it is doing."""
 
     task: tuple[str, int]
+    """The name of the node, and the index of the replica."""
     attempt: int
+    """How often the replica has been restarted."""
     counts: dict[str, int]
+    """The totals of this attempt, as `Result.counts` shows them."""
     status: str
+    """The new status, or "" if it has not changed."""
     letter: DeadLetter | None = None
     cause: Any = None
+    """The exception behind the status "failed". It is packed if it crosses processes."""
 
 
-class Task:
-    """What operators and services share. `status`: "created", "running", "finished", "failed", or "stopped" before its end."""
+class ReplicaTask:
+    """The base of the tasks of operators and services.
+
+    `status` is "created", "running", "finished", "failed", or "stopped" for a task that was ended
+    early.
+    """
 
     def __init__(self, ctx: BaseRuntimeContext) -> None:
-        self.ctx, self.status, self._node = ctx, "created", ctx.wiring.node
+        self.ctx = ctx
+        self.status = "created"
         self.operator: Any = None
+        self._node = ctx.wiring.node
         self._thread: threading.Thread | None = None
-        self._taken = self._given = self._errors = 0
+        self._items_in = 0
+        self._items_out = 0
+        self._error_count = 0
         self._late_acks: list[Callable[[], object]] = []
-        self._failed_at: Packet | None = None
+        """The acknowledgements that are held back until the task has finished."""
+        self._failed_packet: Packet | None = None
         self._is_open = False
-        ctx._callback_failed = self._callback_failed
+        ctx._on_callback_error = self._on_callback_error
 
     def start(self) -> None:
-        """Run it on a thread."""
+        """Run the task on a thread."""
         name = f"{self.ctx.name}-{self.ctx.parallel_index}"
-        self._thread = threading.Thread(
-            target=gpu.bind_to_current(self.run), name=name, daemon=True
-        )
-        self._thread.start()
+        self._thread = start_daemon(name, gpu.bind_to_current(self.run))
 
     def stop(self) -> None:
-        """End after the item at hand."""
+        """End the task after the current item."""
         self.ctx.aborted.set()
 
-    def cleanup(self, timeout: float = _END_S) -> None:
-        """Wait for its thread."""
+    def cleanup(self, timeout: float = _THREAD_END_TIMEOUT_S) -> None:
+        """Wait for the task's thread, and warn if it has not ended after `timeout` seconds."""
         if self._thread is not None:
             self._thread.join(timeout)
             if self._thread.is_alive():
@@ -107,17 +113,17 @@ class Task:
                 )
 
     def run(self) -> None:
-        """From the constructor of the operator to its `close`."""
+        """Construct and open the operator, process its input, and close it."""
         try:
-            if not self._was_done_before():
+            if not self._has_finished_before():
                 self._open()
                 self._report("running")
-                self._work()
+                self._process()
             self._finish()
         except Aborted:
             self.status = "stopped"
         except BaseException as error:  # noqa: BLE001 - it is raised by `submit`
-            self._fail(error, self._failed_at)
+            self._fail(error, self._failed_packet)
         finally:
             self.stop()
             try:
@@ -127,8 +133,10 @@ class Task:
                 self.ctx.logger.exception("close() of %s has failed, too", self.ctx.name)
             self._release()
 
-    def _was_done_before(self) -> bool:
-        """Tell whether an earlier process of this replica has done all, and died only then."""
+    # -- lifecycle ----------------------------------------------------------------------------
+
+    def _has_finished_before(self) -> bool:
+        """Return whether an earlier process of this replica died only after finishing its work."""
         if not self.ctx.restart_count:
             return False
         queue = self.ctx.input_qd
@@ -139,14 +147,8 @@ class Task:
             )
         return queue.is_closed()
 
-    def _finish(self) -> None:
-        self.ctx.input_qd.close()
-        self._report("finished")
-        for acknowledge in self._late_acks:
-            with suppress(RuntimeFault):
-                acknowledge()
-
     def _open(self) -> None:
+        """Construct or copy this replica's operator, give it its `ctx`, and call its `open`."""
         node = self._node
         self.operator = node.operator
         has_methods = node.kind == "service" or node.methods[0]
@@ -158,20 +160,39 @@ class Task:
             self.operator = deepcopy(node.operator)
 
         # A callable object need not be written for pipelines, and its `ctx` may be something else.
-        known_ctx = getattr(self.operator, "ctx", None) if node.is_callable_object else None
-        if known_ctx is None or isinstance(known_ctx, BaseRuntimeContext):
+        existing_ctx = None
+        if node.is_callable_object:
+            existing_ctx = getattr(self.operator, "ctx", None)
+        if existing_ctx is None or isinstance(existing_ctx, BaseRuntimeContext):
             with suppress(AttributeError):  # It has slots, or is frozen.
                 self.operator.ctx = self.ctx
-        self._hook("open")
+        self._call_hook("open")
         self._is_open = True
 
-    def _close(self) -> None:
-        was_open, self._is_open = self._is_open, False
-        if was_open:
-            self._hook("close")
+    def _process(self) -> None:
+        """Do the replica's work, until its input has ended."""
+        raise NotImplementedError
 
-    def _hook(self, name: str) -> Any:
-        """Call that method of the operator, if it has one."""
+    def _close(self) -> None:
+        """Call the operator's `close`, unless it was never opened or is closed already."""
+        if self._is_open:
+            self._is_open = False
+            self._call_hook("close")
+
+    def _finish(self) -> None:
+        """Record that all work is done, and send the acknowledgements that were held back."""
+        self.ctx.input_qd.close()
+        self._report("finished")
+        for acknowledge in self._late_acks:
+            with suppress(RuntimeFault):
+                acknowledge()
+
+    def _release(self) -> None:
+        """End the threads that the task has used."""
+        self.ctx.proxy.close()
+
+    def _call_hook(self, name: str) -> Any:
+        """Call the operator's `open`, `flush` or `close`, if it has that method."""
         method = getattr(self.operator, name, None)
         if not callable(method):
             return None
@@ -179,48 +200,9 @@ class Task:
             return None
         return method()
 
-    def _work(self) -> None:
-        raise NotImplementedError
+    def _start_helper_thread(self, work: Callable[[], object]) -> None:
+        """Run `work` on a thread beside the task. An error there fails the task."""
 
-    def _release(self) -> None:
-        self.ctx.proxy.close()
-
-    def _report(self, status: str = "", **more: Any) -> None:
-        self.status, ctx = status or self.status, self.ctx
-        counts = {"in": self._taken, "out": self._given, "errors": self._errors}
-        report = Report((ctx.name, ctx.parallel_index), ctx.restart_count, counts, status, **more)
-        ctx.wiring.reports.deliver(report, ctx.aborted)
-
-    def _fail(self, error: BaseException, packet: Packet | None = None) -> None:
-        with suppress(Aborted):
-            cause = pack(tuple(codec.encode_error(error))) if self.ctx.input_qd.shared else error
-            self._report("failed", letter=self._letter(error, packet), cause=cause)
-        self.stop()
-
-    def _tolerates(self, error: Exception, packet: Packet | None) -> bool:
-        self._errors += 1
-        policy = self._node.on_error
-        if policy == "fail" or isinstance(error, NoService | NotRun):
-            return False
-        if self._errors <= _ERRORS_LOGGED:
-            last = "; more are only counted" if self._errors == _ERRORS_LOGGED else ""
-            self.ctx.logger.warning("%s (on_error=%s): %r%s", self.ctx.name, policy, error, last)
-        if policy == "dead_letter":
-            self._report(letter=self._letter(error, packet))
-        return True
-
-    def _callback_failed(self, fields: tuple[Any, ...] | None, error: Exception) -> None:
-        packet = _packet(*fields) if fields else None
-        if not self._tolerates(error, packet):
-            self._fail(error, packet)
-
-    def _letter(self, error: BaseException, packet: Packet | None) -> DeadLetter:
-        trace = "".join(traceback.format_exception(error))
-        words = "".join(traceback.format_exception_only(error)).strip()
-        words = words.removeprefix(f"{type(error).__module__}.")
-        return DeadLetter(self.ctx.name, self.ctx.parallel_index, packet, words, trace)
-
-    def _beside(self, work: Callable[[], object]) -> None:
         def run() -> None:
             try:
                 with suppress(Aborted):
@@ -228,215 +210,59 @@ class Task:
             except Exception as error:  # noqa: BLE001 - it is raised by `submit`
                 self._fail(error)
 
-        name = f"beside {self.ctx.name}"
-        threading.Thread(target=gpu.bind_to_current(run), name=name, daemon=True).start()
+        start_daemon(f"beside {self.ctx.name}", gpu.bind_to_current(run))
 
+    # -- reports and errors -------------------------------------------------------------------
 
-class BaseTask(Task):
-    """One replica of an operator."""
-
-    ctx: TaskContext
-    _fetching_since = math.inf
-    """When a source was asked for the item that it has not given yet."""
-
-    def __init__(self, ctx: TaskContext) -> None:
-        super().__init__(ctx)
-        self._unacknowledged: list[tuple[Callable[[], bool], Callable[[], object]]] = []
-
-    def _hook(self, name: str) -> None:
-        """What it yields is sent on, as is what `close` returns, unless that is a status."""
-        if isinstance(items := super()._hook(name), _ASYNC):
-            raise NotRun.of(items)
-        gives = name == "close" and self._node.kind != "sink" and not isinstance(items, bool)
-        if gives or inspect.isgenerator(items):
-            for item in take_apart(items, f"{name}()"):
-                if not self.ctx.aborted.is_set():
-                    self.ctx.send_packet(item if isinstance(item, Packet) else Packet(item))
-
-    def _work(self) -> None:
-        is_safe = self._node.replay or hasattr(self.operator, "flush")
-        forgets = hasattr(self.operator, "close") and not is_safe
-        if self.ctx.restart_count and forgets and self._node.inputs:
-            self.ctx.logger.warning(
-                "%s has lost what it had in memory; flush() or .options(replay=True) prevents that",
-                self.ctx.name,
-            )
-        self._beside(self._flush_often)
-        if self._node.kind in SOURCES:
-            self._produce()
-        elif self._shares_its_operator():
-            before = callables.Attributes(self.operator)
-            self._consume()
-            self._warn_of_shared_state(before.list_changed())
-        else:
-            self._consume()
-        self.ctx.wait_for_calls()
-        self._close()
-        self.ctx.wait_for_calls()  # those that `close` has made
-        self.ctx.router.send_stop_signal()
-
-    def _shares_its_operator(self) -> bool:
-        """Tell, in the first replica only, whether all replicas call one object."""
-        node = self._node
-        is_first_of_threads = self.ctx.parallel_index == 0 and not self.ctx.input_qd.shared
-        is_shared = node.is_callable_object and not node.methods[0] and node.parallelism > 1
-        return is_first_of_threads and is_shared
-
-    def _warn_of_shared_state(self, changed: list[str]) -> None:
-        if changed:
-            self.ctx.logger.warning(
-                "the replicas of %s have shared one object and changed its %s; in an Environment "
-                "each has a copy. Give the class and its arguments, so that each makes its own",
-                self.ctx.name,
-                ", ".join(changed),
-            )
-
-    def _report(self, status: str = "", **more: Any) -> None:
-        self._given = self.ctx.router.sent
-        super()._report(status, **more)
-
-    def _flush_often(self) -> None:
-        """An item does not wait for its batch to fill while the operator is slow."""
-        report_at = 0.0
-        while not self.ctx.aborted.wait(_LINGER_S):
-            if time.monotonic() > report_at:
-                report_at = time.monotonic() + _REPORT_S
-                self._report()
-            self.ctx.router.offer()
-
-    def _functions(self) -> list[Callable[..., Any]]:
-        node = self._node
-        functions = [
-            getattr(self.operator, name) if name else self.operator for name in node.methods
-        ]
-        if (inspect.isclass(node.operator) and node.methods[0]) or not (node.args or node.kwargs):
-            return functions
-        return [
-            lambda *given, function=function: function(*given, *node.args, **node.kwargs)
-            for function in functions
-        ]
-
-    def _produce(self) -> None:
-        kind, enough, failures = self._node.kind, threading.Event(), 0
-        self._beside(lambda: self._wait_for_stop(enough))
-        iterates = kind == "collection"
-        execute = iter(iterate_rows(self.operator)).__next__ if iterates else self._functions()[0]
-        while not enough.is_set():
-            if self.ctx.aborted.is_set():
-                raise Aborted
-            try:
-                self._fetching_since = time.monotonic()
-                item = execute()
-                self._fetching_since = math.inf
-                if item is StopSignal or isinstance(item, StopSignal):
-                    break
-                if iterates or not (item is None or isinstance(item, Iterator)):
-                    self.ctx.router.send(item)
-                elif item is not None:
-                    iterates, execute = True, item.__next__
-                elif kind == "batch":
-                    break
-                else:
-                    enough.wait(_IDLE_S)
-                failures = 0
-            except StopIteration:
-                break
-            except Exception as error:
-                # A generator that has raised is at its end, and a source that only raises would never be.
-                failures += 1
-                is_spent = iterates and self._fetching_since < math.inf
-                is_hopeless = is_spent or failures >= _SOURCE_ERRORS_IN_A_ROW
-                if is_hopeless or not self._tolerates(error, None):
-                    raise
-        self._fetching_since = math.inf
-
-    def _wait_for_stop(self, enough: threading.Event) -> None:
-        """Ends the stream in the place of a source that waits for an item which may never come."""
-        self._late_acks.append(self.ctx.input_qd.lease(self.ctx.aborted)[1])
-        enough.set()
-        while not self.ctx.aborted.wait(_BLOCKED_S):
-            if time.monotonic() - self._fetching_since >= _BLOCKED_S:
-                self.ctx.logger.warning(
-                    "%s is stopped while it waits for its next item", self.ctx.name
-                )
-                self.ctx.router.send_stop_signal()
-                self._thread = None  # nobody waits for it
-                return self._report("finished")
-
-    def _consume(self) -> None:
+    def _report(
+        self, status: str = "", letter: DeadLetter | None = None, cause: Any = None
+    ) -> None:
+        """Send the counts to the dispatcher, and with them a new status or a dead letter."""
+        if status:
+            self.status = status
         ctx = self.ctx
-        functions = self._functions()
-        stopped: set[StopSignal] = set()
-        while len(stopped) < ctx.wiring.producers:
-            batch, acknowledge = ctx.input_qd.lease(ctx.aborted)
-            if isinstance(batch, StopSignal):
-                stopped.add(batch)
-                self._late_acks.append(acknowledge)
-                continue
-            number, packets = batch
-            self._take(functions[number], number, pickle.loads(packets))
-            ctx.router.offer()
-            if ctx.input_qd.shared and not self._node.replay:
-                ctx.wait_for_calls()  # their callbacks may send what has come of this batch
-            self._hook("flush")
-            ctx.router.offer()
-            if self._node.replay:
-                self._late_acks.append(acknowledge)
-            else:
-                self._unacknowledged.append((ctx.router.mark(), acknowledge))
-                self._acknowledge_delivered()
-        self._late_acks += [acknowledge for _, acknowledge in self._unacknowledged]
+        task = (ctx.name, ctx.parallel_index)
+        counts = {"in": self._items_in, "out": self._items_out, "errors": self._error_count}
+        report = TaskReport(task, ctx.restart_count, counts, status, letter, cause)
+        ctx.wiring.reports.deliver(report, ctx.aborted)
 
-    def _acknowledge_delivered(self) -> None:
-        """Acknowledge each batch whose results no longer wait for room in a queue."""
-        waiting = []
-        for is_delivered, acknowledge in self._unacknowledged:
-            if is_delivered():
-                acknowledge()
-            else:
-                waiting.append((is_delivered, acknowledge))
-        self._unacknowledged = waiting
+    def _fail(self, error: BaseException, packet: Packet | None = None) -> None:
+        """Report that `error` has failed the task, and stop it."""
+        with suppress(Aborted):
+            cause: Any = error
+            if self.ctx.input_qd.shared:
+                cause = pack(tuple(codec.encode_error(error)))
+            self._report("failed", self._make_dead_letter(error, packet), cause)
+        self.stop()
 
-    def _take(self, function: Callable[..., Any], number: int, packets: list[Any]) -> None:
-        ctx, kind, send = self.ctx, self._node.kind, self.ctx.router.send
-        unrun = _ASYNC if kind in ("flat_map", "join") else (*_ASYNC, GeneratorType)
-        for payload, key, strategy in packets:
-            if ctx.aborted.is_set():
-                raise Aborted
-            if kind == "join" and strategy is None:
-                raise MisuseError(
-                    "a join got an item without a key: in close(), send Packet(item, partition_key=key)"
-                )
-            self._taken += 1
-            key, onward = unpack(key), None if strategy == "broadcast" else strategy
-            ctx.current.route = key, onward
-            ctx.current.packet = fields = payload, number, key, strategy
-            try:
-                item = unpack(payload)
-                result = function(item, key, number) if kind == "join" else function(item)
-                if type(result) in unrun:
-                    raise NotRun.of(result)
-                if kind in ("map", "comap"):
-                    send(result, key, onward)
-                elif kind == "filter" and result:
-                    send(item, key, onward)
-                elif kind == "key_by":
-                    send(item, result, self._node.strategy)
-                elif kind in ("flat_map", "join"):
-                    _send_each(send, take_apart(result, kind), key, onward)
-            except Exception as error:
-                if not self._tolerates(error, packet := _packet(*fields)):
-                    self._failed_at = packet
-                    raise
-        ctx.current.route, ctx.current.packet = (None, None), None
+    def _apply_error_policy(self, error: Exception, packet: Packet | None) -> bool:
+        """Count `error` and do what `on_error` says. Return whether the task may go on."""
+        self._error_count += 1
+        policy = self._node.on_error
+        if policy == "fail" or isinstance(error, NoService | NotRun):
+            return False
+        if self._error_count <= _MAX_LOGGED_ERRORS:
+            note = "; more are only counted" if self._error_count == _MAX_LOGGED_ERRORS else ""
+            self.ctx.logger.warning("%s (on_error=%s): %r%s", self.ctx.name, policy, error, note)
+        if policy == "dead_letter":
+            self._report(letter=self._make_dead_letter(error, packet))
+        return True
+
+    def _on_callback_error(self, packet_fields: tuple[Any, ...] | None, error: Exception) -> None:
+        """Apply the error policy to what the callback of an asynchronous call has raised."""
+        packet = rebuild_packet(*packet_fields) if packet_fields else None
+        if not self._apply_error_policy(error, packet):
+            self._fail(error, packet)
+
+    def _make_dead_letter(self, error: BaseException, packet: Packet | None) -> DeadLetter:
+        trace = "".join(traceback.format_exception(error))
+        summary = "".join(traceback.format_exception_only(error)).strip()
+        summary = summary.removeprefix(f"{type(error).__module__}.")
+        return DeadLetter(self.ctx.name, self.ctx.parallel_index, packet, summary, trace)
 
 
-def _packet(payload: Any, *fields: Any) -> Packet:
-    with suppress(Exception):  # else a letter has it as it has travelled
+def rebuild_packet(payload: Any, *other_fields: Any) -> Packet:
+    """Return the `Packet` for a dead letter, from its packed payload and its other fields."""
+    with suppress(Exception):  # If unpacking fails, the dead letter keeps the raw bytes.
         payload = unpack(payload)
-    return Packet(payload, *fields)
-
-
-def _send_each(send: Callable[..., None], items: Any, key: Any, strategy: str | None) -> None:
-    for item in items:
-        send(item, key, strategy)
+    return Packet(payload, *other_fields)

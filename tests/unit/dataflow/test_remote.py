@@ -13,7 +13,9 @@ from tests.unit.dataflow.support import make_queue
 def request_role(env, name):
     node = env.graph.nodes[name]
     wiring = Wiring(node, [make_queue()], 1, [], make_queue(), {}, [])
-    (role,) = remote.request(remote.role_name(name, "a1"), wiring, env.task_factory)["roles"]
+    (role,) = remote.build_role_request(
+        remote.make_role_name(name, "a1"), wiring, env.task_factory
+    )["roles"]
     return role
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from runtime import MisuseError, Timeout
 from runtime.dataflow import QueueDescriptor, Router, StopSignal
 from runtime.dataflow import router as router_module
-from runtime.dataflow.packets import key_hash
+from runtime.dataflow.packets import hash_key
 from runtime.dataflow.queues import Aborted
 from runtime.dataflow.router import Edge
 from tests.unit.dataflow.support import PATIENCE_S, make_queue, take_batches, take_items
@@ -145,7 +145,7 @@ def test_what_cannot_be_routed_is_refused_and_not_counted(arguments, words):
 @pytest.fixture
 def stuck(monkeypatch):
     """Return a router to two replicas, with their queues. That of the first is full."""
-    monkeypatch.setattr(router_module, "_TURN_S", 0)
+    monkeypatch.setattr(router_module, "_STUCK_AFTER_S", 0)
     queues = [make_queue(maxsize=1), make_queue()]
     queues[0].put("earlier")
     aborted = threading.Event()
@@ -164,7 +164,7 @@ def test_a_batch_grows_behind_a_full_queue_and_then_others_take_its_turns(stuck)
 @pytest.mark.parametrize("strategy", ["round_robin", "hash"])
 def test_items_with_a_strategy_wait_for_their_replica(stuck, strategy):
     router, full, free = stuck
-    key = next(key for key in range(99) if key_hash(key) % 2 == 0)
+    key = next(key for key in range(99) if hash_key(key) % 2 == 0)
 
     def send():
         for item in range(10):

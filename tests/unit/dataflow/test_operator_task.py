@@ -10,9 +10,16 @@ from contextlib import suppress
 import pytest
 
 from runtime import Packet, Timeout
-from runtime.dataflow import BaseTask, QueueDescriptor, Router, StopSignal, TaskContext, tasks
+from runtime.dataflow import (
+    BaseTask,
+    QueueDescriptor,
+    Router,
+    StopSignal,
+    TaskContext,
+    operator_task,
+)
 from runtime.dataflow.contexts import Wiring
-from runtime.dataflow.graph import GraphNode
+from runtime.dataflow.nodes import GraphNode
 from runtime.dataflow.router import Edge
 from tests.unit.dataflow.support import PATIENCE_S, make_queue, take_all, take_batches, take_items
 
@@ -273,7 +280,7 @@ def test_a_generator_goes_on_after_an_item_that_cannot_be_sent():
 
 
 def test_the_stream_of_a_source_that_hangs_is_ended_in_its_place(monkeypatch):
-    monkeypatch.setattr(tasks, "_BLOCKED_S", 0.01)
+    monkeypatch.setattr(operator_task, "_BLOCKED_S", 0.01)
 
     def hang():
         replica.inbox.put(StopSignal())

@@ -1,0 +1,294 @@
+"""Runs one replica of an operator: it reads items, calls the operator, and sends the results.
+
+A batch is acknowledged when all of its results are in the next queues.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import pickle
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any
+
+from runtime.dataflow import callables
+from runtime.dataflow.contexts import TaskContext
+from runtime.dataflow.items import iterate_results, iterate_rows
+from runtime.dataflow.nodes import SOURCE_KINDS
+from runtime.dataflow.packets import Packet, StopSignal, unpack
+from runtime.dataflow.queues import Aborted
+from runtime.dataflow.tasks import DeadLetter, NotRun, ReplicaTask, rebuild_packet
+from runtime.errors import MisuseError
+
+_LINGER_S = 0.02
+"""The longest that an item waits for its batch to fill."""
+_REPORT_INTERVAL_S = 0.5
+_IDLE_PAUSE_S = 0.005
+"""The pause after a source has returned None."""
+_BLOCKED_S = 2.0
+"""How long a source that is to stop may block, before its stream is ended without it."""
+_MAX_SOURCE_ERRORS_IN_A_ROW = 100
+_ASYNC_TYPES = (CoroutineType, AsyncGeneratorType)
+
+
+class BaseTask(ReplicaTask):
+    """The task of one replica of an operator."""
+
+    ctx: TaskContext
+    _fetching_since = math.inf
+    """The time at which a source was asked for the item that it has not returned yet."""
+
+    def __init__(self, ctx: TaskContext) -> None:
+        super().__init__(ctx)
+        self._unacknowledged: list[tuple[Callable[[], bool], Callable[[], object]]] = []
+        """For each processed batch: a test of whether its results are delivered, and its ack."""
+
+    def _process(self) -> None:
+        """Produce or consume all items, close the operator, and end its stream."""
+        self._warn_if_state_was_lost()
+        self._start_helper_thread(self._flush_periodically)
+        if self._node.kind in SOURCE_KINDS:
+            self._produce()
+        elif self._should_watch_shared_state():
+            snapshot = callables.AttributeSnapshot(self.operator)
+            self._consume()
+            self._warn_of_shared_state(snapshot.list_changed())
+        else:
+            self._consume()
+        self.ctx.wait_for_calls()
+        self._close()
+        self.ctx.wait_for_calls()  # `close` may have begun more calls.
+        self.ctx.router.send_stop_signal()
+
+    def _call_hook(self, name: str) -> None:
+        """Call a hook, and send on what it yields. The items that `close` returns are sent, too."""
+        result = super()._call_hook(name)
+        if isinstance(result, _ASYNC_TYPES):
+            raise NotRun.from_result(result)
+        # A bool from `close` is a status, and no item.
+        returns_items = (
+            name == "close" and self._node.kind != "sink" and not isinstance(result, bool)
+        )
+        if not returns_items and not inspect.isgenerator(result):
+            return
+        for item in iterate_results(result, f"{name}()"):
+            if not self.ctx.aborted.is_set():
+                packet = item if isinstance(item, Packet) else Packet(item)
+                self.ctx.send_packet(packet)
+
+    def _report(
+        self, status: str = "", letter: DeadLetter | None = None, cause: Any = None
+    ) -> None:
+        self._items_out = self.ctx.router.sent
+        super()._report(status, letter, cause)
+
+    def _flush_periodically(self) -> None:
+        """Send unfinished batches and the counts, so that a slow operator holds neither back."""
+        next_report_at = 0.0
+        while not self.ctx.aborted.wait(_LINGER_S):
+            if time.monotonic() > next_report_at:
+                next_report_at = time.monotonic() + _REPORT_INTERVAL_S
+                self._report()
+            self.ctx.router.offer()
+
+    def _bind_functions(self) -> list[Callable[..., Any]]:
+        """Return for each input the function that gets its items, with the node's arguments."""
+        node = self._node
+        functions = []
+        for method in node.methods:
+            function = getattr(self.operator, method) if method else self.operator
+            functions.append(function)
+
+        constructor_took_arguments = inspect.isclass(node.operator) and node.methods[0]
+        if constructor_took_arguments or not (node.args or node.kwargs):
+            return functions
+
+        def call_with_arguments(function: Callable[..., Any], *first_args: Any) -> Any:
+            return function(*first_args, *node.args, **node.kwargs)
+
+        return [partial(call_with_arguments, function) for function in functions]
+
+    # -- warnings -----------------------------------------------------------------------------
+
+    def _warn_if_state_was_lost(self) -> None:
+        """Warn after a restart if the operator seems to keep items in memory until its `close`."""
+        survives_restart = self._node.replay or hasattr(self.operator, "flush")
+        loses_state = hasattr(self.operator, "close") and not survives_restart
+        if self.ctx.restart_count and loses_state and self._node.inputs:
+            self.ctx.logger.warning(
+                "%s has lost what it had in memory; flush() or .options(replay=True) prevents that",
+                self.ctx.name,
+            )
+
+    def _should_watch_shared_state(self) -> bool:
+        """Return whether this is the first of several threads that call one and the same object."""
+        node = self._node
+        is_first_thread = self.ctx.parallel_index == 0 and not self.ctx.input_qd.shared
+        is_shared = node.is_callable_object and not node.methods[0] and node.parallelism > 1
+        return is_first_thread and is_shared
+
+    def _warn_of_shared_state(self, changed: list[str]) -> None:
+        if changed:
+            self.ctx.logger.warning(
+                "the replicas of %s have shared one object and changed its %s; in an Environment "
+                "each has a copy. Give the class and its arguments, so that each makes its own",
+                self.ctx.name,
+                ", ".join(changed),
+            )
+
+    # -- sources ------------------------------------------------------------------------------
+
+    def _produce(self) -> None:
+        """Send the items of a source, until it ends or the dispatcher stops it."""
+        kind = self._node.kind
+        stop_requested = threading.Event()
+        self._start_helper_thread(partial(self._wait_for_stop, stop_requested))
+
+        is_iterator = kind == "collection"
+        if is_iterator:
+            fetch = iter(iterate_rows(self.operator)).__next__
+        else:
+            fetch = self._bind_functions()[0]
+
+        errors_in_a_row = 0
+        while not stop_requested.is_set():
+            if self.ctx.aborted.is_set():
+                raise Aborted
+            try:
+                self._fetching_since = time.monotonic()
+                item = fetch()
+                self._fetching_since = math.inf
+                if item is StopSignal or isinstance(item, StopSignal):
+                    break
+                if is_iterator or not (item is None or isinstance(item, Iterator)):
+                    self.ctx.router.send(item)
+                elif item is not None:
+                    # The source has returned an iterator, which has all further items.
+                    is_iterator = True
+                    fetch = item.__next__
+                elif kind == "batch":
+                    break
+                else:
+                    stop_requested.wait(_IDLE_PAUSE_S)
+                errors_in_a_row = 0
+            except StopIteration:
+                break
+            except Exception as error:
+                # No policy helps a generator that has raised, since it has ended, nor a source
+                # that only raises, since it would never end.
+                errors_in_a_row += 1
+                iterator_has_raised = is_iterator and self._fetching_since < math.inf
+                is_fatal = iterator_has_raised or errors_in_a_row >= _MAX_SOURCE_ERRORS_IN_A_ROW
+                if is_fatal or not self._apply_error_policy(error, None):
+                    raise
+        self._fetching_since = math.inf
+
+    def _wait_for_stop(self, stop_requested: threading.Event) -> None:
+        """Wait for the dispatcher's stop signal. End the stream if the source then blocks."""
+        _, acknowledge = self.ctx.input_qd.lease(self.ctx.aborted)
+        self._late_acks.append(acknowledge)
+        stop_requested.set()
+        while not self.ctx.aborted.wait(_BLOCKED_S):
+            if time.monotonic() - self._fetching_since >= _BLOCKED_S:
+                self.ctx.logger.warning(
+                    "%s is stopped while it waits for its next item", self.ctx.name
+                )
+                self.ctx.router.send_stop_signal()
+                self._thread = None  # It may never return, so `cleanup` must not wait for it.
+                self._report("finished")
+                return
+
+    # -- operators with inputs ----------------------------------------------------------------
+
+    def _consume(self) -> None:
+        """Process batches until every upstream replica has sent its stop signal."""
+        ctx = self.ctx
+        functions = self._bind_functions()
+        stop_signals: set[StopSignal] = set()
+        while len(stop_signals) < ctx.wiring.producers:
+            batch, acknowledge = ctx.input_qd.lease(ctx.aborted)
+            if isinstance(batch, StopSignal):
+                stop_signals.add(batch)
+                self._late_acks.append(acknowledge)
+                continue
+
+            input_index, pickled_packets = batch
+            self._process_batch(functions[input_index], input_index, pickle.loads(pickled_packets))
+            ctx.router.offer()
+            if ctx.input_qd.shared and not self._node.replay:
+                ctx.wait_for_calls()  # Their callbacks may send results of this batch.
+            self._call_hook("flush")
+            ctx.router.offer()
+
+            if self._node.replay:
+                self._late_acks.append(acknowledge)
+            else:
+                self._unacknowledged.append((ctx.router.mark(), acknowledge))
+                self._acknowledge_delivered()
+        self._late_acks += [acknowledge for _, acknowledge in self._unacknowledged]
+
+    def _acknowledge_delivered(self) -> None:
+        """Acknowledge each batch whose results no longer wait for room in a queue."""
+        waiting = []
+        for is_delivered, acknowledge in self._unacknowledged:
+            if is_delivered():
+                acknowledge()
+            else:
+                waiting.append((is_delivered, acknowledge))
+        self._unacknowledged = waiting
+
+    def _process_batch(
+        self, function: Callable[..., Any], input_index: int, packets: list[Any]
+    ) -> None:
+        """Call `function` for each packet, and send on what the node's kind makes of the result."""
+        ctx = self.ctx
+        kind = self._node.kind
+        send = ctx.router.send
+        never_run_types: tuple[type, ...] = _ASYNC_TYPES
+        if kind not in ("flat_map", "join"):
+            never_run_types += (GeneratorType,)
+
+        for payload, packed_key, strategy in packets:
+            if ctx.aborted.is_set():
+                raise Aborted
+            if kind == "join" and strategy is None:
+                raise MisuseError(
+                    "a join got an item without a key: "
+                    "in close(), send Packet(item, partition_key=key)"
+                )
+            self._items_in += 1
+            key = unpack(packed_key)
+            # A broadcast reaches only the next operator.
+            next_strategy = None if strategy == "broadcast" else strategy
+            packet_fields = (payload, input_index, key, strategy)
+            ctx.current.route = (key, next_strategy)
+            ctx.current.packet = packet_fields
+            try:
+                item = unpack(payload)
+                result = function(item, key, input_index) if kind == "join" else function(item)
+                if type(result) in never_run_types:
+                    raise NotRun.from_result(result)
+                if kind in ("map", "comap"):
+                    send(result, key, next_strategy)
+                elif kind == "filter" and result:
+                    send(item, key, next_strategy)
+                elif kind == "key_by":
+                    send(item, result, self._node.strategy)
+                elif kind in ("flat_map", "join"):
+                    _send_each(send, iterate_results(result, kind), key, next_strategy)
+            except Exception as error:
+                packet = rebuild_packet(*packet_fields)
+                if not self._apply_error_policy(error, packet):
+                    self._failed_packet = packet
+                    raise
+        ctx.current.route = (None, None)
+        ctx.current.packet = None
+
+
+def _send_each(send: Callable[..., None], items: Any, key: Any, strategy: str | None) -> None:
+    for item in items:
+        send(item, key, strategy)

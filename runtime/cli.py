@@ -393,7 +393,7 @@ def _listed_json(item: screens.ListedJob) -> dict[str, Any]:
     job = item.job
     end = {"exit_code": item.end.code, "ended": item.end.at} if item.end else {}
     return {
-        "job_id": job.job_id, "name": job.name, "started": job.started, "hosts": job.names,
+        "job_id": job.job_id, "name": job.name, "started": job.started, "hosts": job.host_names,
         "stage": item.stage, "log_dir": job.log_dir, "detached": job.detached, "command": job.command, **end,
     }  # fmt: skip
 

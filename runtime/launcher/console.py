@@ -1,8 +1,8 @@
-"""The launcher's own standard output and error: whole blocks of lines, in order, from one thread.
+"""Writes to the launcher's standard output and error without blocking the event loop.
 
-Writing may block for as long as a terminal is stopped or a pager is read; a thread does it, so that the
-launcher goes on hearing signals. What waits to be written is bounded: `drain` makes the sender wait.
-A stream whose reader is gone is given up; the job goes on, and its log files have everything.
+A write can block for as long as a terminal is stopped or a pager is open. A thread does the
+writing, so that the launcher still handles signals. Senders call `drain`, which keeps the backlog
+bounded. A stream whose reader is gone is dropped: the job goes on, and its logs have everything.
 """
 
 from __future__ import annotations
@@ -16,75 +16,84 @@ from typing import Literal
 
 from runtime.base import aio
 
-_LIMIT = 4 * 1024 * 1024
+_MAX_BACKLOG_BYTES = 4 * 1024 * 1024
 
 
 class Console:
-    """Writes to two descriptors. `write` never blocks. Used on one event loop."""
+    """An ordered queue of output for two file descriptors. Use it from one event loop only."""
 
     def __init__(self, stdout: int = 1, stderr: int = 2) -> None:
         self._fds = {"stdout": stdout, "stderr": stderr}
         self._loop = asyncio.get_running_loop()
-        self._blocks: deque[tuple[int, bytes]] = deque()
-        self._waiting_bytes = 0
-        self._wake = threading.Condition()
+        self._broken_fds: set[int] = set()
+
+        # The condition guards the three attributes below it.
+        self._changed = threading.Condition()
+        self._backlog: deque[tuple[int, bytes]] = deque()
+        self._backlog_bytes = 0
         self._closed = False
-        self._gone: set[int] = set()
-        self._room = asyncio.Event()
-        self._room.set()
-        self._done = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name="console", daemon=True)
+
+        self._has_space = asyncio.Event()
+        self._has_space.set()
+        self._finished = asyncio.Event()
+        self._thread = threading.Thread(target=self._write_backlog, name="console", daemon=True)
         self._thread.start()
 
     def write(self, stream: Literal["stdout", "stderr"], data: bytes) -> None:
-        """Queue whole lines."""
-        with self._wake:
-            self._blocks.append((self._fds[stream], data))
-            self._waiting_bytes += len(data)
-            if self._waiting_bytes > _LIMIT:
-                self._room.clear()
-            self._wake.notify()
+        """Queue whole lines for writing. This never blocks."""
+        with self._changed:
+            self._backlog.append((self._fds[stream], data))
+            self._backlog_bytes += len(data)
+            if self._backlog_bytes > _MAX_BACKLOG_BYTES:
+                self._has_space.clear()
+            self._changed.notify()
 
     async def drain(self) -> None:
-        """Return when little waits to be written."""
-        await self._room.wait()
+        """Wait until the backlog is small enough to take more output."""
+        await self._has_space.wait()
 
     async def close(self, hurry: asyncio.Event, grace_s: float = 1.0) -> None:
-        """Return when everything is written: a reader may take its time. When `hurry` is set, what a
-        reader does not take within `grace_s` seconds is dropped."""
-        with self._wake:
-            self._closed = True
-            self._wake.notify()
-        async with aio.background(self._give_up(hurry, grace_s), "console"):
-            await self._done.wait()
+        """Wait until everything is written, however slow the reader is.
 
-    async def _give_up(self, hurry: asyncio.Event, grace_s: float) -> None:
+        Once `hurry` is set, wait only `grace_s` more seconds, and drop the rest.
+        """
+        with self._changed:
+            self._closed = True
+            self._changed.notify()
+        async with aio.background(self._stop_waiting(hurry, grace_s), "console"):
+            await self._finished.wait()
+
+    async def _stop_waiting(self, hurry: asyncio.Event, grace_s: float) -> None:
         await hurry.wait()
         await asyncio.sleep(grace_s)
-        self._done.set()
+        self._finished.set()
 
-    def _run(self) -> None:
+    def _write_backlog(self) -> None:
+        """Write queued output until the console is closed. This runs on the console's thread."""
         while True:
-            with self._wake:
-                while not self._blocks and not self._closed:
-                    self._wake.wait()
-                if not self._blocks:
-                    self._loop.call_soon_threadsafe(self._done.set)
+            with self._changed:
+                while not self._backlog and not self._closed:
+                    self._changed.wait()
+                if not self._backlog:
+                    self._loop.call_soon_threadsafe(self._finished.set)
                     return
-                fd, data = self._blocks.popleft()
-            self._write(fd, data)
-            with self._wake:
-                self._waiting_bytes -= len(data)
-                low = self._waiting_bytes <= _LIMIT // 2
-            if low and not self._room.is_set():
-                self._loop.call_soon_threadsafe(self._room.set)
+                fd, data = self._backlog.popleft()
+            self._write_all(fd, data)
+            with self._changed:
+                self._backlog_bytes -= len(data)
+                is_backlog_small = self._backlog_bytes <= _MAX_BACKLOG_BYTES // 2
+            if is_backlog_small and not self._has_space.is_set():
+                self._loop.call_soon_threadsafe(self._has_space.set)
 
-    def _write(self, fd: int, data: bytes) -> None:
-        view = memoryview(data)
-        while view and fd not in self._gone:
+    def _write_all(self, fd: int, data: bytes) -> None:
+        """Block until all of `data` is written, or until the descriptor fails."""
+        unwritten = memoryview(data)
+        while unwritten and fd not in self._broken_fds:
             try:
-                view = view[os.write(fd, view) :]
-            except BlockingIOError:  # somebody who shares it made it non-blocking
+                written_count = os.write(fd, unwritten)
+                unwritten = unwritten[written_count:]
+            except BlockingIOError:
+                # Another process that shares the descriptor has made it non-blocking.
                 select.select([], [fd], [])
             except OSError:
-                self._gone.add(fd)
+                self._broken_fds.add(fd)

@@ -1,4 +1,4 @@
-"""Reads `--env-file`: NAME=VALUE lines as in `.env` and `.deepspeed_env`. Pure."""
+"""Parses the text of an `--env-file`: NAME=VALUE lines, as in `.env` and `.deepspeed_env`."""
 
 from __future__ import annotations
 
@@ -8,59 +8,88 @@ from collections.abc import Mapping
 
 from runtime.job import ENV_NAME, IDENTITY_ENV, raise_problems
 
-_DOLLAR = r"""\\(?P<escaped>\$)|\$(?P<bare>[A-Za-z_]\w*)|\$\{(?P<name>\w+)(:-(?P<default>[^}$]*))?\}|\$[({]"""
-_IF_SET = r"(?<!\\)\$\{(\w+):\+((?:[^{}]|\{\w+\})*)\}"
-_LONGEST = 128 * 1024
-"""Linux starts no program with a longer variable."""
+_DOLLAR_PATTERN = r"""(?x)
+      \\(?P<escaped>\$)                              # \$
+    | \$(?P<bare>[A-Za-z_]\w*)                       # $NAME
+    | \$\{(?P<name>\w+)(:-(?P<default>[^}$]*))?\}    # ${NAME} and ${NAME:-default}
+    | \$[({]                                         # anything else that a shell would expand
+"""
+_IF_SET_PATTERN = r"(?<!\\)\$\{(?P<name>\w+):\+(?P<text>(?:[^{}]|\{\w+\})*)\}"
+"""This matches `${NAME:+text}`, which stands for the text if the variable is set."""
+_QUOTED_PATTERN = r"""(?P<quote>["'])(?P<text>.*?)(?P=quote)(\s+#.*)?"""
+_OPENING_QUOTES = tuple("\"'“„‘")
+_MAX_VALUE_LENGTH = 128 * 1024
+"""Linux starts no program that has a longer variable."""
 
 
-def parse_env_file(text: str, source: str, around: Mapping[str, str] = {}) -> dict[str, str]:
-    """`export` or `set` before the name, quotes and # comments are allowed. `$NAME`, `${NAME}`, `${NAME:+if set}` and
-    `${NAME:-default}` are replaced from earlier lines, else from `around`, except in single quotes.
+def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) -> dict[str, str]:
+    """Return the variables that `text` sets. `source` names the file in error messages.
 
-    Raises one `ConfigError` naming each wrong line.
+    A line may have `export` or `set` before the name, quotes, and a # comment. Outside of single
+    quotes, `$NAME`, `${NAME}`, `${NAME:+if set}` and `${NAME:-default}` are expanded from earlier
+    lines, or else from `outer_env`.
+
+    Raise one `ConfigError` that names each wrong line.
     """
     env: dict[str, str] = {}
-    known = ChainMap(env, dict(around))
+    visible_env = ChainMap(env, dict(outer_env))
     problems: list[str] = []
-    for number, line in enumerate(text.split("\n"), 1):
-        stripped = re.sub(r"(?i)^(export|set)\s+(?=\w)", "", line.strip())
-        if not stripped or stripped.startswith("#"):
+    for line_number, line in enumerate(text.split("\n"), 1):
+        assignment = re.sub(r"(?i)^(export|set)\s+(?=\w)", "", line.strip())
+        if not assignment or assignment.startswith("#"):
             continue
-        name, equals, value = stripped.partition("=")
+        name, equals, value = assignment.partition("=")
         name = name.rstrip()
         try:
             if not equals or not ENV_NAME.fullmatch(name):
                 raise ValueError(f"must be NAME=VALUE, not {line.strip()[:120]!r}")
             if name in IDENTITY_ENV:
                 raise ValueError(f"{name} is set by the launcher and cannot be chosen")
-            env[name] = _value(name, value, known)
+            env[name] = _parse_value(name, value, visible_env)
         except ValueError as error:
-            problems.append(f"{source}:{number}: {error}")
+            problems.append(f"{source}:{line_number}: {error}")
     raise_problems(problems)
     return env
 
 
-def _value(name: str, text: str, known: Mapping[str, str]) -> str:
-    def replaced(match: re.Match[str]) -> str:
-        wanted = match["bare"] or match["name"]
-        if match["escaped"] or match["default"] is not None:
-            return match["escaped"] or known.get(wanted) or match["default"]
-        if wanted in known or wanted == name:  # a list that is added to may be new
-            return known.get(wanted, "")
-        why = f"is not set here (${{{wanted}:-}} allows that)" if wanted else "needs a shell"
-        raise ValueError(f"{match[0]} {why}; a dollar sign that is meant goes in single quotes")
-
-    quoted = re.fullmatch(r"""(["'])(.*?)\1(\s+#.*)?""", text.strip())
-    if quoted and quoted[1] == "'":
-        return quoted[2]
-    if not quoted and text.lstrip().startswith(tuple("\"'“„‘")):
+def _parse_value(name: str, text: str, env: Mapping[str, str]) -> str:
+    """Remove the quotes and the comment from the value of `name`, and expand its variables."""
+    quoted = re.fullmatch(_QUOTED_PATTERN, text.strip())
+    if quoted and quoted["quote"] == "'":
+        return quoted["text"]
+    if quoted:
+        value = quoted["text"].replace(r"\"", '"')
+    elif text.lstrip().startswith(_OPENING_QUOTES):
         raise ValueError(
             f"{name}: quotes must be straight, and enclose the whole value on one line"
         )
-    written = quoted[2].replace(r"\"", '"') if quoted else re.split(r"\s#", text)[0].strip()
-    written = re.sub(_IF_SET, lambda match: match[2] if known.get(match[1]) else "", written)
-    value = re.sub(_DOLLAR, replaced, written)
-    if len(value) > _LONGEST:
-        raise ValueError(f"{name} is longer than {_LONGEST} characters")
+    else:
+        value = re.split(r"\s#", text)[0].strip()
+
+    value = re.sub(_IF_SET_PATTERN, lambda match: _expand_if_set(match, env), value)
+    value = re.sub(_DOLLAR_PATTERN, lambda match: _expand_dollar(match, name, env), value)
+    if len(value) > _MAX_VALUE_LENGTH:
+        raise ValueError(f"{name} is longer than {_MAX_VALUE_LENGTH} characters")
     return value
+
+
+def _expand_if_set(match: re.Match[str], env: Mapping[str, str]) -> str:
+    if env.get(match["name"]):
+        return match["text"]
+    return ""
+
+
+def _expand_dollar(match: re.Match[str], assigned_name: str, env: Mapping[str, str]) -> str:
+    """Return the replacement for one match of `_DOLLAR_PATTERN`, or raise `ValueError`."""
+    if match["escaped"]:
+        return "$"
+    name = match["bare"] or match["name"]
+    if match["default"] is not None:
+        return env.get(name) or match["default"]
+    # A line such as PYTHONPATH=$PYTHONPATH:/x may extend a list that does not exist yet.
+    if name in env or name == assigned_name:
+        return env.get(name, "")
+    reason = "needs a shell"
+    if name:
+        reason = f"is not set here (${{{name}:-}} allows that)"
+    raise ValueError(f"{match[0]} {reason}; a dollar sign that is meant goes in single quotes")

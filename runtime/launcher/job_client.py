@@ -154,9 +154,9 @@ async def query_state(
     try:
         seen = await run_on_admin_host(job, watch, gate)
     except RuntimeFault as error:
-        who = "its hosts" if job.can_move else job.names[0]
+        who = "its hosts" if job.can_move else job.host_names[0]
         reason = f"{who} cannot be asked ({error}); whether the job runs is not known"
-        if mismatch := job.describe_mismatch(job.names[0]):
+        if mismatch := job.describe_mismatch(job.host_names[0]):
             reason += f"; {mismatch}"
         seen = MissingJob("unknown", reason)
     if seen.stage == "unknown" and job.is_open and job.version == VERSION:
@@ -290,7 +290,7 @@ async def read_logs(
 
     async def show_once(host: JobHost, piece: LogPiece) -> None:
         if readers.setdefault(piece[:4], host) is host:
-            await show(job.host_of(piece.role, piece.rank, piece.attempt) or host.name, piece)
+            await show(job.find_host_of(piece.role, piece.rank, piece.attempt) or host.name, piece)
 
     async def read(host: JobHost) -> None:
         try:

@@ -1,10 +1,10 @@
-"""The launcher's command line: argv and environment in, one frozen `LaunchOptions` out.
+"""Turns the launcher's command line and environment into one frozen `LaunchOptions`.
 
-Which flags there are stands in the table of `flags.py`; here they are found on the command line, in
-`RUNTIME_<FLAG>` or in `PET_<FLAG>` (in this order of precedence), and checked against each other. `-`
-and `_` are alike. What follows the script, or a lone `--`, is the program's and is not looked at.
+`flags.py` declares the flags. Each one is looked for on the command line, then in `RUNTIME_<FLAG>`,
+then in `PET_<FLAG>`, and `-` and `_` are alike. The words after the script, or after a lone `--`,
+belong to the user's program.
 
-All mistakes come together in one `ConfigError`. Nothing here reads a file or prints.
+All mistakes are reported together in one `ConfigError`. Nothing here reads a file or prints.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from typing import Any, Literal, NamedTuple
 
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import Entry, JobSpec, parse_entry
+from runtime.launcher.flag_values import is_module_name, parse_module_names
 from runtime.launcher.flags import (
     ADVICE_BY_FOREIGN_FLAG,
     FLAGS,
     FLAGS_BY_NAME,
-    GROUPS,
+    FLAGS_BY_SECTION,
     Flag,
     StreamSelection,
-    modules,
 )
 from runtime.plan.plan import Host
 
 
 @dataclass(frozen=True)
 class LaunchOptions:
-    """What was asked for on the command line, converted and checked, with defaults filled in.
+    """The parsed and checked options of a launch. The help texts in `flags.py` explain them.
 
-    Times are seconds. `entry` is None exactly with `job_file` (or `help`). None elsewhere means "not
-    said": the plan decides.
+    Times are in seconds. `entry` is None only with `job_file` or `help`. In other fields, None
+    means that the user did not choose, and so the plan decides.
     """
 
     help: bool = False
@@ -42,12 +42,13 @@ class LaunchOptions:
     nnodes: tuple[int, int] | None = None
     nproc_per_node: int | Literal["gpu", "cpu", "auto"] | None = None
     total: int | None = None
+    """The number of workers on all hosts together (`-n`)."""
     standalone: bool = False
     node_rank: int | None = None
     role: str = "default"
     max_restarts: int = 0
     monitor_interval: float = 0.1
-    """Accepted for torchrun's sake; nothing reads it."""
+    """This is accepted because torchrun has it. Nothing reads it."""
     job_id: str | None = None
     master_addr: str | None = None
     master_port: int | None = None
@@ -97,217 +98,28 @@ class LaunchOptions:
     json: bool = False
     verbosity: int = 0
 
-    # No flags: these are set by whoever makes the `Run`.
+    # The fields below have no flag. The code that creates the `Launcher` sets them.
     colour: bool = False
     notice: float = 60.0
-    """The workers' time after SIGTERM or SIGUSR1: the drain timeout, unless only the shutdown timeout is given."""
+    """The time that workers get after SIGTERM or SIGUSR1.
+
+    It is the drain timeout, unless the user gave only the shutdown timeout.
+    """
     stdin_fd: int | None = None
-    """The launcher's standard input, as the agent of this machine has inherited it."""
+    """The descriptor under which the local agent has inherited the launcher's standard input."""
     job: JobSpec | None = None
-    """In place of what `job_file` holds; its config is pickled."""
+    """A job that was built in Python, and replaces the text of `job_file`. Its config is pickled."""
     path: tuple[str, ...] = ()
-    """For the workers' `sys.path`."""
+    """The folders to add to the workers' `sys.path`."""
     driven: bool = False
     """The launching program is a driver of the job."""
     join: str | None = None
-    """The job that this machine joins; `hosts` is where its record is."""
+    """The id or name of the job that this machine joins. `hosts` names a host with its record."""
     chosen_hosts: tuple[Host, ...] = ()
-    """In place of the hosts that the flags or a Slurm allocation name."""
+    """The hosts to use, in place of those that the flags or a Slurm allocation name."""
     traceless: bool = False
     """The job leaves no record for `status` and `list`, and no logs unless `log_dir` is given."""
 
-
-# Parsing
-
-
-class _Given(NamedTuple):
-    """One use of a flag: how it was written, and its text (None for a switch)."""
-
-    flag: Flag
-    written: str
-    text: str | None
-
-
-def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
-    """Read the command line (without the program's name) and the environment's flags.
-
-    Raises one `ConfigError` with a line for each thing that is wrong.
-    """
-    problems: list[str] = []
-    given, program = _scan(argv, problems)
-    if any(use.flag.field == "help" for use in given):
-        return LaunchOptions(help=True)
-    values = _values(given, problems)
-    values |= _from_environment(values, program, env, problems)
-    entry = _entry(values, program, problems)
-    problems += _contradictions(values)
-    if "env" in values:
-        values["env"] = _assigned(values["env"], env, problems)
-    if values.get("preload") == ("none",):
-        values["preload"] = ()
-    if problems:
-        raise ConfigError("\n".join(problems))
-    kept = {k: v for k, v in values.items() if k not in ("module", "no_python", "entry_text")}
-    notice = kept.get("drain_timeout", kept.get("shutdown_timeout", LaunchOptions.notice))
-    return LaunchOptions(entry=entry, notice=notice, **kept)
-
-
-def _scan(argv: Sequence[str], problems: list[str]) -> tuple[list[_Given], list[str]]:
-    """Split argv into uses of flags and the program's own words."""
-    given: list[_Given] = []
-    words = list(argv)
-    while words:
-        if words[0] == "--":
-            return given, words[1:]
-        if not words[0].startswith("-") or words[0] == "-":
-            break
-        word = words.pop(0)
-        name, attached = _split(word)
-        flag = FLAGS_BY_NAME.get(name)
-        if name in ADVICE_BY_FOREIGN_FLAG:
-            problems.append(f"{word}: another launcher's option; {ADVICE_BY_FOREIGN_FLAG[name]}")
-            if words and re.fullmatch(r"[\w,:]+", words[0]):
-                words.pop(0)  # its value
-        elif flag is None:
-            problems.append(
-                f"{word}: unknown option{suggest_name(name, FLAGS_BY_NAME)}; --help lists all"
-            )
-        elif flag.convert is None:
-            given += _switches(flag, name, attached, problems)
-        elif attached is not None:
-            given.append(_Given(flag, name, attached))
-        elif not words or words[0] == "--" or _split(words[0])[0] in FLAGS_BY_NAME:
-            problems.append(f"{name}: needs a value, {flag.metavar}")
-        else:
-            given.append(_Given(flag, name, words.pop(0)))
-    return given, words
-
-
-def _split(word: str) -> tuple[str, str | None]:
-    """A word of the command line as the name of a flag and the value attached to it."""
-    if word.startswith("--"):
-        name, equals, value = word.partition("=")
-        return "--" + name[2:].replace("_", "-"), value if equals else None
-    if word in FLAGS_BY_NAME or word in ADVICE_BY_FOREIGN_FLAG or len(word) <= 2:
-        return word, None
-    return word[:2], word[2:].removeprefix("=")
-
-
-def _switches(flag: Flag, name: str, attached: str | None, problems: list[str]) -> list[_Given]:
-    """A switch, or a cluster of short ones as -qq."""
-    if attached is None:
-        return [_Given(flag, name, None)]
-    cluster = [FLAGS_BY_NAME.get(f"-{letter}") for letter in attached]
-    if name.startswith("--") or any(other is None or other.convert for other in cluster):
-        problems.append(f"{name}: takes no value (found {attached!r})")
-        return []
-    return [_Given(other, name, None) for other in (flag, *cluster) if other is not None]
-
-
-def _values(given: Sequence[_Given], problems: list[str]) -> dict[str, Any]:
-    """The fields that these uses set; a flag that may be repeated gathers, of others the last wins."""
-    values: dict[str, Any] = {}
-    for flag, written, text in given:
-        if flag.convert is None or text is None:
-            values[flag.field] = _gathered(flag, values, flag.const)
-            continue
-        try:
-            values[flag.field] = _gathered(flag, values, flag.convert(text))
-        except ValueError as error:
-            problems.append(f"{written} {text}".rstrip() + f": {error}")
-    return values
-
-
-def _gathered(flag: Flag, values: Mapping[str, Any], value: Any) -> Any:
-    if not flag.many:
-        return value
-    if isinstance(value, int):
-        return values.get(flag.field, 0) + value
-    # A module list is a tuple already; an assignment is one item.
-    items = value if flag.convert is modules else (value,)
-    return (*values.get(flag.field, ()), *items)
-
-
-def _assigned(
-    pairs: Sequence[tuple[str, str | None]], env: Mapping[str, str], problems: list[str]
-) -> dict[str, str]:
-    """What `-x` says; a bare name passes this environment's value on."""
-    assigned: dict[str, str] = {}
-    for name, value in pairs:
-        found = env.get(name) if value is None else value
-        if found is None:
-            problems.append(f"-x {name}: not set here; give it a value, -x {name}=VALUE")
-        else:
-            assigned[name] = found
-    return assigned
-
-
-# The environment
-
-_WHAT_RUNS = ("module", "no_python", "entry_text", "job_file")
-_EXCLUSIVE = (("include", "exclude"), ("hosts", "hostfile"), ("total", "nproc_per_node"))
-_TRUTH = {
-    "1": True, "true": True, "yes": True, "on": True,
-    "0": False, "false": False, "no": False, "off": False,
-}  # fmt: skip
-
-
-def _from_environment(
-    values: Mapping[str, Any], program: Sequence[str], env: Mapping[str, str], problems: list[str]
-) -> dict[str, Any]:
-    """Fields that the command line left open, from `RUNTIME_<FLAG>`, then `PET_<FLAG>`."""
-    settled = set(values)
-    for group in _EXCLUSIVE:
-        settled |= set(group) if settled & set(group) else set()
-    if settled & set(_WHAT_RUNS):
-        settled |= set(_WHAT_RUNS)
-    elif program:
-        settled |= {"entry_text", "job_file"}
-    if "job_file" in values:
-        settled |= set(PER_ROLE_FLAGS)
-    # In a worker these two say who it is; they are no wish for a job that it starts itself.
-    identity = {"RUNTIME_JOB_ID", "RUNTIME_ROLE"} if "RUNTIME_GLOBAL_RANK" in env else set()
-    found: list[_Given] = []
-    for flag in FLAGS:
-        if flag.field in settled or flag.field == "help":
-            continue
-        names = [
-            p + n[2:].replace("-", "_").upper() for p in ("RUNTIME_", "PET_") for n in flag.long
-        ]
-        name = next((n for n in names if n not in identity and env.get(n, "").strip()), None)
-        if name is not None:
-            found += _uses(flag, name, env, problems)
-    return _values(found, problems)
-
-
-def _uses(flag: Flag, name: str, env: Mapping[str, str], problems: list[str]) -> list[_Given]:
-    """A variable as uses of its flag."""
-    text = env[name].strip()
-    if flag.convert is not None:
-        words = _words(text) if flag.many else [text]
-        if flag.field == "env":
-            # RUNTIME_ENV=production is somebody else's: only names that are set are passed on.
-            words = [word for word in words if "=" in word or word in env]
-        return [_Given(flag, f"{name}:", word) for word in words]
-    truth = _TRUTH.get(text.lower())
-    if truth is None:
-        problems.append(f"{name}: {text}: must be 1 or 0")
-        return []
-    if truth:
-        return [_Given(flag, name, None)]
-    return [] if flag.many else [_Given(flag._replace(const=not flag.const), name, None)]
-
-
-def _words(text: str) -> list[str]:
-    import shlex
-
-    try:
-        return shlex.split(text)
-    except ValueError:
-        return text.split()
-
-
-# What fits together
 
 PER_ROLE_FLAGS = {
     "nproc_per_node": "--nproc-per-node",
@@ -316,52 +128,317 @@ PER_ROLE_FLAGS = {
     "max_restarts": "--max-restarts",
     "init_process_group": "--init-process-group",
 }
+"""The flags that `--job` excludes, because a job file sets them for each role. Keys are fields."""
+
+_ENTRY_FLAGS = {
+    "module": "-m",
+    "no_python": "--no-python",
+    "entry_text": "--entry",
+    "job_file": "--job",
+}
+"""The flags that say what runs. At most one may be given. Keys are fields."""
+
+_ALTERNATIVE_FIELDS = (
+    {"include", "exclude"},
+    {"hosts", "hostfile"},
+    {"total", "nproc_per_node"},
+    set(_ENTRY_FLAGS),
+)
+"""If the command line sets one field of a group, the environment sets none of that group."""
+
+_ADVICE_BY_NON_SCRIPT = {
+    r".*\.toml": "a job file goes after --job",
+    r"[\w.]+:\w+": "a function or class goes after --entry",
+    r"(.*/)?python[\d.]*": (
+        "leave it out, the launcher starts Python itself; --python PATH chooses another one"
+    ),
+    r"(.*/)?(torchrun|deepspeed|accelerate)": "leave it out, this launcher takes its place",
+    r".*\.sh|(.*/)?(ba)?sh": "a program that is no Python script goes after --no-python",
+}
+"""Patterns of what users write in place of a script, and what they should write."""
+
+_TRUE_WORDS = ("1", "true", "yes", "on")
+_FALSE_WORDS = ("0", "false", "no", "off")
 
 
-def _entry(values: Mapping[str, Any], program: list[str], problems: list[str]) -> Entry | None:
-    """What is to run, said in one of four ways."""
-    ways = [flag for key, flag in _WAYS.items() if key in values]
-    if len(ways) > 1:
-        problems.append(f"{' and '.join(ways)}: one of them, not both")
+class _FlagUse(NamedTuple):
+    """One use of a flag, on the command line or in the environment."""
+
+    flag: Flag
+    spelling: str
+    """The name under which the user gave the flag, for error messages."""
+    text: str | None
+    """The unparsed value, or None for a switch."""
+
+
+def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
+    """Parse the command line, given without the launcher's own name, and the environment's flags.
+
+    Raise one `ConfigError` with a line for each mistake.
+    """
+    problems: list[str] = []
+    uses, program = _scan_command_line(argv, problems)
+    if any(use.flag.field == "help" for use in uses):
+        return LaunchOptions(help=True)
+
+    values = _convert_values(uses, problems)
+    values |= _read_environment(values, program, env, problems)
+    entry = _choose_entry(values, program, problems)
+    problems += _find_contradictions(values)
+    if "env" in values:
+        values["env"] = _resolve_env_assignments(values["env"], env, problems)
+    if values.get("preload") == ("none",):
+        values["preload"] = ()
+    if problems:
+        raise ConfigError("\n".join(problems))
+
+    # These three have become part of `entry`.
+    for name in ("module", "no_python", "entry_text"):
+        values.pop(name, None)
+    notice = values.get("drain_timeout", values.get("shutdown_timeout", LaunchOptions.notice))
+    return LaunchOptions(entry=entry, notice=notice, **values)
+
+
+# The command line
+
+
+def _scan_command_line(
+    argv: Sequence[str], problems: list[str]
+) -> tuple[list[_FlagUse], list[str]]:
+    """Split `argv` into the uses of flags and the words of the user's program."""
+    uses: list[_FlagUse] = []
+    words = list(argv)
+    while words:
+        if words[0] == "--":
+            return uses, words[1:]
+        if not words[0].startswith("-") or words[0] == "-":
+            break
+        word = words.pop(0)
+        name, attached_value = _split_flag(word)
+        flag = FLAGS_BY_NAME.get(name)
+        if name in ADVICE_BY_FOREIGN_FLAG:
+            problems.append(f"{word}: another launcher's option; {ADVICE_BY_FOREIGN_FLAG[name]}")
+            # Skip what looks like its value, so that it is not taken for the script.
+            if words and re.fullmatch(r"[\w,:]+", words[0]):
+                words.pop(0)
+        elif flag is None:
+            problems.append(
+                f"{word}: unknown option{suggest_name(name, FLAGS_BY_NAME)}; --help lists all"
+            )
+        elif flag.convert is None:
+            uses += _expand_switches(flag, name, attached_value, problems)
+        elif attached_value is not None:
+            uses.append(_FlagUse(flag, name, attached_value))
+        elif words and _can_be_value(words[0]):
+            uses.append(_FlagUse(flag, name, words.pop(0)))
+        else:
+            problems.append(f"{name}: needs a value, {flag.metavar}")
+    return uses, words
+
+
+def _split_flag(word: str) -> tuple[str, str | None]:
+    """Split a word such as `--role=x` or `-n4` into the flag's name and the attached value."""
+    if word.startswith("--"):
+        name, equals, value = word.removeprefix("--").partition("=")
+        name = "--" + name.replace("_", "-")
+        if not equals:
+            return name, None
+        return name, value
+    if word in FLAGS_BY_NAME or word in ADVICE_BY_FOREIGN_FLAG or len(word) <= 2:
+        return word, None
+    return word[:2], word[2:].removeprefix("=")
+
+
+def _can_be_value(word: str) -> bool:
+    name, _ = _split_flag(word)
+    return word != "--" and name not in FLAGS_BY_NAME
+
+
+def _expand_switches(
+    flag: Flag, name: str, attached_value: str | None, problems: list[str]
+) -> list[_FlagUse]:
+    """Return the use of one switch, or the uses in a cluster of short switches such as `-qq`."""
+    uses = [_FlagUse(flag, name, None)]
+    if attached_value is None:
+        return uses
+    problem = f"{name}: takes no value (found {attached_value!r})"
+    if name.startswith("--"):
+        problems.append(problem)
+        return []
+    for letter in attached_value:
+        other_flag = FLAGS_BY_NAME.get(f"-{letter}")
+        if other_flag is None or other_flag.convert is not None:
+            problems.append(problem)
+            return []
+        uses.append(_FlagUse(other_flag, name, None))
+    return uses
+
+
+def _convert_values(uses: Sequence[_FlagUse], problems: list[str]) -> dict[str, Any]:
+    """Parse the value of each use, and return the values by field."""
+    values: dict[str, Any] = {}
+    for flag, spelling, text in uses:
+        value = flag.switch_value
+        if flag.convert is not None and text is not None:
+            try:
+                value = flag.convert(text)
+            except ValueError as error:
+                as_written = f"{spelling} {text}".rstrip()
+                problems.append(f"{as_written}: {error}")
+                continue
+        if flag.many:
+            value = _add_to_earlier_uses(flag, values, value)
+        values[flag.field] = value
+    return values
+
+
+def _add_to_earlier_uses(flag: Flag, values: Mapping[str, Any], value: Any) -> Any:
+    """Combine the value of a repeatable flag with its earlier ones: add numbers, append items."""
+    if isinstance(value, int):
+        return values.get(flag.field, 0) + value
+    earlier_items = values.get(flag.field, ())
+    if flag.convert is parse_module_names:  # One use of it gives several items.
+        return (*earlier_items, *value)
+    return (*earlier_items, value)
+
+
+def _resolve_env_assignments(
+    assignments: Sequence[tuple[str, str | None]], env: Mapping[str, str], problems: list[str]
+) -> dict[str, str]:
+    """Return the variables that `-x` sets. A bare name takes its value from `env`."""
+    variables: dict[str, str] = {}
+    for name, value in assignments:
+        if value is not None:
+            variables[name] = value
+        elif name in env:
+            variables[name] = env[name]
+        else:
+            problems.append(f"-x {name}: not set here; give it a value, -x {name}=VALUE")
+    return variables
+
+
+# The environment
+
+
+def _read_environment(
+    values: Mapping[str, Any], program: Sequence[str], env: Mapping[str, str], problems: list[str]
+) -> dict[str, Any]:
+    """Return the values that the environment gives to fields which the command line left open."""
+    settled_fields = {"help", *values}
+    for alternatives in _ALTERNATIVE_FIELDS:
+        if settled_fields & alternatives:
+            settled_fields |= alternatives
+    if program:
+        settled_fields |= {"entry_text", "job_file"}
+    if "job_file" in values:
+        settled_fields |= set(PER_ROLE_FLAGS)
+
+    uses: list[_FlagUse] = []
+    for flag in FLAGS:
+        if flag.field in settled_fields:
+            continue
+        variable = _find_variable(flag, env)
+        if variable is not None:
+            uses += _read_variable(flag, variable, env, problems)
+    return _convert_values(uses, problems)
+
+
+def _find_variable(flag: Flag, env: Mapping[str, str]) -> str | None:
+    """Return the name of the first variable in `env` that sets `flag`."""
+    is_worker = "RUNTIME_GLOBAL_RANK" in env
+    for prefix in ("RUNTIME_", "PET_"):
+        for spelling in flag.long_spellings:
+            variable = prefix + spelling.removeprefix("--").replace("-", "_").upper()
+            # In a worker these two describe the worker itself, not a job that it launches.
+            if is_worker and variable in ("RUNTIME_JOB_ID", "RUNTIME_ROLE"):
+                continue
+            if env.get(variable, "").strip():
+                return variable
+    return None
+
+
+def _read_variable(
+    flag: Flag, variable: str, env: Mapping[str, str], problems: list[str]
+) -> list[_FlagUse]:
+    """Translate an environment variable into uses of its flag."""
+    text = env[variable].strip()
+    if flag.convert is not None:
+        words = _split_words(text) if flag.many else [text]
+        if flag.field == "env":
+            # RUNTIME_ENV=production is meant for another program. So a bare name counts only if
+            # there is a variable of that name.
+            words = [word for word in words if "=" in word or word in env]
+        return [_FlagUse(flag, f"{variable}:", word) for word in words]
+
+    if text.lower() in _TRUE_WORDS:
+        return [_FlagUse(flag, variable, None)]
+    if text.lower() not in _FALSE_WORDS:
+        problems.append(f"{variable}: {text}: must be 1 or 0")
+        return []
+    if flag.many:
+        return []
+    opposite_switch = flag._replace(switch_value=not flag.switch_value)
+    return [_FlagUse(opposite_switch, variable, None)]
+
+
+def _split_words(text: str) -> list[str]:
+    """Split `text` as a shell would, or at whitespace if its quotes are unbalanced."""
+    import shlex
+
+    try:
+        return shlex.split(text)
+    except ValueError:
+        return text.split()
+
+
+# Checks across flags
+
+
+def _choose_entry(
+    values: Mapping[str, Any], program: list[str], problems: list[str]
+) -> Entry | None:
+    """Return what the workers run. Return None for a job file, and after most mistakes."""
+    entry_flags = [flag for name, flag in _ENTRY_FLAGS.items() if name in values]
+    if len(entry_flags) > 1:
+        problems.append(f"{' and '.join(entry_flags)}: one of them, not both")
         return None
     if "job_file" in values or "entry_text" in values:
         if program:
-            problems.append(f"{ways[0]}: takes no program beside it (found {' '.join(program)!r})")
-        return None if "job_file" in values else _object(values["entry_text"], problems)
-    if not program:
-        if not problems:  # else an option that was not understood may have swallowed it
-            problems.append(
-                "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"
-            )
-        return None
-    target, args = program[0], tuple(program[1:])
+            command = " ".join(program)
+            problems.append(f"{entry_flags[0]}: takes no program beside it (found {command!r})")
+        if "job_file" in values:
+            return None
+        return _parse_object_entry(values["entry_text"], problems)
+    if program:
+        return _parse_program(values, program, problems)
+    # After another mistake, a misunderstood option may have swallowed the program's name.
+    if not problems:
+        problems.append(
+            "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"
+        )
+    return None
+
+
+def _parse_program(values: Mapping[str, Any], program: list[str], problems: list[str]) -> Entry:
+    """Return the entry for a script, a module or an executable with its arguments."""
+    target = program[0]
+    args = tuple(program[1:])
     if not target:
         problems.append("the program's name is empty")
     if values.get("no_python"):
         return Entry("program", target, args)
-    if not values.get("module"):
-        problems += [
-            f"{target}: {advice}"
-            for form, advice in _NO_SCRIPTS.items()
-            if re.fullmatch(form, target)
-        ]
-        return Entry("script", target, args)
-    if not all(part.isidentifier() for part in target.split(".")):
-        problems.append(f"-m {target}: must be the dotted name of a module")
-    return Entry("module", target, args)
+    if values.get("module"):
+        if not is_module_name(target):
+            problems.append(f"-m {target}: must be the dotted name of a module")
+        return Entry("module", target, args)
+    for pattern, advice in _ADVICE_BY_NON_SCRIPT.items():
+        if re.fullmatch(pattern, target):
+            problems.append(f"{target}: {advice}")
+    return Entry("script", target, args)
 
 
-_NO_SCRIPTS = {
-    r".*\.toml": "a job file goes after --job",
-    r"[\w.]+:\w+": "a function or class goes after --entry",
-    r"(.*/)?python[\d.]*": "leave it out, the launcher starts Python itself; --python PATH chooses another one",
-    r"(.*/)?(torchrun|deepspeed|accelerate)": "leave it out, this launcher takes its place",
-    r".*\.sh|(.*/)?(ba)?sh": "a program that is no Python script goes after --no-python",
-}
-_WAYS = {"module": "-m", "no_python": "--no-python", "entry_text": "--entry", "job_file": "--job"}
-
-
-def _object(text: str, problems: list[str]) -> Entry | None:
+def _parse_object_entry(text: str, problems: list[str]) -> Entry | None:
+    """Parse the value of `--entry`, which must name a function or a class."""
     try:
         entry = parse_entry(text)
     except ConfigError as error:
@@ -374,38 +451,45 @@ def _object(text: str, problems: list[str]) -> Entry | None:
     return entry
 
 
-def _contradictions(values: Mapping[str, Any]) -> list[str]:
-    found = []
+def _find_contradictions(values: Mapping[str, Any]) -> list[str]:
+    """Return a message for each combination of flags that makes no sense."""
+    problems = []
     if "job_file" in values:
-        found += [
-            f"{flag}: cannot be used with --job; set it for each role in the file"
-            for key, flag in PER_ROLE_FLAGS.items()
-            if key in values
-        ]
+        for name, flag in PER_ROLE_FLAGS.items():
+            if name in values:
+                problems.append(
+                    f"{flag}: cannot be used with --job; set it for each role in the file"
+                )
     if "include" in values and "exclude" in values:
-        found.append("--include and --exclude: one of them, not both")
-    nnodes = values.get("nnodes", (1, 1))
-    if values.get("standalone") and nnodes[1] > 1:
-        found.append(f"--standalone: is one host, but --nnodes says {nnodes[1]}")
-    if values.get("node_rank", 0) >= nnodes[1]:
-        found.append(f"--node-rank {values['node_rank']}: must be less than --nnodes ({nnodes[1]})")
+        problems.append("--include and --exclude: one of them, not both")
+
+    _, most_nodes = values.get("nnodes", (1, 1))
+    if values.get("standalone") and most_nodes > 1:
+        problems.append(f"--standalone: is one host, but --nnodes says {most_nodes}")
+    node_rank = values.get("node_rank", 0)
+    if node_rank >= most_nodes:
+        problems.append(f"--node-rank {node_rank}: must be less than --nnodes ({most_nodes})")
+
     if "log_prefix" in values and not values.get("tag_output", True):
-        found.append("--log-prefix and --no-tag-output: one of them, not both")
+        problems.append("--log-prefix and --no-tag-output: one of them, not both")
     if values.get("json") and not values.get("dry_run"):
-        found.append("--json: prints the plan, so it goes with --dry-run")
+        problems.append("--json: prints the plan, so it goes with --dry-run")
     if values.get("no_python") and (values.get("init_process_group") or "python" in values):
-        found.append(
+        problems.append(
             "--no-python: no interpreter is involved, so neither --python nor "
             "--init-process-group can be given"
         )
     preload = values.get("preload", ())
     if "none" in preload and len(preload) > 1:
-        found.append("--preload none: goes with no other module")
-    return found
+        problems.append("--preload none: goes with no other module")
+    return problems
 
 
 # Help
 
+_MIN_HELP_WIDTH = 60
+_HELP_COLUMN = 30
+"""The column at which the description of each flag begins."""
 _USAGE = """\
 usage: {command} [options] script.py [its arguments]
        {command} [options] -m pkg.mod [its arguments]
@@ -419,18 +503,19 @@ from PET_<OPTION>; - and _ are alike.
 
 
 def format_help(width: int = 100, command: str = "python -m runtime.launch") -> str:
-    """What `--help` prints, for a terminal of `width` columns."""
+    """Return the text of `--help` for a terminal of `width` columns."""
     import textwrap
 
-    width = max(60, width)
-    indent = 30
+    description_width = max(_MIN_HELP_WIDTH, width) - _HELP_COLUMN
     lines = [_USAGE.format(command=command).rstrip()]
-    for title, flags in GROUPS.items():
+    for title, flags in FLAGS_BY_SECTION.items():
         lines += ["", f"{title}:"]
         for flag in flags:
-            head = f"  {', '.join(flag.spellings)} {flag.metavar}".rstrip()
-            text = textwrap.wrap(flag.help, width - indent, break_long_words=False)
-            if len(head) < indent:
-                head, text = f"{head:<{indent}}{text[0]}", text[1:]
-            lines += [head, *(" " * indent + line for line in text)]
+            heading = f"  {', '.join(flag.spellings)} {flag.metavar}".rstrip()
+            description = textwrap.wrap(flag.help, description_width, break_long_words=False)
+            # A short heading leaves room for the description to begin on the same line.
+            if len(heading) < _HELP_COLUMN:
+                heading = heading.ljust(_HELP_COLUMN) + description.pop(0)
+            lines.append(heading)
+            lines += [" " * _HELP_COLUMN + line for line in description]
     return "\n".join(lines) + "\n"

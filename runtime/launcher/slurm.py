@@ -1,8 +1,9 @@
-"""Slurm: the hosts of an allocation, and the command that carries an agent there (`submit.py` asks for one).
+"""Finds the hosts of a Slurm allocation, and builds the `srun` command that starts an agent there.
 
-Inside an allocation its nodes are the hosts and `srun` starts the agents, each a step of one task whose
-standard input and output carry the frames. Nothing is asked of Slurm but what its variables say. When every
-task of a step runs the launcher (`srun -N3 python -m runtime.launch ...`), the first one launches on the step's nodes.
+Inside an allocation, its nodes are the job's hosts. Each agent is a step of one task, whose
+standard input and output carry the frames. We read only Slurm's variables and never query Slurm.
+If every task of a step runs the launcher (`srun -N3 python -m runtime.launch ...`), the first one
+launches on all nodes of the step. `submit.py` handles launches from outside an allocation.
 """
 
 from __future__ import annotations
@@ -17,133 +18,124 @@ from runtime.plan.hosts import parse_hosts
 from runtime.plan.plan import Host
 
 NAME = "slurm"
-"""What `--hosts` calls the nodes of the allocation."""
+"""The value of `--hosts` and `--launcher` that selects Slurm."""
 
-_PART = "SLURM_JOB_NODELIST_HET_GROUP_"
-_LAST_STEP = 0xFFFFFFF0
-"""Ids above it are of batch scripts and of the shell of `salloc`."""
-_SRUN = (
-    "srun", "--nodes=1", "--ntasks=1", "--overlap", "--export=ALL", "--mpi=none", "--cpu-bind=none",
-    "--job-name=runtime", "--quiet",
-)  # fmt: skip
-_NOT_FOR_AGENTS = (
-    "SLURM_GPUS_PER_TASK", "SLURM_NTASKS_PER_GPU", "SLURM_TRES_PER_TASK", "SLURM_LABELIO",
-    "SLURM_UNBUFFEREDIO", "SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", "SLURM_CPUS_PER_GPU", "SLURM_EXACT",
-)  # fmt: skip
-"""Per-task options that `srun` reads: an agent has all of its node, and binary output."""
+_NODELIST = "SLURM_JOB_NODELIST"
+_HET_NODELIST_PREFIX = "SLURM_JOB_NODELIST_HET_GROUP_"
+"""A heterogeneous allocation has one such variable for each of its parts."""
+_MAX_STEP_ID = 0xFFFFFFF0
+"""Higher ids belong to batch scripts and to the shell of `salloc`, which are not real steps."""
+_SRUN_COMMAND = (
+    "srun",
+    "--nodes=1",
+    "--ntasks=1",
+    "--overlap",
+    "--export=ALL",
+    "--mpi=none",
+    "--cpu-bind=none",
+    "--job-name=runtime",
+    "--quiet",
+)
+_UNSET_FOR_AGENTS = (
+    "SLURM_GPUS_PER_TASK",
+    "SLURM_NTASKS_PER_GPU",
+    "SLURM_TRES_PER_TASK",
+    "SLURM_LABELIO",
+    "SLURM_UNBUFFEREDIO",
+    "SLURM_CPUS_PER_TASK",
+    "SRUN_CPUS_PER_TASK",
+    "SLURM_CPUS_PER_GPU",
+    "SLURM_EXACT",
+)
+"""`srun` reads options from these, but an agent needs its whole node and unaltered output."""
 
 
 def uses_allocation(options: LaunchOptions, env: Mapping[str, str]) -> bool:
-    """Whether the job's hosts are the nodes of the allocation that we are in.
+    """Return whether the job's hosts are the nodes of the allocation that we run in.
 
-    Raises `ConfigError`: `--hosts slurm`, but this is none; or it is one of several parts.
+    Raise `ConfigError` for `--hosts slurm` outside an allocation, and in a heterogeneous one.
     """
-    inside = "SLURM_JOB_NODELIST" in env
-    parts = [env[name] for name in sorted(env) if name.startswith(_PART)]
-    if options.hosts == NAME and not (inside or parts):
+    is_in_allocation = _NODELIST in env
+    het_nodelists = [env[name] for name in sorted(env) if name.startswith(_HET_NODELIST_PREFIX)]
+    if options.hosts == NAME and not (is_in_allocation or het_nodelists):
         raise ConfigError(
             "--hosts slurm: this is no Slurm allocation (SLURM_JOB_NODELIST is not set); "
             "--launcher slurm submits a job"
         )
-    said = options.hosts not in (None, NAME) or options.hostfile is not None
-    if said or options.standalone or options.launcher == "local":
+    names_other_hosts = options.hosts not in (None, NAME) or options.hostfile is not None
+    if names_other_hosts or options.standalone or options.launcher == "local":
         return False
-    if parts:
+    if het_nodelists:
         raise ConfigError(
             "this is a heterogeneous allocation, whose parts are not taken together: say "
-            f"--hosts {','.join(parts)} --launcher ssh, or --standalone for this machine alone"
+            f"--hosts {','.join(het_nodelists)} --launcher ssh, "
+            "or --standalone for this machine alone"
         )
-    return inside
+    return is_in_allocation
 
 
 def needs_submission(options: LaunchOptions, env: Mapping[str, str]) -> bool:
-    """Whether the job is to run in an allocation that is still to be made."""
-    return options.launcher == NAME and not env.keys() & {"SLURM_JOB_NODELIST", f"{_PART}0"}
+    """Return whether the user asked for Slurm outside an allocation, so that `sbatch` must run."""
+    is_in_allocation = _NODELIST in env or f"{_HET_NODELIST_PREFIX}0" in env
+    return options.launcher == NAME and not is_in_allocation
 
 
 def is_follower(options: LaunchOptions, env: Mapping[str, str]) -> bool:
-    """Whether this is one of several launchers of a job, and not the first, which starts it on all hosts."""
-    meant = uses_allocation(options, env)
-    if meant and is_one_of_several_tasks(env) and env.get("SLURM_PROCID", "0") != "0":
-        return True
-    if meant and is_one_of_several_tasks(env) and len(_of_step(env)) != 1:
-        return False  # the step's first task, whichever node rank it was given
-    return bool(options.node_rank and (meant or options.hosts or options.hostfile))
-
-
-def _of_step(env: Mapping[str, str]) -> tuple[Host, ...]:
-    """The nodes of the step that we run in; none outside of a step."""
-    step, nodes = env.get("SLURM_STEP_ID", "0"), env.get("SLURM_STEP_NODELIST")
-    inside = step.isdecimal() and int(step) <= _LAST_STEP
-    return parse_hosts(nodes, "SLURM_STEP_NODELIST") if nodes and inside else ()
-
-
-def _nodes(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
-    """The step's; the allocation's outside of one, and where more are asked for, as by a loop over `srun -N1`."""
-    nodes, own = parse_hosts(env["SLURM_JOB_NODELIST"], "SLURM_JOB_NODELIST"), _of_step(env)
-    if not own or options.hosts == NAME:
-        return nodes
-    low, high = options.nnodes or (1, 1)
-    if low <= len(own):
-        return own
-    if high < len(nodes):
-        raise ConfigError(
-            f"--nnodes {low}: this step has {len(own)} of the allocation's {len(nodes)} nodes; say with --hosts "
-            f"which are meant, or start one step: srun -N {low} ..."
-        )
-    return tuple(dict.fromkeys((*own, *nodes)))
+    """Return whether this launcher has nothing to do, because another one starts all hosts."""
+    is_in_allocation = uses_allocation(options, env)
+    if is_in_allocation and is_one_of_several_tasks(env):
+        if env.get("SLURM_PROCID", "0") != "0":
+            return True
+        if len(_list_step_nodes(env)) != 1:
+            return False  # The step's first task launches, whichever node rank it was given.
+    knows_all_hosts = is_in_allocation or options.hosts or options.hostfile
+    return bool(options.node_rank and knows_all_hosts)
 
 
 def is_one_of_several_tasks(env: Mapping[str, str]) -> bool:
-    """Whether we are one of several tasks of a step, with a share of this node and not all of it."""
+    """Return whether our step has several tasks. We then own only a share of this node."""
     return env.get("SLURM_STEP_NUM_TASKS", "1") != "1"
 
 
 def list_allocated_hosts(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
-    """The job's nodes, each with as many slots as GPUs or, where tasks were asked for, tasks.
+    """Return the job's nodes, each with one slot per GPU, or else per requested task.
 
-    Who says `--nproc-per-node N` is not held to that. Raises `ConfigError`: a variable of Slurm's does not
-    say what it should.
+    With `--nproc-per-node N` the slots stay open. Raise `ConfigError` if Slurm's variables
+    contradict each other.
     """
-    hosts = _nodes(options, env)
+    hosts = _choose_nodes(options, env)
     if isinstance(options.nproc_per_node, int):
         return hosts
-    gpus = env.get("SLURM_GPUS_ON_NODE", "")
-    if gpus.isdecimal() and int(gpus):
-        return tuple(replace(host, slots=int(gpus)) for host in hosts)
-    if not env.keys() & {"SLURM_NTASKS", "SLURM_NTASKS_PER_NODE"}:
-        return hosts  # nobody said how many: one task a node is only Slurm's default
-    if 0 < len(_of_step(env)) < len(hosts):
-        return hosts  # the tasks are those of the step
-    counts = _tasks_per_node(env.get("SLURM_TASKS_PER_NODE", ""))
+    gpu_count = env.get("SLURM_GPUS_ON_NODE", "")
+    if gpu_count.isdecimal() and int(gpu_count):
+        return tuple(replace(host, slots=int(gpu_count)) for host in hosts)
+    if "SLURM_NTASKS" not in env and "SLURM_NTASKS_PER_NODE" not in env:
+        return hosts  # One task per node is only Slurm's default, not the user's choice.
+    if 0 < len(_list_step_nodes(env)) < len(hosts):
+        return hosts  # The task counts describe our step, not the whole allocation.
+
+    tasks_per_node = env.get("SLURM_TASKS_PER_NODE", "")
+    counts = _parse_tasks_per_node(tasks_per_node)
     if len(counts) != len(hosts):
         raise ConfigError(
-            f"SLURM_TASKS_PER_NODE={env.get('SLURM_TASKS_PER_NODE', '')} counts tasks on {len(counts)} "
-            f"nodes, but SLURM_JOB_NODELIST={env['SLURM_JOB_NODELIST']} names {len(hosts)}"
+            f"SLURM_TASKS_PER_NODE={tasks_per_node} counts tasks on {len(counts)} nodes, "
+            f"but {_NODELIST}={env[_NODELIST]} names {len(hosts)}"
         )
     return tuple(replace(host, slots=count) for host, count in zip(hosts, counts, strict=True))
 
 
-def _tasks_per_node(text: str) -> list[int]:
-    """ "2(x3),1" is 2, 2, 2, 1. What is not of that form has no items."""
-    counts: list[int] = []
-    for part in text.split(","):
-        match = re.fullmatch(r"(\d+)(\(x(\d+)\))?", part)
-        counts += [int(match[1])] * int(match[3] or 1) if match else []
-    return counts
-
-
 def uses_srun(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, str]) -> bool:
-    """Whether `srun` is to reach the hosts: all of them are in the allocation, and nobody wants ssh.
+    """Return whether `srun` starts the agents: all hosts are allocated, and ssh was not chosen.
 
-    Raises `ConfigError`: with `--detach`, for what `srun` has started ends with it.
+    Raise `ConfigError` for `--detach`, because whatever `srun` starts ends with it.
     """
-    if options.launcher == "ssh" or "SLURM_JOB_NODELIST" not in env:
+    if options.launcher == "ssh" or _NODELIST not in env:
         return False
-    inside = {host.name for host in parse_hosts(env["SLURM_JOB_NODELIST"], "SLURM_JOB_NODELIST")}
-    if not inside.issuperset(host.name for host in hosts if not host.local):
+    allocated_names = {host.name for host in _list_allocation_nodes(env)}
+    remote_names = {host.name for host in hosts if not host.local}
+    if not remote_names <= allocated_names:
         return False
-    if options.detach and not all(host.local for host in hosts):
+    if options.detach and remote_names:
         raise ConfigError(
             "--detach: what srun starts ends with the launcher; outside the allocation "
             "--launcher slurm submits a job of its own, and --launcher ssh does without srun"
@@ -152,6 +144,52 @@ def uses_srun(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, s
 
 
 def build_srun_argv(host: Host, command: str) -> list[str]:
-    """The local command that runs the shell's `command` on a node of the allocation."""
-    without = [word for name in _NOT_FOR_AGENTS for word in ("-u", name)]
-    return ["env", *without, *_SRUN, f"--nodelist={host.name}", "sh", "-c", command]
+    """Return the local command that runs the shell command `command` on an allocated node."""
+    argv = ["env"]
+    for variable in _UNSET_FOR_AGENTS:
+        argv += ["-u", variable]
+    return [*argv, *_SRUN_COMMAND, f"--nodelist={host.name}", "sh", "-c", command]
+
+
+def _list_allocation_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:
+    return parse_hosts(env[_NODELIST], _NODELIST)
+
+
+def _list_step_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:
+    """Return the nodes of the step that we run in, or none outside of a step."""
+    step_id = env.get("SLURM_STEP_ID", "0")
+    nodelist = env.get("SLURM_STEP_NODELIST")
+    is_real_step = step_id.isdecimal() and int(step_id) <= _MAX_STEP_ID
+    if not nodelist or not is_real_step:
+        return ()
+    return parse_hosts(nodelist, "SLURM_STEP_NODELIST")
+
+
+def _choose_nodes(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
+    """Return the nodes of our step if they are enough for the job, or else of the allocation."""
+    allocation_nodes = _list_allocation_nodes(env)
+    step_nodes = _list_step_nodes(env)
+    if not step_nodes or options.hosts == NAME:
+        return allocation_nodes
+    fewest, most = options.nnodes or (1, 1)
+    if fewest <= len(step_nodes):
+        return step_nodes
+
+    # The job needs more than our step has, as when a script loops over `srun -N1`.
+    if most < len(allocation_nodes):
+        raise ConfigError(
+            f"--nnodes {fewest}: this step has {len(step_nodes)} of the allocation's "
+            f"{len(allocation_nodes)} nodes; say with --hosts which are meant, "
+            f"or start one step: srun -N {fewest} ..."
+        )
+    return tuple(dict.fromkeys((*step_nodes, *allocation_nodes)))
+
+
+def _parse_tasks_per_node(text: str) -> list[int]:
+    """Expand Slurm's notation, in which "2(x3),1" means 2, 2, 2, 1. Skip malformed parts."""
+    counts: list[int] = []
+    for part in text.split(","):
+        match = re.fullmatch(r"(?P<tasks>\d+)(\(x(?P<nodes>\d+)\))?", part)
+        if match:
+            counts += [int(match["tasks"])] * int(match["nodes"] or 1)
+    return counts

@@ -1,4 +1,8 @@
-"""`--launcher slurm` outside an allocation: the same command line as a batch job, which then runs it inside."""
+"""Submits the launcher's own command line as a Slurm batch job, for `--launcher slurm`.
+
+The batch job runs the same command again. That launcher is inside an allocation, and starts the
+job on its nodes (`slurm.py`).
+"""
 
 from __future__ import annotations
 
@@ -16,62 +20,84 @@ from runtime.plan.plan import Facts
 
 
 def submit(options: LaunchOptions, argv: Sequence[str], facts: Facts) -> str:
-    """Submit the launcher's command line; gives what to tell the user.
+    """Submit the launcher's command line with `sbatch`, and return the text to show to the user.
 
-    Raises `ConfigError`: there is no `sbatch`, or it does not take the job.
+    Raise `ConfigError` if there is no `sbatch`, or if it refuses the job.
     """
-    sbatch = _sbatch(options, facts)
-    words = [sys.executable, *_own_command(), *argv]
-    if options.dry_run and "--dry-run" in words:
-        words.remove("--dry-run")  # what would be submitted
-    script = f"#!/bin/sh\nexec {shlex.join(words)}\n"
+    sbatch_argv = _build_sbatch_argv(options, facts)
+    launch_argv = [sys.executable, *_get_launch_command(), *argv]
+    if options.dry_run and "--dry-run" in launch_argv:
+        launch_argv.remove("--dry-run")  # Show the script that a real launch would submit.
+    script = f"#!/bin/sh\nexec {shlex.join(launch_argv)}\n"
     if options.dry_run:
-        return f"{shlex.join(sbatch)} <<'EOF'\n{script}EOF\n"
+        return f"{shlex.join(sbatch_argv)} <<'EOF'\n{script}EOF\n"
+
     try:
-        done = subprocess.run(
-            sbatch, input=script, capture_output=True, encoding="utf-8", errors="surrogateescape"
+        sbatch = subprocess.run(
+            sbatch_argv,
+            input=script,
+            capture_output=True,
+            encoding="utf-8",
+            errors="surrogateescape",
         )
     except OSError as error:
         raise ConfigError(
-            f"--launcher slurm: this is no Slurm allocation, and no job can be submitted from here: "
+            "--launcher slurm: this is no Slurm allocation, and no job can be submitted from here: "
             f"sbatch: {error.strerror}"
         ) from error
-    if done.returncode:
-        raise ConfigError("\n".join(done.stderr.splitlines()) or f"sbatch: exit {done.returncode}")
-    number = done.stdout.strip().partition(";")[0]  # "12;cluster"
+    if sbatch.returncode:
+        complaint = "\n".join(sbatch.stderr.splitlines())
+        raise ConfigError(complaint or f"sbatch: exit {sbatch.returncode}")
+
+    # With --parsable, sbatch prints "12" or "12;cluster".
+    slurm_id, _, _ = sbatch.stdout.strip().partition(";")
     return (
-        f"runtime: submitted as Slurm job {number}: `squeue -j {number}` shows it, `scancel {number}` "
-        f"ends it; its output is in slurm-{number}.out unless --slurm-args say otherwise\n"
+        f"runtime: submitted as Slurm job {slurm_id}: `squeue -j {slurm_id}` shows it, "
+        f"`scancel {slurm_id}` ends it; its output is in slurm-{slurm_id}.out "
+        "unless --slurm-args say otherwise\n"
     )
 
 
-def _own_command() -> list[str]:
-    """As the user has typed it: a project may have a package `runtime` of its own."""
-    return (
-        [sys.argv[0], "launch"]
-        if sys.argv[0].endswith("peer-runtime")
-        else ["-m", "runtime.launch"]
-    )
+def _get_launch_command() -> list[str]:
+    """Return Python's arguments that start the launcher in the way that the user did.
+
+    `-m runtime.launch` does not always work, since a project may have its own package `runtime`.
+    """
+    if sys.argv[0].endswith("peer-runtime"):
+        return [sys.argv[0], "launch"]
+    return ["-m", "runtime.launch"]
 
 
-def _sbatch(options: LaunchOptions, facts: Facts) -> list[str]:
-    """The command: what follows from the job, then what the user says."""
-    hosts = [h.name for h in choose_hosts(options, facts)] if has_named_hosts(options) else []
-    name, nodes, tasks = "runtime", options.nnodes, options.nproc_per_node
+def _build_sbatch_argv(options: LaunchOptions, facts: Facts) -> list[str]:
+    """Return the `sbatch` command. The user's `--slurm-args` come last, so that they win."""
+    host_names = []
+    if has_named_hosts(options):
+        host_names = [host.name for host in choose_hosts(options, facts)]
+
+    name = "runtime"
+    node_range = options.nnodes
+    tasks_per_node = options.nproc_per_node
     if options.job_file is not None:
         job = job_from_toml(facts.files[options.job_file], options.job_file)
-        name, tasks = job.name, job.device_per_node
-        nodes = (job.node_num, job.node_num) if job.node_num else None
+        name = job.name
+        tasks_per_node = job.device_per_node
+        node_range = (job.node_num, job.node_num) if job.node_num else None
     elif options.entry is not None:
-        target = options.entry.target
-        name = PurePath(target).stem if options.entry.form == "script" else target
-    low, high = nodes or (max(1, len(hosts)),) * 2
+        name = options.entry.target
+        if options.entry.form == "script":
+            name = PurePath(name).stem
+
+    default_count = max(1, len(host_names))
+    fewest, most = node_range or (default_count, default_count)
     argv = ["sbatch", "--parsable", f"--job-name={options.name or name}"]
-    argv.append(f"--nodes={low}" if low == high else f"--nodes={low}-{high}")
-    if isinstance(tasks, int):
-        argv.append(f"--ntasks-per-node={tasks}")
+    if fewest == most:
+        argv.append(f"--nodes={fewest}")
+    else:
+        argv.append(f"--nodes={fewest}-{most}")
+    if isinstance(tasks_per_node, int):
+        argv.append(f"--ntasks-per-node={tasks_per_node}")
     if options.total is not None:
         argv.append(f"--ntasks={options.total}")
-    if hosts:
-        argv.append(f"--nodelist={','.join(hosts)}")
+    if host_names:
+        argv.append(f"--nodelist={','.join(host_names)}")
     return [*argv, *options.slurm_args]

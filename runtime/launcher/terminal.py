@@ -1,6 +1,6 @@
-"""The terminal around a `Launcher`: it shows the events and the failure box, and turns signals into `stop()`.
+"""Runs a `Launcher` in a terminal: shows its events and its outcome, and handles signals.
 
-The first signal asks the job to stop, the second kills it, the third does not even wait for that.
+The first signal asks the job to stop, the second kills it, and the third does not wait for that.
 """
 
 from __future__ import annotations
@@ -20,128 +20,164 @@ from runtime.status import report
 from runtime.status.records import JobRecord
 from runtime.status.screens import format_duration
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, *spawn.WARNING_SIGNALS)
-_TOLD_EVERY_S = 2.0
+_STOP_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    *spawn.WARNING_SIGNALS,
+)
+_REMINDER_INTERVAL_S = 2.0
+"""While the job stops, the workers that still run are listed at most this often."""
+_DEFAULT_WIDTH = 100
+_MAX_WIDTH = 120
 
 
-async def run_in_terminal(run: Launcher) -> int:
-    """Run the job and give its exit code; all that it shows is written by then. On the main thread only."""
-    return await _Terminal(run).show()
+async def run_in_terminal(launcher: Launcher) -> int:
+    """Run the job, write all its output, and return its exit code. Call it on the main thread."""
+    return await _Terminal(launcher).run()
 
 
 class _Terminal:
-    def __init__(self, run: Launcher) -> None:
-        self._run, self._console = run, Console()
-        self._workers: set[str] = set()
-        self._signals, self._warned = 0, False
-        self._hurry = asyncio.Event()
+    """The console output and the signal handlers of one launch."""
 
-    async def show(self) -> int:
+    def __init__(self, launcher: Launcher) -> None:
+        self._launcher = launcher
+        self._console = Console()
+        self._running_workers: set[str] = set()
+        self._signal_count = 0
+        self._has_scheduler_warning = False
+        self._signalled = asyncio.Event()
+
+    async def run(self) -> int:
+        """Run the job, show how it ended, and return its exit code."""
         loop = asyncio.get_running_loop()
-        configure_logging(self._run.config.log, lambda line: self._say(f"runtime: {line}"))
-        began = loop.time()
-        for number in _SIGNALS:
-            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
-                loop.add_signal_handler(number, self._on_signal, number)
-        loop.add_signal_handler(signal.SIGTSTP, self._suspend)
+        configure_logging(self._launcher.config.log, lambda line: self._print(f"runtime: {line}"))
+        started_at = loop.time()
+        self._install_signal_handlers(loop)
         try:
-            async with aio.background(self._tell_who_is_left(), "who is left"):
-                outcome = await self._run.run(self._on_event)
+            async with aio.background(self._report_remaining_workers(), "remaining workers"):
+                outcome = await self._launcher.run(self._show_event)
             if outcome is None:
-                self._console.write("stdout", f"{self._run.job.job_id}\n".encode())
-                self._mention(_detached_text(self._run.job))
+                self._console.write("stdout", f"{self._launcher.job.job_id}\n".encode())
+                self._print_unless_quiet(_describe_detached_job(self._launcher.job))
                 return 0
-            took = format_duration(loop.time() - began)
-            self._say(report.format_failure_box(outcome, _width(), took))
+            duration = format_duration(loop.time() - started_at)
+            self._print(report.format_failure_box(outcome, _measure_width(), duration))
             if not outcome.code:
-                self._mention(_finished_text(outcome, took))
+                self._print_unless_quiet(_describe_finished_job(outcome, duration))
             return outcome.code
         finally:
-            for number in _SIGNALS:
-                loop.add_signal_handler(number, self._hurry.set)
-            await self._console.close(self._hurry)
+            # The job is over, so a signal now only ends the wait for a slow reader.
+            for number in _STOP_SIGNALS:
+                loop.add_signal_handler(number, self._signalled.set)
+            await self._console.close(hurry=self._signalled)
 
-    async def _on_event(self, event: LaunchEvent) -> None:
+    def _install_signal_handlers(self, loop: asyncio.AbstractEventLoop) -> None:
+        is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+        for number in _STOP_SIGNALS:
+            if number != signal.SIGHUP or not is_under_nohup:
+                loop.add_signal_handler(number, self._handle_stop_signal, number)
+        loop.add_signal_handler(signal.SIGTSTP, self._suspend)
+
+    async def _show_event(self, event: LaunchEvent) -> None:
+        """Print an event's output or text, and keep track of the workers that run."""
         if event.data:
             self._console.write("stdout" if event.kind == "stdout" else "stderr", event.data)
             await self._console.drain()
         elif event.kind == "started":
-            self._workers.add(event.name)
+            self._running_workers.add(event.name)
         elif event.kind == "exited":
-            self._workers.discard(event.name)
+            self._running_workers.discard(event.name)
         elif event.kind == "message":
-            self._say(f"runtime: {event.text}\n")
+            self._print(f"runtime: {event.text}\n")
         elif event.text:
-            self._mention(f"runtime: {event.text}\n")
+            self._print_unless_quiet(f"runtime: {event.text}\n")
 
-    def _on_signal(self, number: signal.Signals) -> None:
-        if self._warned and number != signal.SIGINT:
-            return  # a scheduler may signal several times; workers keep their time to save
-        by_slurm = number == signal.SIGTERM and "SLURM_JOB_ID" in os.environ
-        self._warned |= by_slurm or number in spawn.WARNING_SIGNALS
-        self._signals += 1
-        self._hurry.set()
-        name = "Ctrl-C" if number is signal.SIGINT else number.name
-        hung_up = number is signal.SIGHUP
-        reason = "stopped: the terminal was closed" if hung_up else f"stopped by {name}"
-        options = self._run.options
-        grace_s = options.shutdown_timeout if hung_up or number is signal.SIGINT else options.notice
-        self._run.stop(reason, 128 + number, force=self._signals > 1, grace_s=grace_s)
-        if self._signals == 1:
-            limit = f"for at most {grace_s:g} s"
-            how = "Ctrl-C" if self._warned else "again"
-            what = "the job" if self._run.is_first else "this host's workers"
-            self._say(f"runtime: {name}: stopping {what}, {limit} ({how}: kill it now)\n")
-        elif self._signals == 2:
-            self._say("runtime: killing the job\n")
+    def _handle_stop_signal(self, number: signal.Signals) -> None:
+        """Stop the job, more forcefully with each signal."""
+        is_ctrl_c = number is signal.SIGINT
+        if self._has_scheduler_warning and not is_ctrl_c:
+            return  # A scheduler may signal several times. The workers keep their time to save.
+        is_from_slurm = number == signal.SIGTERM and "SLURM_JOB_ID" in os.environ
+        if is_from_slurm or number in spawn.WARNING_SIGNALS:
+            self._has_scheduler_warning = True
+        self._signal_count += 1
+        self._signalled.set()
+
+        name = "Ctrl-C" if is_ctrl_c else number.name
+        reason = f"stopped by {name}"
+        if number is signal.SIGHUP:
+            reason = "stopped: the terminal was closed"
+        grace_s = self._launcher.options.notice
+        if is_ctrl_c or number is signal.SIGHUP:
+            grace_s = self._launcher.options.shutdown_timeout
+        self._launcher.stop(reason, 128 + number, force=self._signal_count > 1, grace_s=grace_s)
+
+        if self._signal_count == 1:
+            subject = "the job" if self._launcher.is_first else "this host's workers"
+            how_to_kill = "Ctrl-C" if self._has_scheduler_warning else "again"
+            self._print(
+                f"runtime: {name}: stopping {subject}, for at most {grace_s:g} s "
+                f"({how_to_kill}: kill it now)\n"
+            )
+        elif self._signal_count == 2:
+            self._print("runtime: killing the job\n")
         else:
-            self._run.abandon()
+            self._launcher.abandon()
 
     def _suspend(self) -> None:
-        """Ctrl-Z: the job goes on."""
-        self._run.suspend()
+        """Handle Ctrl-Z: stop this process, and let the job go on."""
+        self._launcher.suspend()
         os.kill(os.getpid(), signal.SIGSTOP)
 
-    async def _tell_who_is_left(self) -> None:
-        await self._hurry.wait()
-        told: list[str] = []
+    async def _report_remaining_workers(self) -> None:
+        """List the workers that still run after a signal, whenever that list has changed."""
+        await self._signalled.wait()
+        last_reported: list[str] = []
         while True:
-            await asyncio.sleep(_TOLD_EVERY_S)
-            if (left := sorted(self._workers)) and left != told:
-                self._say(f"runtime: {report.describe_waiting(told := left)}\n")
+            await asyncio.sleep(_REMINDER_INTERVAL_S)
+            remaining = sorted(self._running_workers)
+            if remaining and remaining != last_reported:
+                last_reported = remaining
+                self._print(f"runtime: {report.describe_waiting(remaining)}\n")
 
-    def _mention(self, text: str) -> None:
-        """Unless the user said `-q`."""
-        if self._run.options.verbosity >= 0:
-            self._say(text)
+    def _print_unless_quiet(self, text: str) -> None:
+        if self._launcher.options.verbosity >= 0:
+            self._print(text)
 
-    def _say(self, text: str) -> None:
-        """The launcher's own words go to standard error."""
+    def _print(self, text: str) -> None:
+        """Write a message of the launcher itself. These go to standard error."""
         self._console.write("stderr", text.encode(errors="backslashreplace"))
 
 
-def _finished_text(outcome: report.Outcome, took: str) -> str:
-    text = f"runtime: job {outcome.job_id} ({outcome.job_name}) finished in {took}"
+def _describe_finished_job(outcome: report.Outcome, duration: str) -> str:
+    text = f"runtime: job {outcome.job_id} ({outcome.job_name}) finished in {duration}"
     if outcome.restarts:
-        text += f", {outcome.restarts} restart{'s' if outcome.restarts > 1 else ''}"
+        text += f", {report.format_count(outcome.restarts, 'restart')}"
     return text + "\n"
 
 
-def _detached_text(endpoint: JobRecord) -> str:
-    """What a user is to know of a job that goes on by itself."""
-    job, command = endpoint.job_id, report.get_own_command()
+def _describe_detached_job(job: JobRecord) -> str:
+    """Describe where a detached job runs, and how to watch and stop it."""
+    command = report.get_own_command()
+    log_location = job.log_dir
+    if len(job.hosts) > 1:
+        log_location += " on each host"
     lines = [
-        f"runtime: job {job} runs on {', '.join(endpoint.names)} by itself",
-        f"  logs    {endpoint.log_dir}{' on each host' if len(endpoint.hosts) > 1 else ''}",
-        f"  see it  {command} status {job}",
-        f"          {command} logs -f {job}",
-        f"  end it  {command} stop {job}",
+        f"runtime: job {job.job_id} runs on {', '.join(job.host_names)} by itself",
+        f"  logs    {log_location}",
+        f"  see it  {command} status {job.job_id}",
+        f"          {command} logs -f {job.job_id}",
+        f"  end it  {command} stop {job.job_id}",
     ]
     return "\n".join(lines) + "\n"
 
 
-def _width() -> int:
+def _measure_width() -> int:
+    """Return the number of columns that the failure box may use."""
     try:
-        return min(os.get_terminal_size(sys.stderr.fileno()).columns or 100, 120)
+        columns = os.get_terminal_size(sys.stderr.fileno()).columns
     except (OSError, ValueError):
-        return 100
+        return _DEFAULT_WIDTH
+    return min(columns or _DEFAULT_WIDTH, _MAX_WIDTH)

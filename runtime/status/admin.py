@@ -119,7 +119,7 @@ def _from_files(question: Mapping[str, Any]) -> dict[str, Any]:
     if not os.path.isdir(folder):
         return {"problem": f"there is no directory {folder}"}
     query, ranks = logfiles.LogQuery(*question["query"]), set(map(tuple, question["ranks"]))
-    return logfiles.read(folder, query, question["positions"], ranks)._asdict()
+    return asdict(logfiles.read(folder, query, question["positions"], ranks))
 
 
 def _tree(pid: int, started: int) -> list[ProcessInfo]:

@@ -1,9 +1,9 @@
-"""A job's log files, read back a piece at a time: the last lines, and then what is added.
+"""Reads a job's log files in batches: first their last lines, and then whatever is appended.
 
-The files are `attempt_<n>/<role>/<rank>/{stdout,stderr}.log` below the job's folder. Nothing is kept between two
-reads: how far each file was read (`positions`) is the reader's to remember, so an agent serves any number of
-followers without holding a thing for them, and who was away goes on where it stopped. What bytes mean
-(lines, progress bars) is seen to where they are shown.
+The files are `attempt_<n>/<role>/<rank>/{stdout,stderr}.log` below the job's log folder. Nothing is
+kept between two reads. The caller remembers how far each file was read (`positions`), so a host can
+serve any number of followers, and a follower can resume after a break. `logprint.py` turns the
+bytes into lines.
 """
 
 from __future__ import annotations
@@ -12,27 +12,31 @@ import glob
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 STREAMS = ("stdout", "stderr")
 BATCH_BYTES = 512 * 1024
-_PIECE = 64 * 1024
-_SOUGHT_BYTES = 64 * 1024 * 1024
-"""So far back the beginning of the last lines is looked for."""
+"""One read returns at most this many bytes."""
+_PIECE_BYTES = 64 * 1024
+"""One read takes at most this many bytes from each file, so that no file crowds out the others."""
+_MAX_SEARCH_BYTES = 64 * 1024 * 1024
+"""The search for a file's last lines goes back at most this far from its end."""
+_PATH_PATTERN = r"attempt_(?P<attempt>\d+)/(?P<role>[^/]+)/(?P<rank>\d+)/(?P<stream>\w+)\.log"
 
 
 class LogQuery(NamedTuple):
-    """Whose output: None means everybody's. `lines`: the last so many of each stream of each rank to begin
-    with; None: all of it."""
+    """A selection of output. A `role` or `rank` of None selects all roles or all ranks."""
 
     role: str | None = None
     rank: int | None = None
     streams: tuple[str, ...] = STREAMS
     lines: int | None = 10
+    """How many of the last lines of each rank's streams to begin with. None means all."""
 
 
 class LogPiece(NamedTuple):
-    """Bytes of one file, next to those read before."""
+    """The bytes of one log file that follow those which were read before."""
 
     role: str
     rank: int
@@ -41,22 +45,27 @@ class LogPiece(NamedTuple):
     data: bytes
 
 
-class LogBatch(NamedTuple):
-    """What one read gave. `more`: there was more than fits."""
+@dataclass(frozen=True)
+class LogBatch:
+    """The result of one read."""
 
     pieces: list[LogPiece]
     positions: dict[str, int]
+    """The offset up to which each file has been read. Pass this to the next read."""
     more: bool
+    """The files hold more output than fits into this batch."""
 
 
-class _File(NamedTuple):
+class _LogFile(NamedTuple):
+    """One log file. `path` is relative to the job's log folder."""
+
     path: str
     role: str
     rank: int
     attempt: int
     stream: str
     size: int
-    changed: float
+    modified_at: float
 
 
 def read(
@@ -65,87 +74,109 @@ def read(
     positions: Mapping[str, int] | None = None,
     ranks: Collection[tuple[str, int]] | None = None,
 ) -> LogBatch:
-    """Read on from `positions` (None: from where the last lines begin), at most `BATCH_BYTES`. Blocks.
+    """Read the next batch after `positions`, or the last lines if that is None. This blocks.
 
-    `list_attempts`: only the output of these (role, rank), where others write to the same folder.
+    `ranks` limits the output to these (role, rank) pairs, for a folder that several hosts share.
     """
-    files = sorted(_files(folder, query, ranks), key=lambda file: (file.attempt, file.changed))
-    after = _last_lines(folder, files, query.lines) if positions is None else dict(positions)
+    files = list(_find_files(folder, query, ranks))
+    files.sort(key=lambda file: (file.attempt, file.modified_at))
+    if positions is None:
+        positions = _find_start_positions(folder, files, query.lines)
+
+    new_positions = dict(positions)
     pieces: list[LogPiece] = []
-    room, more = BATCH_BYTES, False
+    free_bytes = BATCH_BYTES
+    has_more = False
     for file in files:
-        start = after.get(file.path, 0)
-        size = min(file.size - start, _PIECE, room)
-        more = more or size < file.size - start
-        if size <= 0 or not (data := _bytes_at(os.path.join(folder, file.path), start, size)):
+        start = new_positions.get(file.path, 0)
+        unread_bytes = file.size - start
+        size = min(unread_bytes, _PIECE_BYTES, free_bytes)
+        if size < unread_bytes:
+            has_more = True
+        if size <= 0:
             continue
-        room -= len(data)
-        after[file.path] = start + len(data)
+        data = _read_range(os.path.join(folder, file.path), start, size)
+        if not data:
+            continue
+        free_bytes -= len(data)
+        new_positions[file.path] = start + len(data)
         pieces.append(LogPiece(file.role, file.rank, file.attempt, file.stream, data))
-    return LogBatch(pieces, after, more)
+    return LogBatch(pieces, new_positions, has_more)
 
 
 def list_attempts(folder: str) -> set[tuple[str, int, int]]:
-    """(role, rank, attempt) of the output in that folder, whose path may begin with "~"."""
-    found = _files(os.path.expanduser(folder), LogQuery(), None)
-    return {(file.role, file.rank, file.attempt) for file in found}
+    """Return each (role, rank, attempt) that has a log in `folder`, which may begin with "~"."""
+    files = _find_files(os.path.expanduser(folder), LogQuery(), None)
+    return {(file.role, file.rank, file.attempt) for file in files}
 
 
-def _files(
+def _find_files(
     folder: str, query: LogQuery, ranks: Collection[tuple[str, int]] | None
-) -> Iterator[_File]:
-    role = "*" if query.role is None else glob.escape(query.role)
-    rank = "*" if query.rank is None else str(query.rank)
-    for path in glob.iglob(f"attempt_*/{role}/{rank}/*.log", root_dir=folder):
-        match = re.fullmatch(r"attempt_(\d+)/([^/]+)/(\d+)/(\w+)\.log", path)
-        if match is None or match[4] not in query.streams:
+) -> Iterator[_LogFile]:
+    """Yield the log files that both `query` and `ranks` select."""
+    role_glob = "*" if query.role is None else glob.escape(query.role)
+    rank_glob = "*" if query.rank is None else str(query.rank)
+    for path in glob.iglob(f"attempt_*/{role_glob}/{rank_glob}/*.log", root_dir=folder):
+        match = re.fullmatch(_PATH_PATTERN, path)
+        if match is None or match["stream"] not in query.streams:
             continue
-        found = _File(path, match[2], int(match[3]), int(match[1]), match[4], 0, 0.0)
-        if ranks is not None and (found.role, found.rank) not in ranks:
+        role = match["role"]
+        rank = int(match["rank"])
+        if ranks is not None and (role, rank) not in ranks:
             continue
         try:
-            about = os.stat(os.path.join(folder, path))
-        except OSError:  # removed since it was found
+            stat = os.stat(os.path.join(folder, path))
+        except OSError:  # The file was removed after it was listed.
             continue
-        yield found._replace(size=about.st_size, changed=about.st_mtime)
+        attempt = int(match["attempt"])
+        yield _LogFile(path, role, rank, attempt, match["stream"], stat.st_size, stat.st_mtime)
 
 
-def _last_lines(folder: str, files: list[_File], lines: int | None) -> dict[str, int]:
-    """Where the last lines of each stream of each rank begin; of its latest attempts, if one has too few."""
-    if lines is None:
+def _find_start_positions(
+    folder: str, files: list[_LogFile], line_count: int | None
+) -> dict[str, int]:
+    """Return the offsets at which the last `line_count` lines of each rank's streams begin.
+
+    If the newest attempt has too few lines, the rest come from the attempts before it.
+    """
+    if line_count is None:
         return {}
-    wanted: dict[tuple[str, int, str], int] = {}
+    missing_by_stream: dict[tuple[str, int, str], int] = {}
     positions: dict[str, int] = {}
     for file in reversed(files):
-        key = file.role, file.rank, file.stream
-        left = wanted.get(key, lines)
-        positions[file.path], found = _line_start(os.path.join(folder, file.path), file.size, left)
-        wanted[key] = left - found
+        stream = (file.role, file.rank, file.stream)
+        missing_count = missing_by_stream.get(stream, line_count)
+        path = os.path.join(folder, file.path)
+        offset, found_count = _find_last_lines(path, file.size, missing_count)
+        positions[file.path] = offset
+        missing_by_stream[stream] = missing_count - found_count
     return positions
 
 
-def _line_start(path: str, size: int, count: int) -> tuple[int, int]:
-    """Where the last `count` lines of a file begin, and how many lines that are."""
-    if count <= 0 or not size:
+def _find_last_lines(path: str, size: int, line_count: int) -> tuple[int, int]:
+    """Return the offset of a file's last `line_count` lines, and how many lines follow it."""
+    if line_count <= 0 or not size:
         return size, 0
-    end, found = size, 0
-    while end > 0 and size - end < _SOUGHT_BYTES:
-        begin = max(0, end - _PIECE)
-        data = _bytes_at(path, begin, end - begin)
-        if end == size and data.endswith(b"\n"):
-            data = data[:-1]
-        at = len(data)
-        while (at := data.rfind(b"\n", 0, at)) >= 0:
-            found += 1
-            if found == count:
-                return begin + at + 1, found
-        end = begin
-    return end, found + 1
+    found_count = 0
+    block_end = size
+    while block_end > 0 and size - block_end < _MAX_SEARCH_BYTES:
+        block_start = max(0, block_end - _PIECE_BYTES)
+        block = _read_range(path, block_start, block_end - block_start)
+        if block_end == size:
+            block = block.removesuffix(b"\n")  # The file's last line feed begins no new line.
+        line_feed = block.rfind(b"\n")
+        while line_feed >= 0:
+            found_count += 1
+            if found_count == line_count:
+                return block_start + line_feed + 1, found_count
+            line_feed = block.rfind(b"\n", 0, line_feed)
+        block_end = block_start
+    return block_end, found_count + 1
 
 
-def _bytes_at(path: str, start: int, size: int) -> bytes:
+def _read_range(path: str, start: int, size: int) -> bytes:
     try:
         with open(path, "rb", buffering=0) as file:
             return os.pread(file.fileno(), size, start)
-    except OSError:  # removed since it was found
+    except OSError:  # The file was removed after it was listed.
         return b""

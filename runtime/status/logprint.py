@@ -1,4 +1,4 @@
-"""Log files on a screen: whole lines with the rank that wrote them, or a JSON document a line."""
+"""Prints pieces of log files as whole lines, each with its rank as a prefix or as JSON."""
 
 from __future__ import annotations
 
@@ -6,16 +6,35 @@ import asyncio
 import json
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from runtime.processes.output import LineFormatter
 from runtime.status.logfiles import LogPiece
 
 _UNFINISHED_INTERVAL_S = 1.0
-_FIRST_COLOUR, _COLOURS = 36, 6
+_FIRST_COLOUR = 36
+"""The first role gets this ANSI colour (cyan). Further roles count down from it."""
+_COLOUR_COUNT = 6
+
+
+class _StreamKey(NamedTuple):
+    """The identity of one worker's stdout or stderr, across its attempts on one host."""
+
+    host: str
+    role: str
+    rank: int
+    stream: str
+
+
+class _OpenLog(NamedTuple):
+    """The attempt whose log is being printed, and the buffer with its unfinished line."""
+
+    attempt: int
+    lines: LineFormatter
 
 
 class LogPrinter:
-    """Puts pieces of files together again. `write` takes bytes that end with a line feed."""
+    """Joins pieces of log files into lines, and passes whole lines to `write`."""
 
     def __init__(
         self,
@@ -26,54 +45,65 @@ class LogPrinter:
         as_json: bool = False,
     ) -> None:
         self._write = write
-        self._several_hosts, self._colour, self._as_json = several_hosts, colour, as_json
-        self._streams: dict[tuple[str, str, int, str], tuple[LineFormatter, int]] = {}
-        """By host, role, rank and name of the stream; the attempt that it is of."""
-        self._roles: list[str] = []
+        self._several_hosts = several_hosts
+        self._colour = colour
+        self._as_json = as_json
+        self._logs: dict[_StreamKey, _OpenLog] = {}
+        self._coloured_roles: list[str] = []
 
     def show(self, host: str, piece: LogPiece) -> None:
-        """Print the lines that are complete with this piece."""
-        key = host, piece.role, piece.rank, piece.stream
-        lines, attempt = self._streams.get(key, (None, piece.attempt))
-        if lines is not None and attempt != piece.attempt:
-            self._out(key, attempt, lines.end())
-            lines = None
-        if lines is None:
-            lines = LineFormatter(partial(self._prefix, host, piece.role, piece.rank))
-            self._streams[key] = lines, piece.attempt
-        self._out(key, piece.attempt, lines.feed(piece.data))
+        """Print the lines that this piece completes."""
+        key = _StreamKey(host, piece.role, piece.rank, piece.stream)
+        log = self._logs.get(key)
+        if log is not None and log.attempt != piece.attempt:
+            self._print(key, log.attempt, log.lines.end())
+            log = None
+        if log is None:
+            log = _OpenLog(piece.attempt, LineFormatter(partial(self._format_prefix, key)))
+            self._logs[key] = log
+        self._print(key, log.attempt, log.lines.feed(piece.data))
 
     async def show_unfinished(self) -> None:
-        """Print progress bars and prompts as they stand, each second."""
+        """Print the current state of progress bars and prompts each second, until cancelled."""
         while True:
             await asyncio.sleep(_UNFINISHED_INTERVAL_S)
-            for key, (lines, attempt) in self._streams.items():
-                self._out(key, attempt, lines.unfinished())
+            for key, log in self._logs.items():
+                self._print(key, log.attempt, log.lines.unfinished())
 
     def end(self) -> bool:
-        """Nothing more will come: print what stands on lines that have no end. Whether there was anything."""
-        for key, (lines, attempt) in self._streams.items():
-            self._out(key, attempt, lines.end())
-        return bool(self._streams)
+        """Print the lines that are still unfinished. Return whether there was any output at all."""
+        for key, log in self._logs.items():
+            self._print(key, log.attempt, log.lines.end())
+        return bool(self._logs)
 
-    def _out(self, key: tuple[str, str, int, str], attempt: int, text: bytes) -> None:
+    def _print(self, key: _StreamKey, attempt: int, text: bytes) -> None:
+        """Write whole lines, either as they are or as one JSON document each."""
         if not text:
             return
         if not self._as_json:
             self._write(text)
             return
-        host, role, rank, stream = key
-        record = {"host": host, "role": role, "rank": rank, "attempt": attempt, "stream": stream}
         for line in text.decode(errors="backslashreplace")[:-1].split("\n"):
-            self._write(json.dumps({**record, "line": line}).encode() + b"\n")
+            document = {
+                "host": key.host,
+                "role": key.role,
+                "rank": key.rank,
+                "attempt": attempt,
+                "stream": key.stream,
+                "line": line,
+            }
+            self._write(json.dumps(document).encode() + b"\n")
 
-    def _prefix(self, host: str, role: str, rank: int) -> bytes:
+    def _format_prefix(self, key: _StreamKey) -> bytes:
+        """Return the text that stands before each line of a worker."""
         if self._as_json:
             return b""
-        text = f"[{role} {rank} {host}] " if self._several_hosts and host else f"[{role} {rank}] "
+        prefix = f"[{key.role} {key.rank}] "
+        if self._several_hosts and key.host:
+            prefix = f"[{key.role} {key.rank} {key.host}] "
         if self._colour:
-            if role not in self._roles:
-                self._roles.append(role)
-            number = _FIRST_COLOUR - self._roles.index(role) % _COLOURS
-            text = f"\x1b[{number}m{text}\x1b[0m"
-        return text.encode(errors="backslashreplace")
+            if key.role not in self._coloured_roles:
+                self._coloured_roles.append(key.role)
+            colour = _FIRST_COLOUR - self._coloured_roles.index(key.role) % _COLOUR_COUNT
+            prefix = f"\x1b[{colour}m{prefix}\x1b[0m"
+        return prefix.encode(errors="backslashreplace")

@@ -59,7 +59,7 @@ def build_outcome(
 
 def decode_outcome(state: Mapping[str, Any]) -> Outcome:
     """The outcome of which `asdict` has made `state`."""
-    values = {key: state[key] for key in Outcome.__dataclass_fields__ if key != "checkpoints"}
+    values = {key: state[key] for key in Outcome.__dataclass_fields__ if key in state}
     values["failures"] = tuple(map(Death.of, state["failures"]))
     values["checkpoints"] = tuple(state.get("checkpoints", ()))  # Older files have none.
     return Outcome(**values)

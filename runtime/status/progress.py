@@ -1,4 +1,8 @@
-"""How far workers are: a page beside the socket of each, which it writes and its agent reads. No messages."""
+"""Passes each worker's step and metrics to its agent through a small memory-mapped file.
+
+The worker overwrites the file, which lies beside its socket, and the agent reads it when it needs
+to. So reporting progress sends no message.
+"""
 
 from __future__ import annotations
 
@@ -14,49 +18,59 @@ import msgpack
 
 from runtime.plan.worker_spec import WorkerSpec
 
-_HEAD = struct.Struct("II")
-"""Length and checksum of the record: a reader may come while it is written."""
-_MOST_METRICS, _LONGEST_NAME, _BYTES = 64, 48, 16 * 1024
-_HIGHEST_STEP = (1 << 64) - 2
+_HEADER = struct.Struct("II")
+"""The record's length and checksum. The checksum reveals a read that overlapped a write."""
+_FILE_BYTES = 16 * 1024
+_MAX_METRICS = 64
+_MAX_NAME_LENGTH = 48
+_MAX_STEP = (1 << 64) - 2
+_READ_ATTEMPTS = 3
 
 
 class ProgressFile:
-    """Of this process. Raises `OSError` where it cannot be made."""
+    """The file to which this worker writes its progress. Creating it may raise `OSError`."""
 
     def __init__(self, spec: WorkerSpec) -> None:
         self._metrics: dict[str, float] = {}
-        with open(_path(spec), "a+b") as file:  # not emptied: a thread or a fork may have it mapped
-            os.posix_fallocate(file.fileno(), 0, _BYTES)  # else a full disk would be a SIGBUS later
-            self._page = mmap.mmap(file.fileno(), _BYTES)
+        # Do not truncate the file: another thread or a forked process may have it mapped.
+        with open(_get_path(spec), "a+b") as file:
+            # Allocate the space now. Otherwise a full disk would cause a SIGBUS later.
+            os.posix_fallocate(file.fileno(), 0, _FILE_BYTES)
+            self._page = mmap.mmap(file.fileno(), _FILE_BYTES)
 
     def write(self, step: int | None, metrics: Mapping[str, Any]) -> None:
-        """Metrics of earlier reports stay. What is no single number is left out."""
+        """Store the step, and update the given metrics. Skip values that are not single numbers."""
         for full_name, value in metrics.items():
-            name = full_name[:_LONGEST_NAME]
-            if name in self._metrics or len(self._metrics) < _MOST_METRICS:
+            name = full_name[:_MAX_NAME_LENGTH]
+            if name in self._metrics or len(self._metrics) < _MAX_METRICS:
                 with suppress(Exception):
-                    self._metrics[name] = float(value.item() if hasattr(value, "item") else value)
-        latest = {"step": step and min(step, _HIGHEST_STEP), "metrics": dict(self._metrics)}
-        record = msgpack.packb(latest, unicode_errors="replace")
-        self._page[: _HEAD.size + len(record)] = _HEAD.pack(len(record), crc32(record)) + record
+                    number = value.item() if hasattr(value, "item") else value
+                    self._metrics[name] = float(number)
+        if step is not None:
+            step = min(step, _MAX_STEP)
+        progress = {"step": step, "metrics": dict(self._metrics)}
+        record = msgpack.packb(progress, unicode_errors="replace")
+        header = _HEADER.pack(len(record), crc32(record))
+        self._page[: _HEADER.size + len(record)] = header + record
 
 
 def read_progress(spec: WorkerSpec) -> dict[str, Any]:
-    """`step` and `metrics` of a worker of this host; nothing if it has not reported."""
-    with suppress(OSError, struct.error), open(_path(spec), "rb", buffering=0) as file:
-        for _ in range(3):
-            page = os.pread(file.fileno(), _BYTES, 0)
-            size, checksum = _HEAD.unpack_from(page)
-            if size and crc32(record := page[_HEAD.size :][:size]) == checksum:
+    """Return the "step" and "metrics" of a local worker, or `{}` if it has not reported any."""
+    with suppress(OSError, struct.error), open(_get_path(spec), "rb", buffering=0) as file:
+        for _ in range(_READ_ATTEMPTS):
+            page = os.pread(file.fileno(), _FILE_BYTES, 0)
+            size, checksum = _HEADER.unpack_from(page)
+            record = page[_HEADER.size : _HEADER.size + size]
+            if size and crc32(record) == checksum:
                 return dict(msgpack.unpackb(record))
     return {}
 
 
 def read_steps(specs: Iterable[WorkerSpec]) -> dict[str, int]:
-    """The steps of those workers, by name, as heartbeats carry them."""
+    """Return the last step of each worker that has reported one, by the worker's name."""
     steps = {spec.info.name: read_progress(spec).get("step") for spec in specs}
     return {name: step for name, step in steps.items() if step is not None}
 
 
-def _path(spec: WorkerSpec) -> str:
+def _get_path(spec: WorkerSpec) -> str:
     return spec.address.removeprefix("ipc://") + ".step"

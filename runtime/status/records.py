@@ -1,4 +1,7 @@
-"""What is known of a job from outside: where it is, how it stands, how it ended. Pure records."""
+"""Defines what is known of a job from outside: where it runs, its status, and how it ended.
+
+The fields of `JobRecord` and `JobHost` are the keys of stored records, so their names must stay.
+"""
 
 from __future__ import annotations
 
@@ -11,110 +14,129 @@ from runtime.status.report import Outcome
 
 
 class RemoteShell(NamedTuple):
-    """How another host is reached: `words` before a shell's command run that there; `python` is to be its
-    interpreter."""
+    """The means to run a shell command on another host, through ssh or srun."""
 
     python: str
+    """The interpreter to use on that host."""
     words: tuple[str, ...]
+    """The local command, to which the shell command is appended as the last argument."""
 
 
 class JobHost(NamedTuple):
-    """One host of a job. `log_dir`: the job's own folder there; `process`: its agent's pid and
-    `ProcessInfo.started`; `ranks`: (role, rank) of the workers that have run there."""
+    """One host in a job's record."""
 
     name: str
+    """The name under which the job knows the host."""
     log_dir: str
+    """The job's log folder on this host."""
     process: tuple[int, int] = (0, 0)
+    """The pid and the start time of the host's agent."""
     ranks: tuple[tuple[str, int], ...] = ()
+    """The role and rank of each worker that has run on this host."""
     way: RemoteShell | None = None
+    """The shell through which commands reach this host, if one is known."""
     machine: str = ""
-    """The name that it has for itself."""
+    """The host's own `hostname`."""
     job_dir: str = ""
+    """The job's private folder on this host, which holds its sockets."""
     since: Mapping[str, int] = {}
-    """By worker, its first attempt there, unless that is 0."""
+    """The first attempt of each worker on this host. Workers that began here are left out."""
     lost: bool = False
     joined: bool = False
-    """It has a launcher of its own, and perhaps no sshd."""
+    """The host joined later, through a launcher of its own. It may have no ssh server."""
 
 
 class JobRecord(NamedTuple):
-    """Where a job is. `started`: seconds since the epoch."""
+    """The stored record by which commands and programs find a job."""
 
     job_id: str
     name: str
     started: float
+    """The time of the launch, in seconds since the epoch."""
     hosts: tuple[JobHost, ...]
     peer: str
-    """Process id of the agent that has the control plane, on the first host."""
+    """The peer id of the first master's agent. It tells apart jobs that had the same id."""
     detached: bool = False
     shutdown_timeout_s: float = 10.0
     command: str = ""
     drain_timeout_s: float = 0.0
     is_open: bool = False
-    """Hosts may join it that this record does not name."""
+    """Hosts that this record does not name may join the job."""
     version: str = VERSION
-    """Of the package that runs it."""
+    """The version of the package that runs the job."""
 
     @property
     def can_move(self) -> bool:
-        """Whether its master may be on another host than the first."""
+        """Return whether the job's master may be on another host than the first."""
         return self.is_open or len(self.hosts) >= VOTER_COUNT
 
+    @property
+    def host_names(self) -> list[str]:
+        """Return the names of the job's hosts."""
+        return [host.name for host in self.hosts]
+
+    @property
+    def roles(self) -> set[str]:
+        """Return the roles whose workers have run on any host."""
+        roles: set[str] = set()
+        for host in self.hosts:
+            roles.update(role for role, _ in host.ranks)
+        return roles
+
+    @property
+    def log_dir(self) -> str:
+        """Return the job's log folder on its first host."""
+        return self.hosts[0].log_dir
+
     def describe_mismatch(self, host: str) -> str:
-        """Return why this package cannot talk to the job's agent on `host`; "" if it can."""
+        """Return why this package cannot talk to the job's agent on `host`, or "" if it can."""
         if self.version == VERSION:
             return ""
         mismatch = describe_mismatch(f"job {self.job_id} on {host}", self.version, "this program")
         return f"{mismatch}. Use the job's version; only logs and stop work with another one"
 
-    @property
-    def names(self) -> list[str]:
-        """Of its hosts."""
-        return [host.name for host in self.hosts]
-
-    @property
-    def roles(self) -> set[str]:
-        return {role for host in self.hosts for role, _ in host.ranks}
-
-    def host_of(self, role: str, rank: int, attempt: int) -> str | None:
-        """Where that attempt of a worker has run. None: it began after this record was made."""
-        stays = [
-            (h.since.get(f"{role}-{rank}", 0), h.name)
-            for h in self.hosts
-            if (role, rank) in h.ranks
-        ]
-        return max((stay for stay in stays if stay[0] <= attempt), default=(0, None))[1]
-
-    @property
-    def log_dir(self) -> str:
-        """The job's own folder on its first host."""
-        return self.hosts[0].log_dir
+    def find_host_of(self, role: str, rank: int, attempt: int) -> str | None:
+        """Return the name of the host that ran this attempt of a worker, if the record tells."""
+        arrivals = []
+        for host in self.hosts:
+            first_attempt = host.since.get(f"{role}-{rank}", 0)
+            if (role, rank) in host.ranks and first_attempt <= attempt:
+                arrivals.append((first_attempt, host.name))
+        if not arrivals:
+            return None
+        _, name = max(arrivals)
+        return name
 
 
 class JobEnd(NamedTuple):
-    """How a job ended, and when: seconds since the epoch."""
+    """The outcome of a job, and the time at which it ended in seconds since the epoch."""
 
     outcome: Outcome
     at: float
 
     @property
     def code(self) -> int:
+        """Return the job's exit code."""
         return self.outcome.code
 
     @property
     def stage(self) -> str:
+        """Return "finished" or "failed", as in `JobStatus`."""
         return "failed" if self.code else "finished"
 
 
 class MissingJob(NamedTuple):
-    """In place of how a job ended. `stage`: "lost" or "unknown", as in `JobStatus`."""
+    """The state of a job that does not answer and has left no outcome."""
 
     stage: str
+    """This is "lost" or "unknown", as in `JobStatus`."""
     reason: str
+    quorum_lost: bool = False
+    """No host that could be asked knows of the job, so too many voters seem to be gone."""
 
 
 class WorkerStatus(NamedTuple):
-    """One planned worker. `state`: "starting", "running", "restarting", "exited" or "failed"."""
+    """The status of one worker of a job."""
 
     name: str
     role: str
@@ -122,6 +144,7 @@ class WorkerStatus(NamedTuple):
     host: str
     pid: int | None
     state: str
+    """This is "starting", "running", "restarting", "exited" or "failed"."""
     exit_code: int | None
     restart_count: int
     last_heartbeat_s: float | None
@@ -129,16 +152,17 @@ class WorkerStatus(NamedTuple):
     stuck_s: float | None
     cause: str
     metrics: Mapping[str, float] = {}
-    """The last value of each that it has reported."""
+    """The last value of each metric that the worker has reported."""
 
 
 class HostStatus(NamedTuple):
-    """One host of a job and its agent. `problem`: why nothing is known of it, "" where it answered."""
+    """The status of one host of a job. `pid` is that of its agent."""
 
     host: str
     pid: int | None
     last_heartbeat_s: float | None
     problem: str = ""
+    """Why nothing is known of the host. It is empty if the host has answered."""
     spare: bool = False
     master: bool = False
     witness: bool = False
@@ -146,9 +170,12 @@ class HostStatus(NamedTuple):
 
 
 class JobStatus(NamedTuple):
-    """One job. `stage`: "starting", "running", "stopping", "finished", "failed", "lost" (its control
-    plane is gone without a word) or "unknown" (who could say that is out of reach); `since`: when that began,
-    seconds since the epoch (0: unknown)."""
+    """The status of a job, with its workers by role and its hosts.
+
+    `stage` is "starting", "running", "stopping", "finished", "failed", "lost" (the control plane
+    is gone and has left no outcome) or "unknown" (no host that would know can be reached). `since`
+    is when that stage began, in seconds since the epoch, or 0 if that is not known.
+    """
 
     stage: str
     exit_code: int | None

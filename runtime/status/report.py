@@ -1,9 +1,8 @@
-"""The last words of a launch: the failure box, and progress in words.
+"""Defines a job's `Outcome`, and formats it as the failure box that a launch prints at its end.
 
-Records of what happened go in, text comes out. The box tells of the first
-failure in full (when, which role and rank, where, how it ended and what speaks for it, traceback, last
-lines, where the logs are); what failed only after it gets a line each, so that the cause is never
-buried under its consequences.
+The box shows the first failure in full: where and when it happened, its cause, the traceback, the
+worker's last lines, and its log folder. Each later failure gets one line, so that consequences
+never bury the cause. The short messages about restarts and stops are here, too.
 """
 
 from __future__ import annotations
@@ -18,64 +17,17 @@ from typing import Any
 
 from runtime.control.failures import Death
 from runtime.errors import join_names
+from runtime.status.columns import clip, count_columns, sanitize, wrap
 
-MIN_WIDTH = 40
-MAX_TRACEBACK_LINES = 60
-MAX_LAST_LINES = 20
 MAX_FOLLOW_ONS = 16
-MAX_LINE = 2000
-
-
-@dataclass(frozen=True)
-class Outcome:
-    """How a job ended. `code` is its exit code; `summary` says it in words ("failed after 2 restarts", "stopped by
-    Ctrl-C"), `detail` in more. `failures`: the first, then those that followed.
-
-    `checkpoints` has the lines that say what each role of a stopped job has saved.
-    """
-
-    code: int = 0
-    summary: str = "finished"
-    job_id: str = ""
-    job_name: str = ""
-    failures: tuple[Death, ...] = ()
-    detail: str = ""
-    log_dir: str = ""
-    restarts: int = 0
-    checkpoints: tuple[str, ...] = ()
-
-    @property
-    def reason(self) -> str:
-        """In one line, why the job did not finish; "" if it did."""
-        if self.failures:
-            first = self.failures[0]
-            return f"{first.name} on {first.host}: {describe_cause(first)}"
-        return (self.detail or self.summary) if self.code else ""
-
-
-# Words
-
-
-def get_own_command() -> str:
-    """Our command, spelt as the user has."""
-    return "peer-runtime" if sys.argv[0].endswith("peer-runtime") else "python -m runtime"
-
-
-def describe_cause(failure: Death) -> str:
-    """In a few words how it ended: "KeyError: 'x'", "exit code 3", "SIGKILL", "host unreachable"."""
-    if failure.error:
-        return _clipped(_exception(failure.error), 200)
-    if failure.signal or not failure.pid:
-        return failure.cause
-    shells = {128 + number: f" (128 + {number.name})" for number in signal.Signals}
-    return f"exit code {failure.code}{shells.get(failure.code, '')}"
-
-
-def _when(failure: Death) -> str:
-    return datetime.fromtimestamp(failure.at).strftime("%H:%M:%S.%f")[:-3]
-
-
-_HINTS = {
+"""The box lists at most this many failures after the first."""
+_MIN_WIDTH = 40
+_LABEL_WIDTH = 10
+_MAX_TRACEBACK_LINES = 60
+_MAX_LAST_LINES = 20
+_MAX_LINE_LENGTH = 2000
+_MAX_CAUSE_WIDTH = 200
+_HINT_BY_SIGNAL = {
     int(signal.SIGKILL): "killed from outside, or by the kernel for want of memory",
     int(signal.SIGSEGV): "invalid memory access in native code",
     int(signal.SIGBUS): "bus error: often /dev/shm or a mapped file is full",
@@ -87,211 +39,257 @@ _HINTS = {
 }
 
 
+@dataclass(frozen=True)
+class Outcome:
+    """The result of a job: its exit code, and what went wrong if anything did."""
+
+    code: int = 0
+    summary: str = "finished"
+    """The result in a few words, such as "failed after 2 restarts" or "stopped by Ctrl-C"."""
+    job_id: str = ""
+    job_name: str = ""
+    failures: tuple[Death, ...] = ()
+    """The failure that ended the job, and then those that followed it."""
+    detail: str = ""
+    """A longer explanation of `summary`."""
+    log_dir: str = ""
+    restarts: int = 0
+    checkpoints: tuple[str, ...] = ()
+    """Lines that say what each role of a stopped job has saved."""
+    quorum_lost: bool = False
+    """The job ended because too many of the control plane's voters were lost at once."""
+
+    @property
+    def reason(self) -> str:
+        """Return in one line why the job did not finish, or "" if it did."""
+        if self.failures:
+            first = self.failures[0]
+            return f"{first.name} on {first.host}: {describe_cause(first)}"
+        if not self.code:
+            return ""
+        return self.detail or self.summary
+
+
+# Short messages
+
+
+def get_own_command() -> str:
+    """Return the name of our command, spelled as the user has typed it."""
+    if sys.argv[0].endswith("peer-runtime"):
+        return "peer-runtime"
+    return "python -m runtime"
+
+
+def format_count(count: int, noun: str) -> str:
+    """Return a number with its noun, such as "1 rank" or "3 ranks"."""
+    if count == 1:
+        return f"1 {noun}"
+    return f"{count} {noun}s"
+
+
+def describe_cause(failure: Death) -> str:
+    """Describe briefly how a worker ended, such as "KeyError: 'x'", "exit code 3" or "SIGKILL"."""
+    if failure.error:
+        return clip(_summarize_exception(failure.error), _MAX_CAUSE_WIDTH)
+    if failure.signal or not failure.pid:
+        return failure.cause
+    # A shell exits with 128 + n when signal n has killed its child.
+    for number in signal.Signals:
+        if failure.code == 128 + number:
+            return f"exit code {failure.code} (128 + {number.name})"
+    return f"exit code {failure.code}"
+
+
 def describe_waiting(names: list[str], limit: int = 8) -> str:
-    """ "waiting for 3 ranks: trainer-0, trainer-1, evaluator-0"; long lists are counted."""
-    return (
-        f"waiting for {len(names)} rank{'' if len(names) == 1 else 's'}: {join_names(names, limit)}"
-    )
+    """Return a line such as "waiting for 2 ranks: a-0, a-1", with at most `limit` names."""
+    return f"waiting for {format_count(len(names), 'rank')}: {join_names(names, limit)}"
 
 
 def describe_restart(event: Mapping[str, Any]) -> str:
-    """What the event "restarting" says, in words."""
-    failure, names = event["failure"], event["names"]
-    what = names[0] if len(names) == 1 else f"all {len(names)} of {event['role']}"
+    """Describe which workers are being restarted, and why."""
+    failure = event["failure"]
+    names = event["names"]
+    workers = f"all {len(names)} of {event['role']}"
+    if len(names) == 1:
+        workers = names[0]
     if failure is None:
-        return f"restarting {what} on {join_names(event['hosts'], 4)}"
-    how = describe_cause(Death.of(failure)) if failure.get("error") else failure["cause"]
-    why = "; ".join(filter(None, (how, failure.get("evidence"))))
+        return f"restarting {workers} on {join_names(event['hosts'], 4)}"
+    cause = failure["cause"]
+    if failure.get("error"):
+        cause = describe_cause(Death.of(failure))
+    reason = "; ".join(filter(None, (cause, failure.get("evidence"))))
     return (
-        f"{failure['name']} failed ({why}): restarting {what}, "
+        f"{failure['name']} failed ({reason}): restarting {workers}, "
         f"attempt {event['attempt']} of {event['max']}"
     )
 
 
-# The box
+# The failure box
 
 
-def format_failure_box(outcome: Outcome, width: int = 80, took: str = "") -> str:
-    """The text for the end of a job that did not finish; "" for one that did.
+def format_failure_box(outcome: Outcome, width: int = 80, duration: str = "") -> str:
+    """Return the box that explains why a job did not finish, or "" if it did.
 
-    Our own words fit `width` (at least 40) columns. Paths and the program's lines stay whole, to be copied.
+    Our own text is wrapped to `width` columns, but to no fewer than 40. Paths and the program's
+    output are not wrapped, so that they can be copied.
     """
     if not outcome.code:
         return ""
-    width = max(MIN_WIDTH, width)
-    lines = [_rule(f" job {_job_words(outcome)} {outcome.summary} ", width, "═")]
+    width = max(_MIN_WIDTH, width)
+    lines = [_format_title(f" job {_name_job(outcome)} {outcome.summary} ", width)]
     if outcome.detail:
-        lines += _wrapped(outcome.detail, width)
+        lines += wrap(outcome.detail, width)
     lines += format_checkpoint_lines(outcome)
+
+    log_dir = outcome.log_dir
     if outcome.failures:
-        lines += _first(outcome.failures[0], outcome, width)
-    elif outcome.log_dir:
-        lines += _logs(outcome.log_dir)
-    lines += _follow_ons(outcome.failures[1:], width)
-    lines += _field("took", took, width) if took else []
-    lines += _field("exit code", str(outcome.code), width)
+        lines += _format_first_failure(outcome.failures[0], width)
+        log_dir = outcome.failures[0].log_dir or log_dir
+    if log_dir:
+        lines.append(_add_label("logs", sanitize(log_dir)))
+    lines += _format_later_failures(outcome.failures[1:], width)
+
+    if duration:
+        lines += _format_field("took", duration, width)
+    lines += _format_field("exit code", str(outcome.code), width)
     lines.append("═" * width)
     return "\n".join(lines) + "\n"
 
 
 def format_checkpoint_lines(outcome: Outcome) -> list[str]:
-    """Say whether checkpoints were committed during the stop. Paths stay whole, to be copied."""
-    return [f"checkpoint {_whole(line)}" for line in outcome.checkpoints]
+    """Return the lines that say whether checkpoints were committed while the job stopped."""
+    return [f"checkpoint {_format_unwrapped(line)}" for line in outcome.checkpoints]
 
 
-def _job_words(outcome: Outcome) -> str:
-    name, job_id = outcome.job_name, outcome.job_id
-    if name and job_id and name != job_id:
-        return f"{job_id} ({name})"
-    return job_id or name or "?"
+def _name_job(outcome: Outcome) -> str:
+    if outcome.job_name and outcome.job_id and outcome.job_name != outcome.job_id:
+        return f"{outcome.job_id} ({outcome.job_name})"
+    return outcome.job_id or outcome.job_name or "?"
 
 
-def _first(failure: Death, outcome: Outcome, width: int) -> list[str]:
-    where = f"{failure.role} rank {failure.rank} on {failure.host}"
+def _format_first_failure(failure: Death, width: int) -> list[str]:
+    """Return the lines with a failure's place, cause, traceback and last output."""
+    place = f"{failure.role} rank {failure.rank} on {failure.host}"
     if failure.pid:
-        where += f", pid {failure.pid}"
+        place += f", pid {failure.pid}"
     if failure.at:
-        where += f", at {_when(failure)}"
+        place += f", at {_format_time(failure.at)}"
     if failure.incarnation:
-        where += f", attempt {failure.incarnation}"
-    lines = _field("first", where, width)
-    trace = failure.error.get("traceback", "").rstrip()
-    exception = _exception(failure.error) if failure.error else ""
-    lines += [f"{'cause':<10} {_whole(exception)}"] if exception else []
-    if failure.signal or not exception:
-        lines += _field("then" if exception else "cause", _cause_words(failure), width)
-    frames = "" if trace in exception else trace.removesuffix(f"\n{exception}")
-    lines += _block("traceback", _tail(frames, MAX_TRACEBACK_LINES))
-    lines += _block("last lines", _last(_untold(failure.last_lines, trace), MAX_LAST_LINES))
-    log_dir = failure.log_dir or outcome.log_dir
-    return lines + (_logs(log_dir) if log_dir else [])
+        place += f", attempt {failure.incarnation}"
+    lines = _format_field("first", place, width)
+
+    exception = ""
+    if failure.error:
+        exception = _summarize_exception(failure.error)
+        lines.append(_add_label("cause", _format_unwrapped(exception)))
+        if failure.signal:
+            lines += _format_field("then", _explain_exit(failure), width)
+    else:
+        lines += _format_field("cause", _explain_exit(failure), width)
+
+    # The traceback ends with the exception, which the line "cause" has shown already.
+    traceback = failure.error.get("traceback", "").rstrip()
+    if traceback not in exception:
+        frames = traceback.removesuffix(f"\n{exception}")
+        lines += _format_block("traceback", _shorten_traceback(frames))
+    last_lines = _drop_traceback_lines(failure.last_lines, traceback)
+    return lines + _format_block("last lines", _shorten_last_lines(last_lines))
 
 
-def _exception(error: Mapping[str, str]) -> str:
-    """Its type and the first line of its text. A `SyntaxError` shows the source before that."""
-    kind, lines = error["type"].removeprefix("__main__."), error["message"].splitlines() or [""]
-    return next((line for line in lines if line.startswith(kind)), f"{kind}: {lines[0]}")
-
-
-def _cause_words(failure: Death) -> str:
-    words = describe_cause(failure)
-    if failure.signal:
-        words = f"killed by {failure.cause} (signal {failure.signal})"
-        if not failure.evidence and failure.signal in _HINTS:
-            words += f": {_HINTS[failure.signal]}"
-    return "; ".join(filter(None, (words, failure.evidence)))
-
-
-def _untold(last_lines: Sequence[str], trace: str) -> list[str]:
-    """Those that are no part of the traceback. torch prints that with the rank before each line."""
-    told = {"", *map(str.strip, _clean(trace).splitlines())}
-    return [
-        line
-        for line in last_lines
-        if re.sub(r"^\[rank\d+\]:", "", _clean(line)).strip() not in told
-    ]
-
-
-def _follow_ons(failures: Sequence[Death], width: int) -> list[str]:
+def _format_later_failures(failures: Sequence[Death], width: int) -> list[str]:
+    """Return one clipped line for each failure. The logs have the rest."""
     if not failures:
         return []
-    lines = [
-        f"{failure.name} on {failure.host}: {describe_cause(failure)}"
-        + (f" at {_when(failure)}" if failure.at else "")
-        for failure in failures[:MAX_FOLLOW_ONS]
-    ]
+    lines = []
+    for failure in failures[:MAX_FOLLOW_ONS]:
+        line = f"{failure.name} on {failure.host}: {describe_cause(failure)}"
+        if failure.at:
+            line += f" at {_format_time(failure.at)}"
+        lines.append(line)
     if len(failures) > MAX_FOLLOW_ONS:
         lines.append(f"… and {len(failures) - MAX_FOLLOW_ONS} more")
-    # One line each, whatever the width: what is cut off stands in the logs.
-    return ["after it", *(_clipped(f"  {line}", width) for line in lines)]
+    return ["after it", *(clip(f"  {line}", width) for line in lines)]
 
 
-# Text within a width
+def _summarize_exception(error: Mapping[str, str]) -> str:
+    """Return an exception's type and the first line of its message."""
+    type_name = error["type"].removeprefix("__main__.")
+    lines = error["message"].splitlines() or [""]
+    # A SyntaxError shows the source code first, and its type only on a later line.
+    for line in lines:
+        if line.startswith(type_name):
+            return line
+    return f"{type_name}: {lines[0]}"
 
 
-def _rule(title: str, width: int, line: str) -> str:
-    title = _clipped(_clean(title), width - 4)
-    return line * 2 + title + line * (width - 2 - _columns(title))
+def _explain_exit(failure: Death) -> str:
+    """Describe how a process exited, with the agent's evidence or else the signal's usual cause."""
+    explanation = describe_cause(failure)
+    if failure.signal:
+        explanation = f"killed by {failure.cause} (signal {failure.signal})"
+        if not failure.evidence and failure.signal in _HINT_BY_SIGNAL:
+            explanation += f": {_HINT_BY_SIGNAL[failure.signal]}"
+    return "; ".join(filter(None, (explanation, failure.evidence)))
 
 
-def _logs(path: str) -> list[str]:
-    return [f"{'logs':<10} {_clean(path)}"]
+def _drop_traceback_lines(last_lines: Sequence[str], traceback: str) -> list[str]:
+    """Return the worker's last lines without blank ones and those that repeat the traceback."""
+    traceback_lines = {line.strip() for line in sanitize(traceback).splitlines()}
+    other_lines = []
+    for line in last_lines:
+        # torch prints tracebacks with the rank before each line.
+        content = re.sub(r"^\[rank\d+\]:", "", sanitize(line)).strip()
+        if content and content not in traceback_lines:
+            other_lines.append(line)
+    return other_lines
 
 
-def _field(name: str, text: str, width: int) -> list[str]:
-    lines = _wrapped(text, width - 11)
-    return [f"{name if number == 0 else '':<10} {line}" for number, line in enumerate(lines)]
-
-
-def _block(name: str, lines: Sequence[str]) -> list[str]:
-    return [name, *(f"  {_whole(line)}" for line in lines)] if lines else []
-
-
-def _whole(line: str) -> str:
-    return _clean(
-        line if len(line) <= MAX_LINE else f"{line[:MAX_LINE]} … {len(line) - MAX_LINE} more"
-    )
-
-
-def _tail(text: str, limit: int) -> list[str]:
-    """The first few and the last lines of a traceback; a deep recursion is cut in its middle."""
+def _shorten_traceback(text: str) -> list[str]:
+    """Split a traceback into lines. Cut out the middle of a long one, as from a deep recursion."""
     lines = text.rstrip().splitlines()
-    if len(lines) <= limit:
+    if len(lines) <= _MAX_TRACEBACK_LINES:
         return lines
-    head = limit // 4
-    dropped = len(lines) - limit + 1
-    return [*lines[:head], f"  … {dropped} lines more …", *lines[len(lines) - (limit - head - 1) :]]
+    head_count = _MAX_TRACEBACK_LINES // 4
+    tail_count = _MAX_TRACEBACK_LINES - head_count - 1
+    dropped_count = len(lines) - head_count - tail_count
+    return [*lines[:head_count], f"  … {dropped_count} lines more …", *lines[-tail_count:]]
 
 
-def _last(lines: Sequence[str], limit: int) -> list[str]:
-    if len(lines) <= limit:
-        return list(lines)
-    return [f"… {len(lines) - limit} lines more in the log", *lines[-limit:]]
+def _shorten_last_lines(lines: list[str]) -> list[str]:
+    dropped_count = len(lines) - _MAX_LAST_LINES
+    if dropped_count <= 0:
+        return lines
+    return [f"… {dropped_count} lines more in the log", *lines[dropped_count:]]
 
 
-def _clean(text: str) -> str:
-    """Text without control characters, colours included: the box is also read from files. What is no Unicode
-    (the bytes of a file name) is escaped."""
-    text = text.encode(errors="backslashreplace").decode()
-    text = re.sub(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[@-_])", "", text)
-    text = text.expandtabs(4)
-    return "".join(c if c.isprintable() or c == "\n" else "\ufffd" for c in text)
+def _format_time(timestamp: float) -> str:
+    return datetime.fromtimestamp(timestamp).time().isoformat("milliseconds")
 
 
-def _columns(text: str) -> int:
-    """How wide a terminal shows `text`."""
-    if text.isascii():
-        return len(text)
-    from unicodedata import combining, east_asian_width
-
-    return sum(2 if east_asian_width(c) in "WF" else 0 if combining(c) else 1 for c in text)
+def _format_title(title: str, width: int) -> str:
+    title = clip(title, width - 4)
+    return "══" + title + "═" * (width - 2 - count_columns(title))
 
 
-def _wrapped(text: str, width: int) -> list[str]:
-    """`text` in lines of at most `width` columns; broken after spaces where there are any."""
-    lines: list[str] = []
-    for line in _clean(text.rstrip()).split("\n"):
-        rest = line.rstrip()
-        while _columns(rest) > width:
-            cut = _fitting(rest, width)
-            space = rest.rfind(" ", width // 2, cut + 1)
-            cut = space if space > 0 else cut
-            lines.append(rest[:cut].rstrip())
-            rest = rest[cut:].lstrip()
-        lines.append(rest)
-    return lines
+def _format_field(label: str, text: str, width: int) -> list[str]:
+    """Wrap `text` into a column to the right of `label`."""
+    first_line, *other_lines = wrap(text, width - _LABEL_WIDTH - 1)
+    return [_add_label(label, first_line), *(_add_label("", line) for line in other_lines)]
 
 
-def _fitting(text: str, width: int) -> int:
-    """How many characters of `text` fit; at least one."""
-    used = 0
-    for number, character in enumerate(text):
-        used += _columns(character)
-        if used > width:
-            return max(1, number)
-    return len(text)
+def _add_label(label: str, text: str) -> str:
+    return f"{label:<{_LABEL_WIDTH}} {text}"
 
 
-def _clipped(text: str, width: int) -> str:
-    text = _clean(text).replace("\n", " ")
-    return text if _columns(text) <= width else text[: _fitting(text, width - 1)] + "…"
+def _format_block(heading: str, lines: Sequence[str]) -> list[str]:
+    """Indent `lines` below a heading. Without lines there is no heading either."""
+    if not lines:
+        return []
+    return [heading, *(f"  {_format_unwrapped(line)}" for line in lines)]
+
+
+def _format_unwrapped(line: str) -> str:
+    """Sanitize a line that users may want to copy. Cut it only if it is extremely long."""
+    if len(line) > _MAX_LINE_LENGTH:
+        line = f"{line[:_MAX_LINE_LENGTH]} … {len(line) - _MAX_LINE_LENGTH} more"
+    return sanitize(line)

@@ -1,7 +1,7 @@
-"""What `python -m runtime` shows: jobs and their workers as text for a terminal, and as plain data for JSON.
+"""Formats what `peer-runtime status` and `list` show, as text for a terminal and as JSON data.
 
-Tables are as wide as the terminal lets them: what does not fit is cut off in the widest column, with an
-ellipsis. Nothing here asks anybody or looks at a clock.
+Tables use the width of the terminal. What does not fit is cut off in the widest column. Nothing
+here does I/O or reads a clock: callers pass `now`, in seconds since the epoch.
 """
 
 from __future__ import annotations
@@ -23,20 +23,30 @@ from runtime.status.records import (
     WorkerStatus,
 )
 
-_COLOURS = {
-    "running": 32, "finished": 32, "exited": 32,
-    "starting": 33, "restarting": 33, "stopping": 33,
-    "failed": 31, "lost": 31, "unknown": 33,
-}  # fmt: skip
-_NARROWEST = 8
-_WIDEST_BOX = 120
-_LISTED = ("job", "name", "stage", "started", "hosts", "code", "command")
-_HOST = ("host", "agent", "heartbeat", "")
-_WORKER = ("worker", "host", "pid", "state", "restarts", "step", "metrics", "cause")
+_RED = 31
+_GREEN = 32
+_YELLOW = 33
+_COLOUR_BY_STATE = {
+    "running": _GREEN,
+    "finished": _GREEN,
+    "exited": _GREEN,
+    "starting": _YELLOW,
+    "restarting": _YELLOW,
+    "stopping": _YELLOW,
+    "unknown": _YELLOW,
+    "failed": _RED,
+    "lost": _RED,
+}
+_MIN_COLUMN_WIDTH = 8
+_COLUMN_GAP = "  "
+_MAX_BOX_WIDTH = 120
+_JOB_TITLES = ("job", "name", "stage", "started", "hosts", "code", "command")
+_HOST_TITLES = ("host", "agent", "heartbeat", "")
+_WORKER_TITLES = ("worker", "host", "pid", "state", "restarts", "step", "metrics", "cause")
 
 
 class ListedJob(NamedTuple):
-    """One line of `list`. `stage`: as in `JobStatus`."""
+    """One line of `peer-runtime list`. `stage` is as in `JobStatus`."""
 
     job: JobRecord
     stage: str
@@ -44,178 +54,237 @@ class ListedJob(NamedTuple):
 
 
 def describe_start(job: JobRecord) -> str:
-    """One line: what starts where, and where its logs are."""
-    counts = Counter(role for host in job.hosts for role, _ in host.ranks)
-    what = ", ".join(
-        f"{n} worker{'s' * (n > 1)}" if role == "default" else f"{n} × {role}"
-        for role, n in counts.items()
+    """Return one line that says which workers start on which hosts, and where their logs are."""
+    counts: Counter[str] = Counter()
+    for host in job.hosts:
+        counts.update(role for role, _ in host.ranks)
+    workers = []
+    for role, count in counts.items():
+        if role == "default":
+            workers.append(report.format_count(count, "worker"))
+        else:
+            workers.append(f"{count} × {role}")
+    hosts = join_names([host.name for host in job.hosts if host.ranks], 3)
+    return (
+        f"job {job.job_id} ({job.name}): starting {', '.join(workers)} on {hosts}; "
+        f"logs in {job.log_dir}"
     )
-    where = join_names([host.name for host in job.hosts if host.ranks], 3)
-    return f"job {job.job_id} ({job.name}): starting {what} on {where}; logs in {job.log_dir}"
 
 
 def format_status(status: JobStatus, now: float, width: int = 80, *, colour: bool = False) -> str:
-    """One job: its stage and since when, its hosts, a line for each worker. `now`: seconds since the epoch."""
-    name = f" ({status.name})" if status.name and status.name != status.job_id else ""
-    stage = _painted(status.stage, status.stage, colour)
-    words = "{} ago" if status.stage in ("finished", "failed") else "for {}"
-    since = " " + words.format(format_duration(now - status.since)) if status.since else ""
-    lines = [f"job {status.job_id}{name}: {stage}{since}"]
-    facts = {
-        "started": _when(status.started),
+    """Format the status of a job: its stage, a table of its hosts, and a table of its workers."""
+    lines = [_format_headline(status, now, colour)]
+    details = {
+        "started": _format_date(status.started),
         "reason": status.reason,
-        "exit code": _text(status.exit_code),
-        "restarts": _text(status.restarts or None),
-        "hosts": "" if status.roles else ", ".join(host.host for host in status.hosts),
-        "logs": status.log_dir + (" on each host" if len(status.hosts) > 1 else ""),
+        "exit code": _format_optional(status.exit_code),
+        "restarts": _format_optional(status.restarts or None),
     }
-    lines += [f"{key:<10} {value}" for key, value in facts.items() if value]
+    if not status.roles:
+        details["hosts"] = ", ".join(host.host for host in status.hosts)
+    details["logs"] = status.log_dir
+    if len(status.hosts) > 1:
+        details["logs"] += " on each host"
+    lines += [f"{label:<10} {text}" for label, text in details.items() if text]
+
     if status.roles:
-        hosts = [_host_row(host, alone=len(status.hosts) == 1) for host in status.hosts]
-        workers = [_worker_row(worker) for role in status.roles.values() for worker in role]
-        lines += [
-            "",
-            *format_table(_HOST, hosts, width),
-            "",
-            *format_table(_WORKER, workers, width, colour),
-        ]
+        is_only_host = len(status.hosts) == 1
+        host_rows = [_build_host_row(host, is_only_host) for host in status.hosts]
+        worker_rows: list[tuple[str, ...]] = []
+        for workers in status.roles.values():
+            worker_rows += map(_build_worker_row, workers)
+        lines += ["", *format_table(_HOST_TITLES, host_rows, width)]
+        lines += ["", *format_table(_WORKER_TITLES, worker_rows, width, colour)]
     return "\n".join(lines) + "\n"
 
 
-def _host_row(host: HostStatus, alone: bool) -> tuple[str, ...]:
-    duties = {
-        "master": host.master,
-        "voter": host.voter and not host.master,
-        "spare": host.spare,
-        "witness": host.witness,
-    }
-    note = "" if alone else ", ".join(duty for duty, has in duties.items() if has)
-    heartbeat = _text(host.last_heartbeat_s, ".0f", " s ago")
-    return host.host, _text(host.pid), heartbeat, host.problem or note
-
-
-def _worker_row(worker: WorkerStatus) -> tuple[str, ...]:
-    return (
-        worker.name,
-        worker.host,
-        _text(worker.pid),
-        worker.state,
-        _text(worker.restart_count or None),
-        _text(worker.step),
-        " ".join(f"{name}={_figure(value)}" for name, value in worker.metrics.items()),
-        worker.cause,
-    )
-
-
-def format_job_list(
-    listed: Sequence[ListedJob], now: float, width: int = 80, *, colour: bool = False
-) -> str:
-    """Jobs, a line each."""
-    rows = [
-        (
-            item.job.job_id,
-            item.job.name,
-            item.stage,
-            format_duration(now - item.job.started) + " ago",
-            item.job.names[0] + (f" +{more}" if (more := len(set(item.job.names)) - 1) else ""),
-            "" if item.end is None else str(item.end.code),
-            " ".join(item.job.command.split()),
-        )
-        for item in listed
-    ]
-    return "\n".join(format_table(_LISTED, rows, width, colour)) + "\n"
-
-
-def format_table(
-    titles: Sequence[str], rows: Iterable[Sequence[str]], width: int, colour: bool = False
-) -> list[str]:
-    """Columns as wide as they need to be, left out where they are empty, and no wider in all than `width` if that
-    is enough for the first, which is never cut: it is what one types."""
-    full = [tuple(titles), *map(tuple, rows)]
-    kept = [i for i in range(len(titles)) if any(row[i] for row in full[1:]) or i == 0]
-    lines = [[row[i] for i in kept] for row in full]
-    widths = [max(len(line[i]) for line in lines) for i in range(len(kept))]
-    rest = widths[1:]
-    while sum(rest) + 2 * len(rest) + widths[0] > width and max(rest, default=0) > _NARROWEST:
-        rest[rest.index(max(rest))] -= 1
-    return [
-        "  ".join(
-            _painted(_fitted(cell, space), cell, colour)
-            for cell, space in zip(line, [widths[0], *rest], strict=True)
-        ).rstrip()
-        for line in lines
-    ]
-
-
-def _fitted(cell: str, width: int) -> str:
-    return cell.ljust(width) if len(cell) <= width else cell[: width - 1] + "…"
-
-
-def _painted(text: str, state: str, colour: bool) -> str:
-    return f"\x1b[{_COLOURS[state]}m{text}\x1b[0m" if colour and state in _COLOURS else text
-
-
-def _text(value: float | None, form: str = "", unit: str = "") -> str:
-    return "" if value is None else f"{value:{form}}{unit}"
-
-
-def _figure(value: float) -> str:
-    """Counts keep all their digits."""
-    return f"{value:.0f}" if 1e5 <= abs(value) < 1e15 else f"{value:.5g}"
-
-
-def _when(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds).strftime("%Y-%m-%d %H:%M:%S") if seconds else ""
-
-
-def format_duration(seconds: float) -> str:
-    """A time in words: "12 s", "3 min 5 s", "2 h 10 min", "4 d 3 h"."""
-    whole = max(0, int(seconds))
-    for unit, size, part, smaller in (("d", 86400, "h", 3600), ("h", 3600, "min", 60)):
-        if whole >= size:
-            return f"{whole // size} {unit} {whole % size // smaller} {part}"
-    return f"{whole // 60} min {whole % 60} s" if whole >= 60 else f"{whole} s"
-
-
 def build_ended_status(job: JobRecord, end: JobEnd | MissingJob) -> JobStatus:
-    """What is known of a job that does not answer."""
-    known = end if isinstance(end, JobEnd) else None
-    return JobStatus(
+    """Return the status of a job that no longer answers. It lists no workers."""
+    status = JobStatus(
         stage=end.stage,
-        exit_code=known and known.code,
-        restarts=known.outcome.restarts if known else 0,
+        exit_code=None,
+        restarts=0,
         roles={},
         job_id=job.job_id,
         name=job.name,
         started=job.started,
-        since=known.at if known else 0.0,
-        hosts=tuple(HostStatus(name, None, None) for name in dict.fromkeys(job.names)),
-        reason=end.reason
-        if isinstance(end, MissingJob)
-        else end.outcome.reason or end.outcome.detail,
+        hosts=tuple(HostStatus(name, None, None) for name in dict.fromkeys(job.host_names)),
         log_dir=job.log_dir,
+    )
+    if isinstance(end, MissingJob):
+        return status._replace(reason=end.reason)
+    return status._replace(
+        exit_code=end.code,
+        restarts=end.outcome.restarts,
+        since=end.at,
+        reason=end.outcome.reason or end.outcome.detail,
     )
 
 
 def format_ended(
     job: JobRecord, end: JobEnd | MissingJob, now: float, width: int = 80, *, colour: bool = False
 ) -> str:
-    """The same as text, with what an attached launcher would have said at last."""
-    status, box = build_ended_status(job, end), ""
+    """Format the status of a job that no longer answers, with its failure box if it has one."""
+    status = build_ended_status(job, end)
+    footer = ""
     if isinstance(end, JobEnd) and end.outcome.failures:
-        status = status._replace(reason="", exit_code=None)  # both are in the box
-        box = "\n" + report.format_failure_box(end.outcome, min(width, _WIDEST_BOX))
+        status = status._replace(reason="", exit_code=None)  # The box shows both.
+        footer = "\n" + report.format_failure_box(end.outcome, min(width, _MAX_BOX_WIDTH))
     elif isinstance(end, JobEnd):
-        box = "".join(f"{line}\n" for line in report.format_checkpoint_lines(end.outcome))
-    return format_status(status, now, width, colour=colour) + box
+        footer = "".join(f"{line}\n" for line in report.format_checkpoint_lines(end.outcome))
+    return format_status(status, now, width, colour=colour) + footer
+
+
+def format_job_list(
+    jobs: Sequence[ListedJob], now: float, width: int = 80, *, colour: bool = False
+) -> str:
+    """Format a table with one line for each job."""
+    rows = [_build_job_row(job, now) for job in jobs]
+    return "\n".join(format_table(_JOB_TITLES, rows, width, colour)) + "\n"
+
+
+def format_table(
+    titles: Sequence[str], rows: Iterable[Sequence[str]], width: int, colour: bool = False
+) -> list[str]:
+    """Return the lines of a table without its empty columns, narrowed to `width` if possible.
+
+    The first column is never cut, because users type its values into other commands.
+    """
+    columns = []
+    for index, column in enumerate(zip(titles, *rows, strict=True)):
+        if index == 0 or any(column[1:]):
+            columns.append(column)
+    widths = _narrow_columns([max(map(len, column)) for column in columns], width)
+
+    lines = []
+    for row in zip(*columns, strict=True):
+        cells = []
+        for cell, cell_width in zip(row, widths, strict=True):
+            cells.append(_colour_by_state(_fit_cell(cell, cell_width), cell, colour))
+        lines.append(_COLUMN_GAP.join(cells).rstrip())
+    return lines
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in its two largest units, such as "12 s", "3 min 5 s" or "4 d 3 h"."""
+    minutes, whole_seconds = divmod(max(0, int(seconds)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days} d {hours} h"
+    if hours:
+        return f"{hours} h {minutes} min"
+    if minutes:
+        return f"{minutes} min {whole_seconds} s"
+    return f"{whole_seconds} s"
 
 
 def to_json_data(value: Any) -> Any:
-    """A record as JSON can hold it."""
+    """Convert a status to the dicts, lists and scalars that JSON can hold."""
     if hasattr(value, "_asdict"):
-        return {key: to_json_data(part) for key, part in value._asdict().items()}
+        return to_json_data(value._asdict())
     if isinstance(value, Mapping):
-        return {key: to_json_data(part) for key, part in value.items()}
+        return {key: to_json_data(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [to_json_data(part) for part in value]
-    return str(value) if isinstance(value, float) and not isfinite(value) else value
+        return [to_json_data(item) for item in value]
+    if isinstance(value, float) and not isfinite(value):
+        return str(value)
+    return value
+
+
+def _format_headline(status: JobStatus, now: float, colour: bool) -> str:
+    """Return a line such as "job 12 (train): running for 3 min 5 s"."""
+    headline = f"job {status.job_id}"
+    if status.name and status.name != status.job_id:
+        headline += f" ({status.name})"
+    headline += f": {_colour_by_state(status.stage, status.stage, colour)}"
+    if not status.since:
+        return headline
+    duration = format_duration(now - status.since)
+    if status.stage in ("finished", "failed"):
+        return f"{headline} {duration} ago"
+    return f"{headline} for {duration}"
+
+
+def _build_host_row(host: HostStatus, is_only_host: bool) -> tuple[str, ...]:
+    """Return the cells below `_HOST_TITLES`."""
+    duties = {
+        "master": host.master,
+        "voter": host.voter and not host.master,
+        "spare": host.spare,
+        "witness": host.witness,
+    }
+    remark = host.problem
+    if not remark and not is_only_host:
+        remark = ", ".join(duty for duty, has_duty in duties.items() if has_duty)
+    heartbeat = ""
+    if host.last_heartbeat_s is not None:
+        heartbeat = f"{host.last_heartbeat_s:.0f} s ago"
+    return host.host, _format_optional(host.pid), heartbeat, remark
+
+
+def _build_worker_row(worker: WorkerStatus) -> tuple[str, ...]:
+    """Return the cells below `_WORKER_TITLES`."""
+    metrics = [f"{name}={_format_metric(value)}" for name, value in worker.metrics.items()]
+    return (
+        worker.name,
+        worker.host,
+        _format_optional(worker.pid),
+        worker.state,
+        _format_optional(worker.restart_count or None),
+        _format_optional(worker.step),
+        " ".join(metrics),
+        worker.cause,
+    )
+
+
+def _build_job_row(entry: ListedJob, now: float) -> tuple[str, ...]:
+    """Return the cells below `_JOB_TITLES`."""
+    job = entry.job
+    hosts = job.host_names[0]
+    other_host_count = len(set(job.host_names)) - 1
+    if other_host_count:
+        hosts += f" +{other_host_count}"
+    age = format_duration(now - job.started) + " ago"
+    exit_code = "" if entry.end is None else str(entry.end.code)
+    command = " ".join(job.command.split())
+    return job.job_id, job.name, entry.stage, age, hosts, exit_code, command
+
+
+def _narrow_columns(widths: list[int], table_width: int) -> list[int]:
+    """Narrow the widest columns, except the first, until the table fits or all are narrow."""
+    first_width, *other_widths = widths
+    available_width = table_width - first_width - len(_COLUMN_GAP) * len(other_widths)
+    while sum(other_widths) > available_width and max(other_widths, default=0) > _MIN_COLUMN_WIDTH:
+        widest = other_widths.index(max(other_widths))
+        other_widths[widest] -= 1
+    return [first_width, *other_widths]
+
+
+def _fit_cell(cell: str, width: int) -> str:
+    if len(cell) <= width:
+        return cell.ljust(width)
+    return cell[: width - 1] + "…"
+
+
+def _colour_by_state(text: str, state: str, use_colour: bool) -> str:
+    if use_colour and state in _COLOUR_BY_STATE:
+        return f"\x1b[{_COLOUR_BY_STATE[state]}m{text}\x1b[0m"
+    return text
+
+
+def _format_optional(value: int | None) -> str:
+    return "" if value is None else str(value)
+
+
+def _format_metric(value: float) -> str:
+    """Round a metric to five digits. Large values are usually counts, and keep all their digits."""
+    if 1e5 <= abs(value) < 1e15:
+        return f"{value:.0f}"
+    return f"{value:.5g}"
+
+
+def _format_date(timestamp: float) -> str:
+    if not timestamp:
+        return ""
+    return datetime.fromtimestamp(timestamp).strftime("%Y-%m-%d %H:%M:%S")

@@ -47,7 +47,7 @@ def test_the_last_master_records_the_living_hosts(seed):
 
     record = jobs.apply_nodes(launched, changes[-1]["nodes"])
 
-    assert record.names == job.hosts
+    assert record.host_names == job.hosts
     assert [host.name for host in record.hosts if not host.lost] == job.list_living_hosts()
 
 

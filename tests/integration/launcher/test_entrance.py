@@ -63,7 +63,7 @@ async def test_the_records_of_masters_lead_to_the_host_that_runs_the_job(cluster
     await cluster.boot("h4")
     assert (await find_admin_host(launched)).name == "h4"
     stored = await asyncio.to_thread(jobs.read, "j")
-    assert stored.names == ["h1", "h2", "h3", "h4"]
+    assert stored.host_names == ["h1", "h2", "h3", "h4"]
 
 
 async def test_a_job_is_lost_only_when_every_host_that_could_have_it_has_answered(cluster):

@@ -111,7 +111,7 @@ def test_each_option_sets_its_field(line: str, field: str, value: object) -> Non
 def test_streams_of_a_rank_that_is_not_named_are_none() -> None:
     streams = options("-t 0:3,2:1 t.py").tee
     assert streams is not None
-    assert [streams.of(rank) for rank in range(3)] == [3, 0, 1]
+    assert [streams.get_mask(rank) for rank in range(3)] == [3, 0, 1]
 
 
 def test_the_command_line_beats_our_variable_and_that_beats_torchruns() -> None:

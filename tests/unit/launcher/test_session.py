@@ -195,7 +195,7 @@ async def test_all_hosts_get_their_job_and_hear_where_the_control_plane_is() -> 
     assert job.agents[2].ops() == ["control", "leave"]
     registered = await asyncio.to_thread(jobs.read, "job-1")
     assert registered.peer == "@agent-0.x"
-    assert registered.names == ["h1", "h2", "h3"]
+    assert registered.host_names == ["h1", "h2", "h3"]
     assert registered.hosts[0][1:3] == ("/logs/job-1", (7, 99))
     ended = await asyncio.to_thread(jobs.read_outcome, registered)
     assert ended is not None, "the launcher says so where it cannot read the logs"

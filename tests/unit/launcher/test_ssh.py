@@ -10,7 +10,6 @@ import pytest
 
 from runtime.launcher.ssh import (
     DialSettings,
-    Failure,
     ShellExit,
     build_remote_command,
     build_ssh_argv,
@@ -19,6 +18,7 @@ from runtime.launcher.ssh import (
     parse_marker,
     select_forwarded_env,
 )
+from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 
 
@@ -135,7 +135,7 @@ _CHANGED = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @"
 def test_every_ending_has_its_reason_in_one_line(
     ending: ShellExit, reason: str, unreachable: bool
 ) -> None:
-    assert explain_failure("h1", ending, "/py", "/src") == Failure("h1", reason, unreachable)
+    assert explain_failure("h1", ending, "/py", "/src") == HostFailure("h1", reason, unreachable)
 
 
 @pytest.mark.parametrize(
@@ -148,4 +148,4 @@ def test_every_ending_has_its_reason_in_one_line(
     ],
 )
 def test_a_host_that_turns_us_away_before_it_knows_us_may_be_busy(reason: str, busy: bool) -> None:
-    assert is_busy(Failure("h1", reason, unreachable=True)) == busy
+    assert is_busy(HostFailure("h1", reason, unreachable=True)) == busy

@@ -162,8 +162,8 @@ def test_output_belongs_to_the_host_of_its_attempt_once_the_record_knows_the_wor
     first = JobHost("h1", "", ranks=(("t", 0),))
     later = JobHost("h2", "", ranks=(("t", 0),), since={"t-0": 2})
     job = JobRecord("j", "train", 0.0, (first, later), "")
-    assert [job.host_of("t", 0, attempt) for attempt in range(4)] == ["h1", "h1", "h2", "h2"]
-    assert job.host_of("t", 1, 0) is None
+    assert [job.find_host_of("t", 0, attempt) for attempt in range(4)] == ["h1", "h1", "h2", "h2"]
+    assert job.find_host_of("t", 1, 0) is None
 
 
 def test_what_is_learned_of_hosts_never_replaces_the_file_of_the_master(home: Path) -> None:
@@ -172,7 +172,7 @@ def test_what_is_learned_of_hosts_never_replaces_the_file_of_the_master(home: Pa
     written = (home / "j1" / "endpoint.json").read_bytes()
     joined = JobHost("h3", "", joined=True)
     jobs.extend(first._replace(hosts=(*first.hosts, joined)))
-    assert jobs.read("j1").names == ["h1", "h2", "h3"]
+    assert jobs.read("j1").host_names == ["h1", "h2", "h3"]
     assert (home / "j1" / "endpoint.json").read_bytes() == written
 
     working = joined._replace(ranks=(("t", 0),))

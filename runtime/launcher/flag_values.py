@@ -1,0 +1,223 @@
+"""Parses the values of the launcher's flags.
+
+Each parser takes the text that the user wrote. It returns the value, or raises `ValueError` with a
+message that says what is allowed.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+
+from runtime.job import ENV_NAME, IDENTITY_ENV
+
+MAX_PORT = 65535
+PREFIX_FIELDS = "${role} ${rank} ${local_rank} ${host} ${pid} ${time}"
+"""The placeholders that a `--log-prefix` may contain."""
+
+_MAX_JOB_ID_LENGTH = 64
+_UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
+
+
+def make_int_parser(low: int, high: int | None = None) -> Callable[[str], int]:
+    """Return a parser of whole numbers from `low` to `high`, both included."""
+    allowed = f"must be a whole number of at least {low}"
+    if high is not None:
+        allowed += f" and at most {high}"
+
+    def parse_int(text: str) -> int:
+        if not (text.isascii() and text.lstrip("-").isdecimal()):
+            raise ValueError(allowed)
+        value = int(text)
+        if value < low or (high is not None and value > high):
+            raise ValueError(allowed)
+        return value
+
+    return parse_int
+
+
+def make_choice_parser(*choices: str) -> Callable[[str], str]:
+    """Return a parser that accepts only the given words."""
+
+    def parse_choice(text: str) -> str:
+        if text not in choices:
+            raise ValueError(f"must be one of {', '.join(choices)}")
+        return text
+
+    return parse_choice
+
+
+parse_count = make_int_parser(0)
+parse_positive_int = make_int_parser(1)
+
+
+def parse_seconds(text: str) -> float:
+    """Parse a finite number of seconds that is not negative."""
+    allowed = "must be a number of seconds, 0 or more"
+    try:
+        seconds = float(text)
+    except ValueError:
+        raise ValueError(allowed) from None
+    if not 0 <= seconds < math.inf:
+        raise ValueError(allowed)
+    return seconds
+
+
+def parse_size(text: str) -> int:
+    """Parse a size such as 8GB or 512MiB into bytes."""
+    number = text.rstrip("KMGTiB")
+    unit = text[len(number) :]
+    if not (number.isascii() and number.isdecimal()) or unit not in _UNITS:
+        raise ValueError("must be bytes, as a whole number, or with KiB, MiB, GiB or TiB after it")
+    return int(number) * _UNITS[unit]
+
+
+def parse_text(text: str) -> str:
+    """Accept any text that is not blank."""
+    if not text.strip() or "\0" in text:
+        raise ValueError("must not be empty")
+    return text
+
+
+def parse_path(text: str) -> str:
+    """Parse a path and expand a leading `~`, which few shells do after a `=`."""
+    return os.path.expanduser(parse_text(text))
+
+
+def parse_job_id(text: str) -> str:
+    """Accept a job id that is safe as the name of a folder."""
+    has_safe_characters = text.isascii() and all(c.isalnum() or c in "._-" for c in text)
+    if not has_safe_characters or len(text) > _MAX_JOB_ID_LENGTH:
+        raise ValueError(f"must be at most {_MAX_JOB_ID_LENGTH} letters, digits, '.', '_' and '-'")
+    if not text or text.startswith("."):
+        raise ValueError("must not be empty or begin with a dot: it names a folder")
+    return text
+
+
+def parse_nnodes(text: str) -> tuple[int, int]:
+    """Parse `N` or `MIN:MAX` into the fewest and the most hosts."""
+    allowed = "must be N or MIN:MAX, whole numbers with 1 <= MIN <= MAX"
+    fewest_text, colon, most_text = text.partition(":")
+    if not colon:
+        most_text = fewest_text
+    try:
+        fewest = parse_positive_int(fewest_text)
+        most = parse_positive_int(most_text)
+    except ValueError:
+        raise ValueError(allowed) from None
+    if fewest > most:
+        raise ValueError(allowed)
+    return fewest, most
+
+
+def parse_nproc(text: str) -> int | str:
+    """Parse the number of workers on a host: a number, `gpu`, `cpu` or `auto`."""
+    if text in ("gpu", "cpu", "auto"):
+        return text
+    try:
+        return parse_positive_int(text)
+    except ValueError as error:
+        raise ValueError(f"{error}, or gpu, cpu or auto") from None
+
+
+def parse_local_ranks(text: str) -> frozenset[int]:
+    """Parse local ranks that are separated by commas."""
+    ranks = _split_at_commas(text)
+    if not all(rank.isdecimal() for rank in ranks):
+        raise ValueError("must be local ranks with commas between, as 0,1")
+    return frozenset(map(int, ranks))
+
+
+def parse_key_values(text: str) -> dict[str, str]:
+    """Parse `KEY=VALUE` pairs that are separated by commas."""
+    values = {}
+    for pair in filter(None, _split_at_commas(text)):
+        key, equals, value = pair.partition("=")
+        if not key or not equals:
+            raise ValueError("must be KEY=VALUE,KEY=VALUE")
+        values[key.strip()] = value.strip()
+    return values
+
+
+def parse_endpoint(text: str) -> str:
+    """Accept `HOST` or `HOST:PORT`. An IPv6 address stands in brackets."""
+    if text.endswith("]") or ":" not in text:
+        is_valid = bool(text)
+    else:
+        host, _, port = text.rpartition(":")
+        is_valid = bool(host) and port.isdecimal() and int(port) <= MAX_PORT
+    if not is_valid:
+        raise ValueError("must be HOST or HOST:PORT")
+    return text
+
+
+def parse_interfaces(text: str) -> tuple[str, ...]:
+    """Parse interface names, networks and addresses that are separated by commas."""
+    interfaces = _split_at_commas(text)
+    for interface in interfaces:
+        if not interface:
+            raise ValueError("must be interfaces, networks or addresses with commas between")
+        if "/" in interface:
+            from ipaddress import ip_network
+
+            ip_network(interface, strict=False)  # Its ValueError says what is wrong.
+    return interfaces
+
+
+def parse_port_range(text: str) -> tuple[int, int]:
+    """Parse `LOW:HIGH` into the first and the last port."""
+    low, _, high = text.partition(":")
+    if not (low.isdecimal() and high.isdecimal() and 1 <= int(low) <= int(high) <= MAX_PORT):
+        raise ValueError(f"must be LOW:HIGH with 1 <= LOW <= HIGH <= {MAX_PORT}")
+    return int(low), int(high)
+
+
+def parse_module_names(text: str) -> tuple[str, ...]:
+    """Parse module names that are separated by commas."""
+    names = _split_at_commas(text)
+    if not all(map(is_module_name, names)):
+        raise ValueError("must be module names with commas between, or none")
+    return names
+
+
+def is_module_name(text: str) -> bool:
+    """Return whether `text` has the form of a dotted module name."""
+    return all(part.isidentifier() for part in text.split("."))
+
+
+def parse_shell_words(text: str) -> tuple[str, ...]:
+    """Split `text` into words as a shell would."""
+    import shlex
+
+    try:
+        return tuple(shlex.split(text))
+    except ValueError as error:
+        raise ValueError(f"must be words as a shell takes them ({error})") from None
+
+
+def parse_env_assignment(text: str) -> tuple[str, str | None]:
+    """Parse `NAME=VALUE` into the name and the value. A bare `NAME` has the value None."""
+    name, equals, value = text.partition("=")
+    if not ENV_NAME.fullmatch(name):
+        raise ValueError("must be NAME or NAME=VALUE")
+    if name in IDENTITY_ENV:
+        raise ValueError("the launcher sets that variable itself; it cannot be chosen")
+    if not equals:
+        return name, None
+    return name, value
+
+
+def parse_log_prefix(text: str) -> str:
+    """Accept a template that has no other placeholders than `PREFIX_FIELDS`."""
+    from string import Template
+
+    template = Template(text)
+    known_fields = set(Template(PREFIX_FIELDS).get_identifiers())
+    if not template.is_valid() or not known_fields.issuperset(template.get_identifiers()):
+        raise ValueError(f"may name only {PREFIX_FIELDS} ($$ is a dollar sign)")
+    return text
+
+
+def _split_at_commas(text: str) -> tuple[str, ...]:
+    return tuple(part.strip() for part in text.split(","))

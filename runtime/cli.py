@@ -26,7 +26,7 @@ from runtime.launcher.flags import FLAGS_BY_NAME
 from runtime.processes import spawn
 from runtime.status import jobs, logfiles, report, screens
 from runtime.status.logprint import LogPrinter
-from runtime.status.records import JobEnd, JobRecord, JobStatus, MissingJob
+from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob
 from runtime.status.report import get_own_command
 
 _TOLD_EVERY_S = 2.0
@@ -227,7 +227,7 @@ async def _find(arguments: argparse.Namespace, *, only: bool = False) -> JobReco
 async def _status(arguments: argparse.Namespace) -> int:
     job = await _find(arguments)
 
-    def show(status: JobStatus | JobEnd | MissingJob) -> bool:
+    def show(status: JobStatus | EndedJob | MissingJob) -> bool:
         if isinstance(status, JobStatus):
             text = screens.format_status(status, _now(), _width(), colour=_colour())
         else:
@@ -273,7 +273,7 @@ async def _stop(arguments: argparse.Namespace) -> int:
     job = await _find(arguments, only=True)
     force = bool(arguments.force)
     seen = await job_client.query_state(job)
-    if isinstance(seen, JobEnd):
+    if isinstance(seen, EndedJob):
         _tell(f"job {job.job_id} has ended before: {seen.outcome.reason or seen.stage}")
         if arguments.json:
             _print(json.dumps({"job_id": job.job_id, "left": {}}))
@@ -298,7 +298,7 @@ async def _stop(arguments: argparse.Namespace) -> int:
         _tell(f"job {job.job_id} may still run on hosts that have joined it")
         return 1
     if not arguments.json and not any(left.values()):
-        if not force and isinstance(seen := await job_client.query_state(job), JobEnd):
+        if not force and isinstance(seen := await job_client.query_state(job), EndedJob):
             for line in report.format_checkpoint_lines(seen.outcome):
                 _print(line)
         _print(f"job {job.job_id} has ended: nothing of it is left on {', '.join(left)}")
@@ -338,7 +338,7 @@ async def _list(arguments: argparse.Namespace) -> int:
             jobs.forget(job.job_id)
         elif arguments.json or (ended := ended + 1) <= _SHOWN_ENDED:
             listed.append(
-                screens.ListedJob(job, seen.stage, seen if isinstance(seen, JobEnd) else None)
+                screens.ListedJob(job, seen.stage, seen if isinstance(seen, EndedJob) else None)
             )
     for reason in refused:
         _tell(reason)
@@ -353,9 +353,9 @@ async def _list(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _is_old(job: JobRecord, seen: JobEnd | MissingJob, now: float) -> bool:
+def _is_old(job: JobRecord, seen: EndedJob | MissingJob, now: float) -> bool:
     """Counted from its end, or from its start where the end is not known."""
-    since = seen.at if isinstance(seen, JobEnd) else job.started
+    since = seen.at if isinstance(seen, EndedJob) else job.started
     return now - since > (_KEPT_UNKNOWN_S if seen.stage == "unknown" else _KEPT_S)
 
 

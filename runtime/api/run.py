@@ -43,7 +43,7 @@ from runtime.launcher import job_client
 from runtime.status import report
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.logprint import LogPrinter
-from runtime.status.records import JobEnd, JobRecord, JobStatus, MissingJob
+from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob
 from runtime.status.screens import build_ended_status
 
 logger = logging.getLogger(__name__)
@@ -179,7 +179,7 @@ class Run:
         if (
             isinstance(seen, MissingJob) and self.outcome is not None
         ):  # it could not be written down
-            seen = JobEnd(self.outcome, 0.0)
+            seen = EndedJob(self.outcome, 0.0)
         return seen if isinstance(seen, JobStatus) else build_ended_status(self._job, seen)
 
     def logs(
@@ -342,7 +342,7 @@ class Run:
         if self._launch and (outcome := await asyncio.wrap_future(self._launch.ended)):
             return outcome
         end = await job_client.wait_for_end(self._job)
-        if isinstance(end, JobEnd):
+        if isinstance(end, EndedJob):
             return end.outcome
         return report.Outcome(HOST_LOST, "lost a host", self.job_id, detail=end.reason)
 

@@ -35,7 +35,7 @@ from runtime.status import jobs, logfiles
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.outcome import decode_outcome
 from runtime.status.overview import build_job_status
-from runtime.status.records import JobEnd, JobHost, JobRecord, JobStatus, MissingJob, RemoteShell
+from runtime.status.records import EndedJob, JobHost, JobRecord, JobStatus, MissingJob, RemoteShell
 from runtime.status.report import Outcome, get_own_command
 
 _LOGINS = 8
@@ -45,7 +45,7 @@ _STOP_MARGIN_S = 8.0
 """What a job may take to end beyond the time that its workers were given."""
 
 T = TypeVar("T")
-JobState = JobStatus | JobEnd | MissingJob
+JobState = JobStatus | EndedJob | MissingJob
 
 
 async def read_records(read: Callable[..., T], *args: Any) -> T:
@@ -168,10 +168,10 @@ async def query_state(
 
 async def _how_it_ended(
     job: JobRecord, first: JobHost, ask: AdminConnection
-) -> JobEnd | MissingJob:
+) -> EndedJob | MissingJob:
     lives = (await ask("left", within=2 * _WAIT_S))["left"]  # it may be ending just now
     if found := await ask("outcome", peer=job.peer):
-        end = JobEnd(decode_outcome(found["outcome"]), found["at"])
+        end = EndedJob(decode_outcome(found["outcome"]), found["at"])
         await _if_in_time(jobs.remember_outcome, job, *end)
         return end
     if lives:
@@ -202,12 +202,12 @@ async def _newest(job: JobRecord, ask: AdminConnection) -> JobRecord:
     return await store_learned_hosts(job, newest)
 
 
-async def wait_for_end(job: JobRecord) -> JobEnd | MissingJob:
+async def wait_for_end(job: JobRecord) -> EndedJob | MissingJob:
     """Wait for the job's end. Raises `RuntimeFault` when it cannot be asked."""
     if known := await _if_in_time(jobs.read_outcome, job):
         return known
 
-    async def outlast(host: JobHost, ask: AdminConnection) -> JobEnd | MissingJob:
+    async def outlast(host: JobHost, ask: AdminConnection) -> EndedJob | MissingJob:
         await wait_until_gone(ask)
         return await _how_it_ended(job, host, ask)
 
@@ -311,7 +311,7 @@ async def read_logs(
         for source in await read_records(_log_sources, job, query, reading):
             tasks.append(await stack.enter_async_context(aio.background(read(source), source.name)))
 
-    async def keep_up(host: JobHost, ask: AdminConnection) -> JobEnd | MissingJob | None:
+    async def keep_up(host: JobHost, ask: AdminConnection) -> EndedJob | MissingJob | None:
         nonlocal job
         while True:
             runs = follow and (await ask("left", within=_WAIT_S / 2))["left"]

@@ -26,7 +26,7 @@ from runtime.errors import ConfigError, MisuseError
 from runtime.processes.disks import list_homes
 from runtime.status.outcome import FILE as OUTCOME
 from runtime.status.outcome import read_stored_outcome, store_outcome
-from runtime.status.records import JobEnd, JobHost, JobRecord, RemoteShell
+from runtime.status.records import EndedJob, JobHost, JobRecord, RemoteShell
 from runtime.status.report import Outcome
 
 _FORMAT = 3
@@ -240,12 +240,12 @@ def is_here(host: JobHost) -> bool:
     return host.machine == socket.gethostname()
 
 
-def read_outcome(endpoint: JobRecord) -> JobEnd | None:
+def read_outcome(endpoint: JobRecord) -> EndedJob | None:
     """How a job ended; None while it runs, and when nobody was left to say."""
     return find_stored_outcome(endpoint.log_dir, endpoint.peer, endpoint.job_id)
 
 
-def find_stored_outcome(log_folder: str, peer: str, job_id: str) -> JobEnd | None:
+def find_stored_outcome(log_folder: str, peer: str, job_id: str) -> EndedJob | None:
     """The outcome of the job whose first agent was `peer`, from its log folder or from a home."""
     found = (read_stored_outcome(where, peer) for where in (log_folder, *_folders(job_id)))
     return next(filter(None, found), None)

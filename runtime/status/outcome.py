@@ -14,7 +14,7 @@ from typing import Any
 
 from runtime.control.failures import HOST_LOST, TIMED_OUT, USAGE, Death
 from runtime.processes.spawn import name_signal
-from runtime.status.records import JobEnd
+from runtime.status.records import EndedJob
 from runtime.status.report import Outcome
 
 FILE = "outcome.json"
@@ -85,7 +85,7 @@ def store_outcome(outcome: Outcome, peer: str, folder: str = "") -> None:
     os.replace(path + ".new", path)
 
 
-def read_stored_outcome(folder: str, peer: str) -> JobEnd | None:
+def read_stored_outcome(folder: str, peer: str) -> EndedJob | None:
     """What `store_outcome` wrote there for the job of that first agent, and when. None where there is nothing that can be
     read."""
     path = os.path.join(folder, FILE)
@@ -94,6 +94,6 @@ def read_stored_outcome(folder: str, peer: str) -> JobEnd | None:
             record = json.load(file)
             at = os.fstat(file.fileno()).st_mtime
         record = record if "format" in record else _migrated(record)
-        return JobEnd(decode_outcome(record), at) if record.pop("peer") == peer else None
+        return EndedJob(decode_outcome(record), at) if record.pop("peer") == peer else None
     except (OSError, ValueError, TypeError, KeyError, AttributeError):
         return None

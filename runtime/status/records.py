@@ -108,7 +108,7 @@ class JobRecord(NamedTuple):
         return name
 
 
-class JobEnd(NamedTuple):
+class EndedJob(NamedTuple):
     """The outcome of a job, and the time at which it ended in seconds since the epoch."""
 
     outcome: Outcome

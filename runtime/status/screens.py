@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from runtime.errors import join_names
 from runtime.status import report
 from runtime.status.records import (
+    EndedJob,
     HostStatus,
-    JobEnd,
     JobRecord,
     JobStatus,
     MissingJob,
@@ -50,7 +50,7 @@ class ListedJob(NamedTuple):
 
     job: JobRecord
     stage: str
-    end: JobEnd | None = None
+    end: EndedJob | None = None
 
 
 def describe_start(job: JobRecord) -> str:
@@ -98,7 +98,7 @@ def format_status(status: JobStatus, now: float, width: int = 80, *, colour: boo
     return "\n".join(lines) + "\n"
 
 
-def build_ended_status(job: JobRecord, end: JobEnd | MissingJob) -> JobStatus:
+def build_ended_status(job: JobRecord, end: EndedJob | MissingJob) -> JobStatus:
     """Return the status of a job that no longer answers. It lists no workers."""
     status = JobStatus(
         stage=end.stage,
@@ -122,15 +122,15 @@ def build_ended_status(job: JobRecord, end: JobEnd | MissingJob) -> JobStatus:
 
 
 def format_ended(
-    job: JobRecord, end: JobEnd | MissingJob, now: float, width: int = 80, *, colour: bool = False
+    job: JobRecord, end: EndedJob | MissingJob, now: float, width: int = 80, *, colour: bool = False
 ) -> str:
     """Format the status of a job that no longer answers, with its failure box if it has one."""
     status = build_ended_status(job, end)
     footer = ""
-    if isinstance(end, JobEnd) and end.outcome.failures:
+    if isinstance(end, EndedJob) and end.outcome.failures:
         status = status._replace(reason="", exit_code=None)  # The box shows both.
         footer = "\n" + report.format_failure_box(end.outcome, min(width, _MAX_BOX_WIDTH))
-    elif isinstance(end, JobEnd):
+    elif isinstance(end, EndedJob):
         footer = "".join(f"{line}\n" for line in report.format_checkpoint_lines(end.outcome))
     return format_status(status, now, width, colour=colour) + footer
 

@@ -16,7 +16,7 @@ from runtime.processes import proctable, spawn
 from runtime.status import admin
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.outcome import store_outcome
-from runtime.status.records import JobEnd, JobHost, JobRecord, MissingJob, RemoteShell
+from runtime.status.records import EndedJob, JobHost, JobRecord, MissingJob, RemoteShell
 from runtime.status.report import Outcome
 
 SHELL = RemoteShell(sys.executable, ("sh", "-c"))
@@ -64,7 +64,7 @@ async def test_a_host_says_how_the_job_ended_and_when(tmp_path: Path) -> None:
     outcome = Outcome(69, "lost a host", "j1", log_dir=str(tmp_path), detail="h3 is gone")
     store_outcome(outcome, "@agent-0.a")
     os.utime(tmp_path / "outcome.json", (1000.5, 1000.5))
-    assert await job_client.query_state(job(host("h1", tmp_path))) == JobEnd(outcome, 1000.5)
+    assert await job_client.query_state(job(host("h1", tmp_path))) == EndedJob(outcome, 1000.5)
 
 
 async def test_a_host_without_an_outcome_says_whether_the_agent_lives(tmp_path: Path) -> None:

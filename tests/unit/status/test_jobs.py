@@ -12,7 +12,7 @@ import pytest
 from runtime.errors import ConfigError, MisuseError
 from runtime.status import jobs
 from runtime.status.outcome import store_outcome
-from runtime.status.records import JobEnd, JobHost, JobRecord, RemoteShell
+from runtime.status.records import EndedJob, JobHost, JobRecord, RemoteShell
 from runtime.status.report import Outcome
 
 
@@ -147,7 +147,7 @@ def test_what_a_host_told_of_the_end_is_remembered_with_its_time(home: Path) -> 
     jobs.register(job)
     jobs.remember_outcome(job, Outcome(69, "lost a host", "j1", log_dir="/there"), 1234.5)
     jobs.remember_outcome(job, Outcome(0, "finished"), 2345.0)
-    assert jobs.read_outcome(job) == JobEnd(
+    assert jobs.read_outcome(job) == EndedJob(
         Outcome(69, "lost a host", "j1", log_dir="/there"), 1234.5
     )
 

@@ -9,8 +9,8 @@ import pytest
 from runtime.control.failures import Death
 from runtime.status import report, screens
 from runtime.status.records import (
+    EndedJob,
     HostStatus,
-    JobEnd,
     JobHost,
     JobRecord,
     JobStatus,
@@ -85,7 +85,7 @@ def test_only_states_have_colours_and_they_take_no_room() -> None:
 
 
 def test_the_list_has_a_line_for_each_job() -> None:
-    failed = JobEnd(report.Outcome(69, "lost a host"), 1100.0)
+    failed = EndedJob(report.Outcome(69, "lost a host"), 1100.0)
     listed = [ListedJob(JOB, "running"), ListedJob(JOB._replace(job_id="b"), "failed", failed)]
     lines = screens.format_job_list(listed, 1000.0 + 7500).splitlines()
     assert lines[1].split("  ")[:3] == ["2026-ab", "train", "running"]
@@ -103,13 +103,13 @@ def test_a_host_that_has_joined_again_is_named_once() -> None:
 def test_what_is_left_to_say_of_an_ended_job() -> None:
     failure = Death("t-1", "t", 1, "h2", 7, signal=9, cause="SIGKILL")
     outcome = report.Outcome(137, "failed", "2026-ab", failures=(failure,), restarts=2)
-    ended = screens.build_ended_status(JOB, JobEnd(outcome, 1010.0))
+    ended = screens.build_ended_status(JOB, EndedJob(outcome, 1010.0))
     assert (ended.stage, ended.exit_code, ended.restarts) == ("failed", 137, 2)
     assert ended.reason == "t-1 on h2: SIGKILL"
-    finished = screens.build_ended_status(JOB, JobEnd(report.Outcome(0, "finished"), 1010.0))
+    finished = screens.build_ended_status(JOB, EndedJob(report.Outcome(0, "finished"), 1010.0))
     assert (finished.stage, finished.exit_code, finished.reason) == ("finished", 0, "")
     stopped = screens.build_ended_status(
-        JOB, JobEnd(report.Outcome(130, "stopped by Ctrl-C"), 1010.0)
+        JOB, EndedJob(report.Outcome(130, "stopped by Ctrl-C"), 1010.0)
     )
     assert (stopped.exit_code, stopped.reason) == (130, "stopped by Ctrl-C")
     lost = screens.build_ended_status(JOB, MissingJob("lost", "gone"))
@@ -120,13 +120,13 @@ def test_what_is_left_to_say_of_an_ended_job() -> None:
 def test_a_failed_job_is_told_as_its_launcher_would_have() -> None:
     failure = Death("t-1", "t", 1, "h2", 7, code=3, last_lines=("boom",), log_dir="/l/t/1")
     outcome = report.Outcome(3, "failed", "2026-ab", failures=(failure,))
-    text = screens.format_ended(JOB, JobEnd(outcome, 1010.0), 1070.0, 60)
+    text = screens.format_ended(JOB, EndedJob(outcome, 1010.0), 1070.0, 60)
     assert "job 2026-ab (train): failed 1 min 0 s ago\n" in text
     assert "hosts      h1, h2\n" in text
     assert text.endswith("\n" + report.format_failure_box(outcome, 60))
     assert text.count("exit code  3\n") == text.count("boom") == 1
     stopped = report.Outcome(143, "stopped", "2026-ab", detail="by me")
-    text = screens.format_ended(JOB, JobEnd(stopped, 1010.0), 1070.0)
+    text = screens.format_ended(JOB, EndedJob(stopped, 1010.0), 1070.0)
     assert "reason     by me\nexit code  143\n" in text
 
 

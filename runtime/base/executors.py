@@ -1,4 +1,4 @@
-"""The executor of the runtime's event loops, which runs `asyncio.to_thread`."""
+"""Provide the executor that runs `asyncio.to_thread` for the runtime's event loops."""
 
 from __future__ import annotations
 
@@ -12,17 +12,19 @@ T = TypeVar("T")
 
 
 class DaemonExecutor(ThreadPoolExecutor):
-    """Runs functions on the process's GPU, on the daemon threads that `run_on_thread` leads to.
+    """Runs functions on daemon threads, and on the process's GPU.
 
     The usual executor refuses to work once the interpreter has begun to exit, and a function that
     hangs in it keeps the process alive. asyncio accepts only subclasses of it.
     """
 
-    def __init__(self, run_on_thread: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, submit_to_threads: Callable[[Callable[[], None]], None]) -> None:
+        """Create an executor that hands each function to `submit_to_threads`."""
         super().__init__(1)
-        self._run_on_thread = run_on_thread
+        self._submit_to_threads = submit_to_threads
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        """Start `fn(*args, **kwargs)`, and return the future of its result."""
         future: Future[T] = Future()
 
         def work() -> None:
@@ -36,5 +38,5 @@ class DaemonExecutor(ThreadPoolExecutor):
             else:
                 future.set_result(result)
 
-        self._run_on_thread(work)
+        self._submit_to_threads(work)
         return future

@@ -1,6 +1,6 @@
-"""The user's program, as seen from inside: its name, what it does with a result, and how it ends.
+"""Inspect the user's program from inside: its name, its use of a result, and how it ends.
 
-Python tells exit handlers neither the exit code, nor lets them change it. This module does both.
+Python lets exit handlers neither read the exit code nor change it. This module does both.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ import functools
 import inspect
 import logging
 import os
+import signal
 import sys
 import threading
 import traceback
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import PurePath
@@ -24,14 +26,17 @@ from runtime.errors import RuntimeFault
 
 logger = logging.getLogger(__name__)
 
-_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+"""The folder of this package. A frame whose file lies elsewhere is not ours."""
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 def find_name() -> str:
     """Return the name of the script, or of the package that `python -m` runs."""
     path = PurePath(sys.argv[0] if sys.argv else "")
-    name = path.parent.name if path.name == "__main__.py" else path.name.removesuffix(".py")
+    name = path.name.removesuffix(".py")
+    if path.name == "__main__.py":
+        name = path.parent.name
     if not name or name.startswith("-"):  # the REPL, or `python -c`
         return "python"
     return name
@@ -50,44 +55,54 @@ class Variable(NamedTuple):
 def discards_result() -> bool:
     """Return whether the program's call into this package is a statement of its own."""
     frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE_FOLDER):
+    while frame is not None and frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
         frame = frame.f_back
-    following = _find_next_instruction(frame)
-    return following is not None and following.opname == "POP_TOP"
+    instruction = _find_next_instruction(frame)
+    return instruction is not None and instruction.opname == "POP_TOP"
 
 
 def find_assigned_variable() -> Variable | None:
     """Return `x` if the top-level statement that this thread runs is `x = call(...)`."""
     frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:  # a function's
+    # Only the frames of functions have this flag.
+    while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         frame = frame.f_back
-    following = _find_next_instruction(frame)
-    if frame is None or following is None or following.opname != "STORE_NAME":
+    instruction = _find_next_instruction(frame)
+    if frame is None or instruction is None or instruction.opname != "STORE_NAME":
         return None
-    return Variable(frame.f_locals, following.argval)
+    return Variable(frame.f_locals, instruction.argval)
 
 
 def clear_last_traceback() -> None:
     """Free the local variables that a notebook or the REPL keeps of its last uncaught error."""
-    errors = [getattr(sys, "last_value", None)]
+    for error in walk_errors(getattr(sys, "last_value", None)):
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            _clear_if_finished(frame)
+
+
+def walk_errors(first: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and all that are linked to it, as causes, contexts or members of a group."""
+    pending = [first]
     seen: set[int] = set()
-    while errors:
-        error = errors.pop()
+    while pending:
+        error = pending.pop()
         if error is None or id(error) in seen:
             continue
         seen.add(id(error))
-        errors += [error.__cause__, error.__context__]
-        for frame, _ in traceback.walk_tb(error.__traceback__):
-            _clear_if_finished(frame)
+        yield error
+        pending += [error.__cause__, error.__context__]
+        if isinstance(error, BaseExceptionGroup):
+            pending += error.exceptions
 
 
 def _clear_if_finished(frame: FrameType) -> None:
     # Clearing the frame of a generator or coroutine that is only suspended would close it.
     if frame.f_code.co_flags & _SUSPENDABLE:
         return
-    with suppress(RuntimeError):  # it still runs
+    with suppress(RuntimeError):  # The frame still runs.
         frame.clear()
-        _ = frame.f_locals  # before Python 3.13 a copy, which only reading brings up to date
+        # Before Python 3.13 this is a copy, which only reading brings up to date.
+        _ = frame.f_locals
 
 
 def _find_next_instruction(frame: FrameType | None) -> dis.Instruction | None:
@@ -103,45 +118,45 @@ def _find_next_instruction(frame: FrameType | None) -> dis.Instruction | None:
 
 
 @dataclass
-class _Exit:
+class _ExitState:
     """What is known about the end of this process."""
 
     is_watched: bool = False
     outermost_frame: FrameType | None = None
-    """The main thread's. Afterwards it shows whether it has returned or raised."""
+    """The main thread's first frame. After its end it shows whether it has returned or raised."""
     requested_code: int | None = None
-    """What `sys.exit` was last called with."""
+    """The exit code of the last call to `sys.exit`."""
     code: int | None = None
-    """What `set_exit_code` was told."""
+    """The exit code that was given to `set_exit_code`."""
     failures: list[str] = field(default_factory=list)
 
 
-_exit = _Exit()
+_exit = _ExitState()
 # In a forked child the parent's failures are not its own.
 os.register_at_fork(after_in_child=lambda: _exit.failures.clear())
 
 
 def watch_exit() -> None:
-    """Prepare `find_exit_code` and `fail_at_exit`. Call it before registering handlers that use them."""
+    """Enable `find_exit_code` and `fail_at_exit`. Call this before registering exit handlers."""
     if _exit.is_watched:
         return
     _exit.is_watched = True
-    _note_outermost_frame()
+    _record_outermost_frame()
     atexit.register(_exit_with_failure)
-    plain_exit = sys.exit
+    original_exit = sys.exit
 
-    @functools.wraps(plain_exit)
-    def exit_and_note(status: Any = None, /) -> NoReturn:
+    @functools.wraps(original_exit)
+    def record_and_exit(status: Any = None, /) -> NoReturn:
         if threading.current_thread() is threading.main_thread():
-            _exit.requested_code = _to_exit_code(status)
-            _note_outermost_frame()  # in the REPL each statement has its own
-        plain_exit(status)
+            _exit.requested_code = _convert_status(status)
+            _record_outermost_frame()  # In the REPL each statement has its own.
+        original_exit(status)
 
-    sys.exit = exit_and_note
+    sys.exit = record_and_exit
 
 
 def set_exit_code(code: int) -> None:
-    """Say how the program has ended, in a process that runs it and then its exit handlers."""
+    """Record the program's exit code. A worker knows it before it runs the exit handlers."""
     _exit.code = code
 
 
@@ -167,7 +182,7 @@ def find_exit_code() -> int | None:
 def is_failure(error: BaseException | None) -> bool:
     """Return whether a block that is left with `error` has failed. `sys.exit(0)` has not."""
     if isinstance(error, SystemExit):
-        return _to_exit_code(error.code) != 0
+        return _convert_status(error.code) != 0
     return error is not None
 
 
@@ -177,17 +192,31 @@ def fail_at_exit(reason: str) -> None:
 
 
 def get_failure() -> RuntimeFault | None:
-    """Return all that `fail_at_exit` was told, as one error."""
-    return RuntimeFault("; ".join(_exit.failures)) if _exit.failures else None
+    """Return the reasons that were given to `fail_at_exit` as one error, or None."""
+    if not _exit.failures:
+        return None
+    return RuntimeFault("; ".join(_exit.failures))
 
 
-def _to_exit_code(status: object) -> int:
+def convert_error_to_exit_code(error: BaseException | None) -> int:
+    """Return the exit code of a Python process whose program has raised `error`, or returned."""
+    if error is None:
+        return 0
+    if isinstance(error, SystemExit):
+        return _convert_status(error.code) & 0xFF
+    if isinstance(error, KeyboardInterrupt):
+        return 128 + signal.SIGINT
+    return 1
+
+
+def _convert_status(status: object) -> int:
+    """Return the exit code that `sys.exit(status)` asks for."""
     if status is None:
         return 0
     return status if isinstance(status, int) else 1
 
 
-def _note_outermost_frame() -> None:
+def _record_outermost_frame() -> None:
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     while frame is not None and frame.f_back is not None:
         frame = frame.f_back
@@ -195,7 +224,8 @@ def _note_outermost_frame() -> None:
 
 
 def _exit_with_failure() -> None:
-    # Whoever has set the exit code asks for the failure, too.
+    """Make the process exit with 1 if `fail_at_exit` was called, and it would exit with 0."""
+    # A worker, which sets the exit code, asks for the failure itself.
     if not _exit.failures or _exit.code is not None or find_exit_code():
         return
     import ctypes

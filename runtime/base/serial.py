@@ -1,7 +1,8 @@
-"""Calls one after the other in a thread that is there only while there are any.
+"""Run functions one after the other, on a thread that exists only while there is work.
 
-Nobody has to close it: an idle manager holds no thread, and the interpreter waits at its end for what
-was begun. After a fork the child begins with nothing to do: what the parent had begun, the parent ends.
+This is for work that must finish, such as writing a checkpoint: the interpreter waits for it at
+its exit. Nobody has to close an executor, since an idle one holds no thread. A forked child begins
+with nothing to do, because the parent finishes what it has begun.
 """
 
 from __future__ import annotations
@@ -23,54 +24,59 @@ T = TypeVar("T")
 
 
 class SerialExecutor:
-    """`submit` from any thread; the calls run in the order in which they came."""
+    """Runs functions in the order in which they were submitted, from any thread."""
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
+        """Begin without a thread and without work, as a new executor and a forked child do."""
         self._pid = os.getpid()
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[SafeFuture[Any], Callable[[], Any]]] = deque()
+        self._queue: deque[tuple[SafeFuture[Any], Callable[[], Any]]] = deque()
         self._thread: threading.Thread | None = None
 
     def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> SafeFuture[T]:
-        """The future of `function(…)`. Cancelled before its turn, it is never called."""
+        """Queue a call, and return its future. If that is cancelled in time, it is never made."""
         if self._pid != os.getpid():
-            self._begin()
+            self._reset()
         future: SafeFuture[T] = SafeFuture()
         if not threading.main_thread().is_alive():
-            # In an exit function: a thread that begins now would not be waited for.
-            _settle(future, partial(function, *args, **kwargs))
+            # Exit handlers are running, and nobody would wait for a thread that begins now.
+            _settle_future(future, partial(function, *args, **kwargs))
             return future
         with self._lock:
             if self._thread is None or not self._thread.is_alive():
-                # No daemon: the interpreter's exit must not cut a write off.
-                self._thread = threading.Thread(target=self._run, name=self._name, daemon=False)
+                # It is no daemon, since the interpreter's exit must not cut a write off.
+                self._thread = threading.Thread(target=self._serve, name=self._name, daemon=False)
                 limits.start_thread(self._thread)
-            self._waiting.append((future, partial(function, *args, **kwargs)))
+            self._queue.append((future, partial(function, *args, **kwargs)))
         return future
 
-    def _run(self) -> None:
+    def _serve(self) -> None:
+        """Make the queued calls, and end the thread when there are none left."""
         while True:
             with self._lock:
-                if not self._waiting:
+                if not self._queue:
                     self._thread = None
                     return
-                future, call = self._waiting.popleft()
+                future, call = self._queue.popleft()
             if future.set_running_or_notify_cancel():
-                _settle(future, call)
-            del future, call  # or an idle moment would keep the saved bytes alive
+                _settle_future(future, call)
+            del future, call  # They may hold all the bytes of a checkpoint.
 
 
 def map_on_threads(function: Callable[[Any], T], items: Iterable[Any], threads: int) -> Iterator[T]:
-    """As `map`, with so many calls under way. Unlike an executor it works while the interpreter exits."""
-    lanes = [SerialExecutor("checkpoint") for _ in range(threads)]
+    """Yield `function(item)` for each item in order, with up to `threads` calls running at once.
+
+    Unlike a `ThreadPoolExecutor`, this still works while the interpreter exits.
+    """
+    executors = [SerialExecutor("checkpoint") for _ in range(threads)]
     running: deque[SafeFuture[T]] = deque()
     try:
-        for lane, item in zip(cycle(lanes), items):
-            running.append(lane.submit(function, item))
+        for executor, item in zip(cycle(executors), items):
+            running.append(executor.submit(function, item))
             if len(running) == threads:
                 yield running.popleft().result()
         while running:
@@ -79,14 +85,16 @@ def map_on_threads(function: Callable[[Any], T], items: Iterable[Any], threads: 
         wait_for_all(running)
 
 
-def _settle(future: SafeFuture[Any], call: Callable[[], Any]) -> None:
+def _settle_future(future: SafeFuture[Any], call: Callable[[], Any]) -> None:
+    """Make `call`, and put its result or its error into `future`."""
     try:
         result = call()
-    except BaseException as error:  # noqa: BLE001 - it is raised where the future is asked
-        for raised in filter(None, (error, error.__cause__)):
-            # An error that is kept would keep a whole checkpoint in memory.
-            traceback.clear_frames(raised.__traceback__)
+    except BaseException as error:  # noqa: BLE001 - whoever waits for the future raises it
+        # The frames of an error that is kept would keep a whole checkpoint in memory.
+        traceback.clear_frames(error.__traceback__)
+        if error.__cause__ is not None:
+            traceback.clear_frames(error.__cause__.__traceback__)
         future.set_exception(error)
-        del future, call  # this frame is the error's, too
+        del future, call  # This frame is one of them, but cannot be cleared while it runs.
     else:
         future.set_result(result)

@@ -123,6 +123,7 @@ class ThreadRunner:
             self._work.put(None)
 
     def _add_thread(self) -> None:
+        """Start one more thread. If not even the first can start, drop the work and raise."""
         try:
             thread = start_daemon(f"{self._name}-{len(self._threads)}", self._serve)
         except limits.ThreadLimitError:

@@ -1,6 +1,22 @@
 """The worker: the process that runs the user's code, one for each rank of a role.
 
+User code runs on the main thread. The worker's *node* (its connections, calls and access to the
+master) runs on a second thread, which starts only when it is needed.
+
 Begin with `main.py`, which follows a worker from its start to its exit code.
+
+    identity          `current_worker()`, and the `Worker` that it returns
+    scripts, objects  load the entry: a script or module, or a function or class
+    rank_setup        selects the GPU, checks the node, and forms the `process_group`
+    stages, handlers  run the entry's stages, and its sync `@rpc` handlers
+    connection        starts the `node` on its `node_thread`, joins the job, and leaves it
+    signals           turns SIGTERM into a request to stop
+    debugging         makes `breakpoint()` work
+    error_report      prints the program's error, and writes it down for the agent
+    finalization      does what the interpreter does at a normal exit
+
+A rank that torchrun, srun or mpirun has started becomes a worker in `embedded.py`, with the help of
+`torchrun_env`, `store_rendezvous`, `embedded_plan` and `embedded_agent`.
 """
 
 from typing import TYPE_CHECKING

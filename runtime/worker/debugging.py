@@ -1,4 +1,4 @@
-"""`breakpoint()` in a worker."""
+"""Make `breakpoint()` work in a worker, whose output normally passes through the launcher."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from importlib import import_module
 from typing import Any
 
 
-def on_breakpoint(worker: str, *args: Any, **kwargs: Any) -> None:
-    """For `sys.breakpointhook`. pdb talks to the terminal directly: the console would hold its prompt back.
-
-    A worker without input goes on, since pdb would end it, and the job that another rank is debugging."""
+def enter_debugger(worker_name: str, *args: Any, **kwargs: Any) -> None:
+    """Start pdb in the caller's frame. A worker installs this as `sys.breakpointhook`."""
+    # Without input pdb would end this worker, and so the job that another rank is debugging.
     if os.path.samestat(os.fstat(0), os.stat(os.devnull)):
         warnings.warn(
-            f"breakpoint() is skipped: no input; launch from a terminal with --stdin {worker}",
+            f"breakpoint() is skipped: no input; launch from a terminal with --stdin {worker_name}",
             stacklevel=2,
         )
         return
-    screen = os.fdopen(0, "w", closefd=False) if os.isatty(0) else None
-    debugger = import_module("pdb").Pdb(stdout=screen, nosigint=True)
-    debugger.prompt = f"[{worker}] (Pdb) " if screen else debugger.prompt
+    # pdb writes to the terminal directly, since the launcher would hold back its prompt.
+    terminal = os.fdopen(0, "w", closefd=False) if os.isatty(0) else None
+    debugger = import_module("pdb").Pdb(stdout=terminal, nosigint=True)
+    if terminal:
+        debugger.prompt = f"[{worker_name}] (Pdb) "
     debugger.set_trace(sys._getframe(1))

@@ -1,12 +1,9 @@
-"""What a worker process does: identity, stop requests, running the entry, leaving with the right code.
+"""Follow a worker from its start to its exit code.
 
-`main(spec)` is called once in a process that was forked or started for one worker, on its main
-thread, with streams, environment and directory in place; it returns the exit code. What a normal
-interpreter exit does for a program (threads joined, exit handlers run, files flushed) has happened by
-then, so the caller may end the process at once.
-
-How entries are found, called and told about is `worker/entrypoint.py`'s; GPU and process group `worker/rank_setup.py`'s;
-the node `worker/node.py`'s and, on its own thread, `worker/node_thread.py`'s.
+`main(spec)` is called once, on the main thread of a process that was forked or started for one
+worker. Its streams, environment and directory are in place by then. When `main` returns, the
+program's threads are joined, its exit handlers have run and its files are flushed, so the caller
+may end the process at once.
 """
 
 from __future__ import annotations
@@ -17,466 +14,281 @@ import logging
 import os
 import signal
 import sys
-import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from runtime.base import alarms, gpu
-from runtime.base.program import get_failure, set_exit_code
+from runtime.base import alarms, exit_checks, program
 from runtime.calls import context, method
 from runtime.errors import Closed, MisuseError
 from runtime.processes import spawn
-from runtime.worker import debugging, entrypoint, rank_setup
+from runtime.worker import debugging, error_report, finalization, objects, rank_setup, scripts
+from runtime.worker.connection import JobConnection
 from runtime.worker.identity import Worker, current_worker, set_identity
+from runtime.worker.signals import STOPPED_EXIT_CODE
+from runtime.worker.stages import StageRunner
 
 if TYPE_CHECKING:
-    from runtime.base.threads import ThreadRunner
-    from runtime.calls.user_loop import UserLoop
     from runtime.plan.worker_spec import WorkerSpec
     from runtime.worker.node_thread import NodeThread
 
 logger = logging.getLogger(__name__)
 
-_USAGE = 2
-_STOPPED = 128 + signal.SIGTERM
-_NODE_CLOSE_S = 3.0
-_OUTLIVE_S = 60.0
-"""How long a rank under torchrun, srun or mpirun stays for the items of its queues: nobody can tell it to go."""
-_ALL_DECLARED_S = 5.0
-_STOP_FOLLOWS_S = 2.0
-"""How long after the end of a driver's queue a helper may hear that the job ends."""
-
-
-# -- the run ----------------------------------------------------------------------------------
+_WRONG_ENTRY_EXIT_CODE = 2
+_STOP_AFTER_CLOSE_S = 2.0
+"""How long after a driver's queue has closed the request to stop may reach another role."""
 
 
 def main(spec: WorkerSpec) -> int:
-    """Do what `spec` says and give the exit code. Once in a process, on its main thread."""
+    """Run the worker that `spec` describes, and return its exit code."""
     set_identity(spec)
-    # In `spec.path`, "" stands for Python's own folders, which this host has in `sys.path`.
-    installed = (*spec.path, "").index("")
-    sys.path[:] = [*spec.path[:installed], *sys.path, *filter(None, spec.path[installed:])]
-    # What multiprocessing's tracker removes after a worker that was killed is no news of its own.
+    _extend_import_path(spec.path)
+    # multiprocessing's tracker cleans up after a worker that was killed, which needs no warning.
     sys.warnoptions.append("ignore:resource_tracker:UserWarning")
-    return _Run(current_worker()).to_the_end()
+    return _WorkerLifecycle(current_worker()).run()
 
 
-class _HandlerRunner:
-    """Runs plain RPC handlers: on the main thread where that serves, else on a thread of its own.
-
-    Which of the two is known when the entry has been loaded; calls that come before that wait.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._thread: ThreadRunner | None = None
-
-    def submit(self, work: Callable[[], None]) -> None:
-        with self._lock:
-            if self._thread is not None:
-                self._thread.submit(work)
-            else:
-                self._queue.put(work)
-
-    def use_thread(self) -> None:
-        """Run handlers beside the main thread, those that wait already first."""
-        from runtime.base.threads import ThreadRunner
-
-        with self._lock:
-            if self._thread is None:
-                self._thread = ThreadRunner("runtime-handlers")
-                while not self._queue.empty():
-                    if (work := self._queue.get()) is not None:
-                        self._thread.submit(work)
-
-    def serve(self, after_each: Callable[[], None]) -> None:
-        """Run handlers on this thread until `stop`; those that wait then are run first."""
-        after_each()
-        while (work := self._queue.get()) is not None:
-            try:
-                work()
-            except SystemExit as error:
-                logger.error("a handler asked to exit (%s): its caller was told so", error.code)
-            except Exception:
-                logger.exception("a handler failed after it was answered")
-            del work  # It holds the arguments, and the next call may be long in coming.
-            after_each()
-
-    def stop(self) -> None:
-        """End `serve`. Safe in a signal handler."""
-        self._queue.put(None)
+def _extend_import_path(folders: Sequence[str]) -> None:
+    """Add `folders` to `sys.path`. Among them, "" marks the place of this host's own folders."""
+    marker = folders.index("") if "" in folders else len(folders)
+    before = folders[:marker]
+    after = [folder for folder in folders[marker:] if folder]
+    sys.path[:] = [*before, *sys.path, *after]
 
 
-class _Stages:
-    """Runs the parts of a function or class entry on the main thread, all with one event loop."""
-
-    def __init__(self) -> None:
-        self._loop: UserLoop | None = None
-
-    def prepare(self) -> None:
-        """Give the main thread the user loop. The entry's module may ask for it when imported."""
-        from runtime.calls import user_loop  # A script may never need asyncio.
-
-        self._loop = user_loop.adopt_main_thread()
-
-    def construct(self, cls: Callable[[], Any]) -> Any:
-        """Make the instance of a class entry."""
-        from runtime.calls import user_loop
-
-        user_loop.restore_on_main_thread()
-        return cls()
-
-    def run(self, stage: Callable[..., Any], *args: Any) -> None:
-        """Run a plain or async stage to its end."""
-        assert self._loop is not None
-        result = stage(*args)
-        if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise MisuseError(
-                f"{result.__name__}() is a generator that nobody reads: put its items into a "
-                "DataQueue, or yield them from an @rpc method"
-            )
-        if inspect.iscoroutine(result):
-            self._loop.run_stage(result)
-
-    def run_main(self, stage: Callable[..., Any], *args: Any) -> None:
-        """Run the entry's function, or its `run` method."""
-        from runtime.calls import user_loop
-
-        with user_loop.refuse_tasks():
-            self.run(stage, *args)
-
-    def go_on(self) -> None:
-        """Let the tasks run that the main thread has created, on the GPU that it has chosen."""
-        assert self._loop is not None
-        gpu.adopt_main_threads_choice()
-        self._loop.follow_gpu()
-        self.start_tasks()
-
-    def start_tasks(self) -> None:
-        """Let the tasks run that plain code on the main thread has created."""
-        from runtime.calls import user_loop
-
-        if self._loop is not None:
-            # The next plain code needs the loop, even if this has called `asyncio.run`.
-            user_loop.restore_on_main_thread()
-            self._loop.start_tasks()
-
-    def close(self) -> None:
-        """Cancel the tasks that the stages have left, and wait for them."""
-        if self._loop is not None:
-            self._loop.end_program()
-
-
-class _Run:
-    """One worker's way from its entry to its exit code."""
+class _WorkerLifecycle:
+    """Loads one worker's entry, runs it, and cleans up after it."""
 
     def __init__(self, worker: Worker) -> None:
-        self._worker, self._spec, self._stop = worker, worker._spec, worker._stop_request
+        self._worker = worker
+        self._spec = worker._spec
+        self._stop_request = worker._stop_request
+        self._is_driver = self._spec.job.roles[self._spec.info.role].driver
         self._pid = os.getpid()
-        self._loaded = False
-        """The entry has been found, imported and checked. What fails before that is never restarted."""
-        self._reported: BaseException | None = None
-        self._handlers = _HandlerRunner()
-        self._peer: NodeThread | None = None
-        self._to_declare: set[str] = set()
-        self._stages = _Stages()
-        self._starting = threading.RLock()
+        self._connection = JobConnection(self._spec, self._stop_request)
+        self._handlers = self._connection.handlers
+        self._stages = StageRunner()
+        self._is_entry_loaded = False
+        """True once the entry is imported and checked. An earlier failure is never restarted."""
+        self._reported_error: BaseException | None = None
 
-    @property
-    def _grace(self) -> float:
-        return max(
-            self._spec.shutdown_timeout_s, round((self._stop.deadline or 0.0) - time.monotonic())
-        )
-
-    def to_the_end(self) -> int:
+    def run(self) -> int:
+        """Run the entry to its end, and return the exit code."""
         error: BaseException | None = None
         try:
-            self._stop.serves = not self._spec.job.roles[self._spec.info.role].driver
-            self._stop.install()
-            alarms.warn_off_main_thread()
-            if not os.environ.get("PYTHONBREAKPOINT"):
-                sys.breakpointhook = partial(debugging.on_breakpoint, self._spec.info.name)
-            for number in spawn.WARNING_SIGNALS:  # the agent gets them, too, and sends SIGTERM
-                signal.signal(number, signal.SIG_IGN)
+            self._install_hooks()
             if self._spec.entry.form == "object":
                 self._run_object()
             else:
-                self._run_program()
-        except BaseException as raised:  # noqa: BLE001 - the user's program ends here, however it does
+                self._run_script()
+        except BaseException as raised:  # noqa: BLE001 - the program ends here, however it does
             error = raised
-        return self._leave(error)
+        return self._finish(error)
+
+    def _install_hooks(self) -> None:
+        """Take over signals and `breakpoint()`."""
+        self._stop_request.waits_for_agent = not self._is_driver
+        self._stop_request.install()
+        alarms.warn_off_main_thread()
+        if not os.environ.get("PYTHONBREAKPOINT"):
+            sys.breakpointhook = partial(debugging.enter_debugger, self._spec.info.name)
+        # The agent gets a scheduler's warnings as well, and then sends SIGTERM.
+        for signal_number in spawn.WARNING_SIGNALS:
+            signal.signal(signal_number, signal.SIG_IGN)
 
     # -- scripts and modules ------------------------------------------------------------------
 
-    def _run_program(self) -> None:
+    def _run_script(self) -> None:
+        """Run a script or a module. Its node starts only if it is needed."""
         entry = self._spec.entry
-        prepare = entrypoint.prepare_script if entry.form == "script" else entrypoint.prepare_module
-        self._handlers.use_thread()
-        program = prepare(entry)
-        self._loaded = True
-        self._to_declare = set(program.rpc_names)
+        self._handlers.use_own_thread()
+        if entry.form == "script":
+            script = scripts.prepare_script(entry)
+        else:
+            script = scripts.prepare_module(entry)
+        self._is_entry_loaded = True
+
+        self._connection.expect_functions(script.rpc_names)
         context.set_unclaimed_spec(self._spec)
-        context.start_on_first_use(self._start_for_program)
-        if not program.own_node:
-            method.set_export_listener(self._declared)
-        with rank_setup.prepare_rank(self._spec), self._ending_with_job():
-            entrypoint.run_program(program)
+        context.start_on_first_use(self._connection.start_for_script)
+        if not script.has_own_node:
+            method.set_export_listener(self._connection.export_function)
+        with rank_setup.prepare_rank(self._spec), self._treat_closed_as_stop():
+            script.run()
 
-    def join_from_program(self, rpc_names: frozenset[str]) -> None:
-        """Of a program that runs already: connect, and let others know when it is fit to be called."""
-        self._to_declare = set(rpc_names)
-        alarms.warn_off_main_thread()
-        self._handlers.use_thread()
-        on_main = threading.current_thread() is threading.main_thread()
-        if on_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            self._stop.install()
-        self._start_for_program()
-
-    def quit_from_program(self, *, leave: bool) -> None:
-        """End what `join_from_program` began. Not `leave`: others hear of the process's end from the agent."""
-        if self._peer is None or os.getpid() != self._pid:
-            return
-        if not leave and not hasattr(sys, "last_value"):  # of an exception that ended the program
-            self._see_through(self._peer, _OUTLIVE_S)
-        self._stop.give_back()
-        if leave and self._peer.running:
-            self._peer.run(self._peer.node.control.leave(final=True))
-        self._peer.stop(_NODE_CLOSE_S, leave=False)
-
-    def _start_for_program(self) -> None:
-        with self._starting:
-            if context.get_installed() is not None:
-                return
-            gpu.adopt_main_threads_choice()
-            peer = self._begin_node()
-            peer.start(self._spec.start_timeout_s)
-            method.set_export_listener(self._declared)
-            self._join_when_declared()
-            if not peer.node.joined:
-                # A decorator around @rpc may hide a function from us: others must not wait for ever.
-                peer.call_soon(peer.node.join_later, _ALL_DECLARED_S)
-
-    def _declared(self, function: Callable[..., Any]) -> None:
-        """The program has defined an `@rpc` function of its own; with the last one it can be found."""
-        if self._peer is None or not self._peer.running:
-            self._start_for_program()  # which comes back here, for each function defined so far
-            return
-        gpu.adopt_main_threads_choice()
-        self._peer.node.endpoint.export_function(function)
-        self._to_declare.discard(function.__name__)
-        self._join_when_declared()
-
-    def _join_when_declared(self) -> None:
-        if not self._to_declare and self._peer is not None:
-            self._peer.run(self._peer.node.join())
-
-    def _begin_node(self) -> NodeThread:
-        if self._peer is None:
-            from runtime.worker.node import Node
-            from runtime.worker.node_thread import NodeThread
-
-            prepare = rank_setup.HandlerGpu(self._spec).enter
-            make = partial(Node.from_spec, self._spec, runner=self._handlers, prepare=prepare)
-            self._peer = NodeThread(make, on_failure=self._handlers.stop)
-        self._peer.begin()
-        return self._peer
-
-    # -- objects ------------------------------------------------------------------------------
+    # -- functions and classes ----------------------------------------------------------------
 
     def _run_object(self) -> None:
-        spec, target = self._spec, self._spec.entry.target
-        peer = self._begin_node()
-        context.start_on_first_use(lambda: peer.start(spec.start_timeout_s))
+        """Run a function or a class."""
+        spec = self._spec
+        # The node starts while the entry's module is imported, which may already use it.
+        node_thread = self._connection.start_in_background()
+        context.start_on_first_use(lambda: node_thread.start(spec.start_timeout_s))
         self._stages.prepare()
-        loaded = entrypoint.load_target(spec.entry)
-        is_class = inspect.isclass(loaded.callable)
+
+        module, target = objects.load_object(spec.entry)
+        is_class = inspect.isclass(target)
         if is_class:
-            entrypoint.check_constructor(loaded.callable, target)
+            objects.check_constructor(target, spec.entry.target)
         else:
-            arguments = entrypoint.arguments_for(loaded.callable, self._config, target)
-        self._loaded = True
-        peer.start(spec.start_timeout_s)
-        endpoint = peer.node.endpoint
-        if (
-            is_class
-            and not entrypoint.has_stage(loaded.callable, "run")
-            and spec.job.roles[spec.info.role].driver
-        ):
-            peer.run(peer.node.control.ask("membership", {"op": "serves"}))
-            self._stop.serves = True
-        for function in method.list_rpc_functions(loaded.module):
-            endpoint.export_function(function)
+            arguments = objects.choose_arguments(target, self._load_config, spec.entry.target)
+        self._is_entry_loaded = True
+
+        node_thread.start(spec.start_timeout_s)
+        if is_class and not objects.has_stage(target, "run") and self._is_driver:
+            # This driver never returns by itself, so the job must not wait for it.
+            node_thread.run(node_thread.node.control.ask("membership", {"op": "serves"}))
+            self._stop_request.waits_for_agent = True
+        for function in method.list_rpc_functions(module):
+            node_thread.node.endpoint.export_function(function)
+
         with rank_setup.prepare_rank(spec):
             if is_class:
-                self._run_instance(self._stages.construct(loaded.callable), peer)
-                return
-            self._handlers.use_thread()
-            peer.run(peer.node.join())
-            with self._ending_with_job():
-                self._stages.run_main(loaded.callable, *arguments)
-            self._serve_on(peer)
-
-    def _run_instance(self, instance: Any, peer: NodeThread) -> None:
-        serves, endpoint = not entrypoint.has_stage(instance, "run"), peer.node.endpoint
-        if method.find_rpc_methods(type(instance)):
-            endpoint.export_instance(None, instance)
-        if not serves:
-            self._handlers.use_thread()
-        try:
-            # Both the constructor and `setup` may choose the GPU that handlers are to use.
-            self._stages.go_on()
-            self._call_if_there(instance, "setup")
-            self._stages.go_on()
-            if (
-                serves
-                and not endpoint.list_exports()
-                and not peer.run(peer.node.control.list_owned_names())
-            ):
-                raise MisuseError(
-                    f"entry {self._spec.entry.target!r} has neither run() nor an @rpc method, and owns no "
-                    "queue: nothing to do"
-                )
-            # Known to others only now: calls that come before the set-up is done wait at the caller.
-            peer.run(peer.node.join())
-            if serves:
-                self._serve(peer)
+                self._run_instance(self._stages.construct(target), node_thread)
             else:
-                with self._ending_with_job():
-                    self._stages.run_main(instance.run)
-                self._serve_on(peer)
-        except BaseException as error:
-            self._report(error)  # before a teardown that may hang
-            with entrypoint.bounded("teardown()", self._grace, entrypoint.exit_code(error)):
-                self._tear_down_after(instance)
-            raise
-        limit = self._grace if self._stop.is_requested else self._spec.start_timeout_s
-        with entrypoint.bounded("teardown()", limit, 1):
-            self._call_if_there(instance, "teardown")
+                self._handlers.use_own_thread()
+                node_thread.run(node_thread.node.join())
+                self._run_main_stage(node_thread, target, *arguments)
 
-    def _serve(self, peer: NodeThread) -> None:
-        self._stop.leave_to(self._handlers.stop)
-        self._handlers.serve(after_each=self._stages.start_tasks)
-        if not self._stop.is_requested:
-            raise Closed("this worker cannot serve calls any more: its node failed") from peer.error
-
-    def _serve_on(self, peer: NodeThread) -> None:
-        """The entry has returned. A role that is no driver answers calls until the job ends."""
-        if (
-            not self._spec.job.roles[self._spec.info.role].driver
-            and peer.node.endpoint.list_exports()
-        ):
-            self._serve(peer)
-
-    def _call_if_there(self, instance: Any, name: str) -> None:
-        if entrypoint.has_stage(instance, name):
-            self._stages.run(getattr(instance, name))
-
-    def _tear_down_after(self, instance: Any) -> None:
-        try:
-            self._call_if_there(instance, "teardown")
-        except (Exception, SystemExit):
-            logger.exception("teardown() failed as well")
-
-    def _config(self) -> Any:
+    def _load_config(self) -> Any:
         return self._worker.job_info.user_config
 
-    # -- leaving ------------------------------------------------------------------------------
+    def _run_instance(self, instance: Any, node_thread: NodeThread) -> None:
+        """Take the instance of a class entry through `setup`, `run` or serving, and `teardown`."""
+        has_run = objects.has_stage(instance, "run")
+        endpoint = node_thread.node.endpoint
+        if method.find_rpc_methods(type(instance)):
+            endpoint.export_instance(None, instance)
+        if has_run:
+            self._handlers.use_own_thread()
+
+        try:
+            # Both the constructor and `setup` may choose the GPU that handlers are to use.
+            self._stages.adopt_gpu_and_start_tasks()
+            self._run_optional_stage(instance, "setup")
+            self._stages.adopt_gpu_and_start_tasks()
+            if not has_run:
+                self._require_something_to_serve(node_thread)
+            # Others find this worker only now, so calls wait at their caller during the set-up.
+            node_thread.run(node_thread.node.join())
+            if has_run:
+                self._run_main_stage(node_thread, instance.run)
+            else:
+                self._serve(node_thread)
+        except BaseException as error:
+            self._report(error)  # This comes first, since the teardown may hang.
+            self._tear_down_after_error(instance, error)
+            raise
+
+        timeout = self._spec.start_timeout_s
+        if self._stop_request.is_requested:
+            timeout = self._compute_grace_s()
+        with finalization.exit_after_timeout("teardown()", timeout, exit_code=1):
+            self._run_optional_stage(instance, "teardown")
+
+    def _require_something_to_serve(self, node_thread: NodeThread) -> None:
+        node = node_thread.node
+        if not node.endpoint.list_exports() and not node_thread.run(
+            node.control.list_owned_names()
+        ):
+            raise MisuseError(
+                f"entry {self._spec.entry.target!r} has neither run() nor an @rpc method, and owns "
+                "no queue: nothing to do"
+            )
+
+    def _run_main_stage(self, node_thread: NodeThread, stage: Any, *args: Any) -> None:
+        """Run the function or `run`. Afterwards a role that is no driver goes on serving calls."""
+        with self._treat_closed_as_stop():
+            self._stages.run_main_stage(stage, *args)
+        if not self._is_driver and node_thread.node.endpoint.list_exports():
+            self._serve(node_thread)
+
+    def _serve(self, node_thread: NodeThread) -> None:
+        """Give the main thread to the handlers until the worker is asked to stop."""
+        self._stop_request.redirect_to(self._handlers.stop)
+        self._handlers.serve(after_each=self._stages.start_tasks)
+        if not self._stop_request.is_requested:
+            message = "this worker cannot serve calls any more: its node failed"
+            raise Closed(message) from node_thread.error
+
+    def _run_optional_stage(self, instance: Any, name: str) -> None:
+        if objects.has_stage(instance, name):
+            self._stages.run(getattr(instance, name))
+
+    def _tear_down_after_error(self, instance: Any, error: BaseException) -> None:
+        """Run `teardown`, whose own failure must not hide `error`."""
+        exit_code = program.convert_error_to_exit_code(error)
+        with finalization.exit_after_timeout("teardown()", self._compute_grace_s(), exit_code):
+            try:
+                self._run_optional_stage(instance, "teardown")
+            except (Exception, SystemExit):
+                logger.exception("teardown() failed as well")
+
+    # -- the end ------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _ending_with_job(self) -> Iterator[None]:
-        """A driver's queues close just before the helpers are asked to stop. One that meets that has not failed."""
+    def _treat_closed_as_stop(self) -> Iterator[None]:
+        """Turn `Closed` into an orderly stop, if the request to stop follows it at once.
+
+        A driver's queues close just before the other roles are asked to stop. A worker that meets
+        a closed queue in between has not failed.
+        """
         try:
             yield
         except Closed:
-            helper = not self._spec.job.roles[self._spec.info.role].driver
-            if helper and self._worker.stop_event.wait(_STOP_FOLLOWS_S):
-                raise SystemExit(_STOPPED) from None
+            if not self._is_driver and self._worker.stop_event.wait(_STOP_AFTER_CLOSE_S):
+                raise SystemExit(STOPPED_EXIT_CODE) from None
             raise
 
-    def _report(self, error: BaseException | None) -> None:
-        if error is None or error is self._reported or not entrypoint.is_failure(error):
-            return
-        self._reported = error
-        progress = self._worker.progress
-        # In a child that the program forked, the error file is not ours to write.
-        path = self._spec.error_file if os.getpid() == self._pid else ""
-        is_final = not self._loaded or isinstance(error, rank_setup.TooFewGpusError)
-        entrypoint.report_error(error, path, progress.step if progress else None, final=is_final)
-
-    def _leave(self, error: BaseException | None) -> int:
-        """What a normal interpreter exit does, then the end of the node."""
-        self._stop.leave_to(lambda: None)
-        wrong_entry = not self._loaded and isinstance(error, MisuseError)
-        code = _USAGE if wrong_entry else entrypoint.exit_code(error)
+    def _finish(self, error: BaseException | None) -> int:
+        """Clean up after a program that has returned or raised `error`. Return the exit code."""
+        self._stop_request.redirect_to(lambda: None)  # A SIGTERM must not interrupt the clean-up.
+        if not self._is_entry_loaded and isinstance(error, MisuseError):
+            exit_code = _WRONG_ENTRY_EXIT_CODE
+        else:
+            exit_code = program.convert_error_to_exit_code(error)
         self._report(error)
-        set_exit_code(code)
-        limit = self._grace if code or self._stop.is_requested else None
-        with entrypoint.bounded("what the program left running", limit, code):
-            entrypoint.finish_program(self._stages.close)
-        failure = self._find_late_failure(code)
-        if failure is not None:
-            code = 1
-            self._report(failure)
-        if self._peer is not None and os.getpid() == self._pid:
-            if code == 0:
-                self._see_through(self._peer)
-            self._peer.stop(_NODE_CLOSE_S, leave=code == 0)
-        return code
+        program.set_exit_code(exit_code)
 
-    def _find_late_failure(self, code: int) -> Exception | None:
-        """Return what has gone wrong behind the back of a program that has not failed itself."""
-        if code == 0:
-            return _failed_save() or get_failure()
+        # After a good end, the program's threads may take as long as they like.
+        timeout = None
+        if exit_code or self._stop_request.is_requested:
+            timeout = self._compute_grace_s()
+        with finalization.exit_after_timeout("what the program left running", timeout, exit_code):
+            finalization.finish_program(self._stages.close)
+
+        background_failure = self._find_background_failure(exit_code)
+        if background_failure is not None:
+            exit_code = 1
+            self._report(background_failure)
+        if exit_code == 0:
+            self._connection.drain()
+        self._connection.close(leave=exit_code == 0)
+        return exit_code
+
+    def _find_background_failure(self, exit_code: int) -> BaseException | None:
+        """Return a failure that the program has not seen, such as that of a checkpoint's save."""
+        if exit_code == 0:
+            return exit_checks.find_failure() or program.get_failure()
         # After somebody else's SIGTERM the exit code has to stay, for the worker to be restarted.
-        if code == _STOPPED and self._stop.is_from_agent:
-            return _failed_save()
+        if exit_code == STOPPED_EXIT_CODE and self._stop_request.is_from_agent:
+            return exit_checks.find_failure()
         return None
 
-    def _see_through(self, peer: NodeThread, limit: float | None = None) -> None:
-        """Stay for what others want of this process, until all drivers have returned, or for `limit` seconds."""
-        installed = context.get_installed()
-        if installed is None or not installed.before_leaving or not peer.running:
+    def _report(self, error: BaseException | None) -> None:
+        """Print `error` and write the error file, unless that has been done for this error."""
+        if error is None or error is self._reported_error or not error_report.is_reportable(error):
             return
-        over: SimpleQueue[None] = SimpleQueue()  # its `put` is safe in a signal handler
-        if not self._stop.is_requested:
-            self._stop.serves = limit is None  # Only our own agents stop a job in order.
-            self._stop.leave_to(partial(over.put, None))
-        elif not self._stop.ends_job():
-            return
-        peer.call_soon(peer.node.see_through, partial(over.put, None))
-        with contextlib.suppress(Empty):
-            over.get(timeout=limit)
+        self._reported_error = error
+        progress = self._worker.progress
+        step = progress.step if progress else None
+        # A child that the program has forked must not write the worker's error file.
+        error_file = self._spec.error_file if os.getpid() == self._pid else ""
+        is_final = not self._is_entry_loaded or isinstance(error, rank_setup.TooFewGpusError)
+        error_report.report_error(error, error_file, step, is_final=is_final)
 
-
-def _failed_save() -> Exception | None:
-    """What went wrong with a checkpoint in the background, if the program has not asked. They are all
-    written by now: the end of a program waits for their threads."""
-    unseen = sys.modules.get("runtime.checkpoint.background_saves")
-    failure: Exception | None = None if unseen is None else unseen.unseen_failure()
-    return failure
-
-
-# -- in somebody else's job -------------------------------------------------------------------
-
-
-class Guest:
-    """The worker that a program has become which torchrun, srun or mpirun has started (`worker/embedded.py`).
-
-    The program's end stays its own: nothing is said to the job then, its agent sees how it ends.
-    """
-
-    def __init__(self, spec: WorkerSpec, rpc_names: frozenset[str]) -> None:
-        """Join the job; others find this process once all `rpc_names` are declared. SIGTERM becomes a stop request
-        where nobody handles it."""
-        set_identity(spec)
-        self.worker = current_worker()
-        self._run = _Run(self.worker)
-        self._run.join_from_program(rpc_names)
-
-    def close(self, *, leave: bool) -> None:
-        """End the connections. `leave`: the process goes on without the job, which others are told."""
-        self._run.quit_from_program(leave=leave)
+    def _compute_grace_s(self) -> float:
+        """Return how long a clean-up may take: the job's timeout, or until a later deadline."""
+        deadline = self._stop_request.deadline or 0.0
+        return max(self._spec.shutdown_timeout_s, round(deadline - time.monotonic()))

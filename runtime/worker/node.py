@@ -1,8 +1,8 @@
-"""One process's composition: its connections, its calls, its access to the control plane.
+"""Assemble a process's *node*: its transport, its endpoint for calls and its client of the master.
 
-A `Node` lives in one event loop: on the peer thread of a worker (`worker/node_thread.py`), or in the loop of an
-async program, by `async with Node.from_env()`. While it runs it is the process's own (`peer.context`).
-Nothing is decided here; the parts decide.
+A node lives in one event loop. In a worker that is the peer loop of `node_thread.py`; an async
+program can use its own loop, with `async with Node.from_env()`. While a node runs, the rest of the
+package finds it through `calls/context.py`.
 """
 
 from __future__ import annotations
@@ -27,33 +27,35 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CLOSE_S = 2.0
-_LEAVE_S = 1.0
-_ONE_HOST_PATIENCE_S = 3.0
-_CLOSED = "the node of this process has been closed: nobody can be reached any more"
+_CLOSE_TIMEOUT_S = 2.0
+_LEAVE_TIMEOUT_S = 1.0
+_ONE_HOST_TIMEOUT_S = 3.0
+"""Stands for the heartbeat timeout in a job whose master cannot move."""
+_CLOSED_MESSAGE = "the node of this process has been closed: nobody can be reached any more"
 
 
 class NodeIdentity(NamedTuple):
-    """Who a node is in its job.
-
-    `control` is where the control plane listens. `actors` are all those of the job as of the news
-    `version`, and `lost` are the processes that had been declared lost by then.
-    """
+    """A node's place in its job, and what it knows of the job at its start."""
 
     me: ActorInfo
     incarnation: int
     control: PeerAddress
+    """Where the control plane listens."""
     actors: Sequence[ActorInfo]
+    """All workers of the job, as of `version`."""
     version: int = 0
+    """The number of the last membership update that `actors` and `lost` include."""
     home: tuple[str, str, float] | None = None
+    """If the master can move: this host's agent, that agent's address, and the heartbeat timeout."""
     lost: Sequence[str] = ()
+    """The processes that had been declared lost by `version`."""
 
 
 class Node(Service):
-    """The running connections of one process: `endpoint` for calls, `control` for the control plane.
+    """The connections of one process: `endpoint` for calls, and `control` for the control plane.
 
-    `start` makes calls possible, `join` makes this process known to the others: whoever calls it waits
-    until then, so what is to be called is exported in between. `async with` does both.
+    `start` lets this process make calls, and `join` makes it known to the others. Calls to it wait
+    until it has joined, so export its functions between the two. `async with` does both.
     """
 
     def __init__(
@@ -64,16 +66,22 @@ class Node(Service):
         runner: SyncRunner | None = None,
         prepare: Callable[[], None] | None = None,
     ) -> None:
-        """`runner`, `prepare`: see `Endpoint`."""
+        """Assemble the node without starting it. `runner` and `prepare` go to its `Endpoint`."""
         me = identity.me
-        super().__init__(f"node {me.name}", close_timeout=_CLOSE_S)
+        super().__init__(f"node {me.name}", close_timeout=_CLOSE_TIMEOUT_S)
         self._transport = transport
-        patience_s = identity.home[2] if identity.home else _ONE_HOST_PATIENCE_S
+        self._own_agent: PeerAddress | None = None
+        """The agent that tells where the master has moved, if it can move."""
+        heartbeat_timeout_s = _ONE_HOST_TIMEOUT_S
+        if identity.home:
+            agent_peer, agent_address, heartbeat_timeout_s = identity.home
+            self._own_agent = PeerAddress(agent_peer, agent_address)
+
         self.endpoint = Endpoint(
             transport, role=me.role, rank=me.rank, runner=runner, prepare=prepare
         )
         # A master that is elected meanwhile counts the heartbeat timeout anew.
-        self.endpoint.verdict_s = 3 * patience_s
+        self.endpoint.verdict_s = 3 * heartbeat_timeout_s
         for peer in identity.lost:
             self.endpoint.fence(peer)
         self.control = ControlClient(
@@ -82,14 +90,14 @@ class Node(Service):
             me=me,
             version=identity.version,
             actors=identity.actors,
-            unreachable_timeout=patience_s,
+            unreachable_timeout=heartbeat_timeout_s,
         )
-        self._home = identity.home
         self.endpoint.directory = self.control
-        self._joined = False
+
+        self._has_joined = False
         self._context: context.Context | None = None
         self.leaves = True
-        """Say goodbye to the job when closing. A process that fails does not: its agent knows why."""
+        """Whether closing tells the job. A process that has failed leaves that to its agent."""
 
     @classmethod
     def from_spec(
@@ -99,94 +107,74 @@ class Node(Service):
         runner: SyncRunner | None = None,
         prepare: Callable[[], None] | None = None,
     ) -> Self:
-        """The node of the worker that `spec` describes, not started."""
-        from runtime.transport.host import HostTransport  # the first import of zmq
+        """Create the node of the worker that `spec` describes, without starting it."""
+        from runtime.transport.host import HostTransport  # This is the first import of zmq.
         from runtime.transport.settings import plan_listening
         from runtime.transport.shared_memory import SharedMemoryPool
 
         agent_host = spec.agent_host or spec.info.host
-        control = PeerAddress(spec.agent_peer, spec.agent_address, "@agent", 0, agent_host)
         identity = NodeIdentity(
-            spec.info, spec.incarnation, control, spec.actors, spec.version, spec.home, spec.lost
+            me=spec.info,
+            incarnation=spec.incarnation,
+            control=PeerAddress(spec.agent_peer, spec.agent_address, "@agent", 0, agent_host),
+            actors=spec.actors,
+            version=spec.version,
+            home=spec.home,
+            lost=spec.lost,
         )
-        local = spec.transport == "auto"
-        pool = SharedMemoryPool.from_spec(spec.arena) if local else None
+        uses_unix = spec.transport == "auto"
+        pool = SharedMemoryPool.from_spec(spec.arena) if uses_unix else None
         address, settings = plan_listening(
             spec.address, spec.host_address, spec.security, spec.accept_from, spec.port_range
         )
-        transport = HostTransport(spec.peer, address, local=local, pool=pool, settings=settings)
+        transport = HostTransport(spec.peer, address, local=uses_unix, pool=pool, settings=settings)
         node = cls(transport, identity, runner=runner, prepare=prepare)
         node.endpoint.has_user_loop = True
         return node
 
     @classmethod
     def from_env(cls) -> Self:
-        """The node of this worker, to run in the caller's loop: `async with Node.from_env() as node`.
+        """Create this worker's node for the caller's loop: `async with Node.from_env() as node`.
 
-        Raises `MisuseError` outside of a worker, and where this worker's node runs already.
+        Raises `MisuseError` outside of a worker, and if this worker's node runs already.
         """
         if context.get_installed() is not None:
             raise MisuseError(
                 "the node of this worker runs already, on its peer thread: it is started there for "
                 "function and class entries, and by the first call, barrier or kv of a script"
             )
-        if context.get_unclaimed_spec() is None:
+        spec = context.get_unclaimed_spec()
+        if spec is None:
             raise MisuseError(
                 "Node.from_env() works in a worker of a job: start the script with "
                 "`python -m runtime.launch script.py`"
             )
-        node = cls.from_spec(context.get_unclaimed_spec())
+        node = cls.from_spec(spec)
         node.endpoint.has_user_loop = False  # The program has chosen its own loop for everything.
         return node
 
     @property
     def joined(self) -> bool:
-        """Whether the others can find this process."""
-        return self._joined
+        """Return whether the other processes of the job can find this one."""
+        return self._has_joined
 
     async def join(self) -> None:
-        """Make this process known to the others of the job, with what it exports. Again: nothing."""
-        if not self._joined:
-            self._joined = True
+        """Make this process and its exports known to the job. A second call does nothing."""
+        if not self._has_joined:
+            self._has_joined = True
             await self.control.join(self._transport.address)
 
     def join_later(self, seconds: float) -> None:
-        """`join` after that time, unless it has happened by then. On the loop's thread."""
-
-        async def join() -> None:
-            await asyncio.sleep(seconds)
-            try:
-                await self.join()
-            except Closed:
-                pass  # the job is ending
-            except RuntimeFault as error:
-                logger.warning("%s could not join its job: %s", self._name, error)
-
-        self.spawn(join(), "join later")
+        """Call `join` after `seconds`. Use this only on the thread of the node's loop."""
+        self.spawn(self._join_after(seconds), "join later")
 
     def see_through(self, over: Callable[[], object]) -> None:
-        """The program has returned. Call `over` when the others have what they want of this process, or have all returned,
-        too. On the loop's thread."""
-        self.spawn(self._see_through(over), "see through")
+        """Call `over` once this process, whose program has returned, is no longer needed.
 
-    async def _see_through(self, over: Callable[[], object]) -> None:
-        returned, handed_over = self.control.wait_until_all_returned(), self._hand_over()
-        try:
-            async with (
-                background(returned, "others") as others,
-                background(handed_over, "hand over") as work,
-            ):
-                await asyncio.wait({others, work}, return_when=asyncio.FIRST_COMPLETED)
-        except RuntimeFault as error:
-            logger.warning("others may miss what %s kept for them: %s", self._name, error)
-        finally:
-            over()
-
-    async def _hand_over(self) -> None:
-        assert self._context is not None
-        async with asyncio.TaskGroup() as group:
-            for work in self._context.before_leaving:
-                group.create_task(work(), name="hand over")
+        That is when the others have fetched what it keeps for them, or have all returned as well.
+        Use this only on the thread of the node's loop.
+        """
+        self.spawn(self._drain(on_done=over), "drain")
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
@@ -197,27 +185,58 @@ class Node(Service):
             raise
         return self
 
+    async def _join_after(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        try:
+            await self.join()
+        except Closed:
+            pass  # The job is ending.
+        except RuntimeFault as error:
+            logger.warning("%s could not join its job: %s", self._name, error)
+
+    async def _drain(self, on_done: Callable[[], object]) -> None:
+        """Wait until all is handed over or nobody is left to take it, and then call `on_done`."""
+        try:
+            async with (
+                background(self.control.wait_until_all_returned(), "others") as all_returned,
+                background(self._hand_over(), "hand over") as handed_over,
+            ):
+                await asyncio.wait({all_returned, handed_over}, return_when=asyncio.FIRST_COMPLETED)
+        except RuntimeFault as error:
+            logger.warning("others may miss what %s kept for them: %s", self._name, error)
+        finally:
+            on_done()
+
+    async def _hand_over(self) -> None:
+        """Run what other parts, such as queues, have registered to be done before leaving."""
+        assert self._context is not None
+        async with asyncio.TaskGroup() as group:
+            for work in self._context.before_leaving:
+                group.create_task(work(), name="hand over")
+
     async def _on_start(self) -> None:
+        """Start the endpoint and the client, and make this the node of the process."""
         if context.get_installed() is not None:
             raise MisuseError("this process has a running node already; one is enough")
         await self.endpoint.start()
         self.serve(self.endpoint.wait(), "endpoint")
         await self.control.start()
-        if self._home is not None:
-            self.control.serve(self.control.follow_master(PeerAddress(*self._home[:2])), "master")
+        if self._own_agent is not None:
+            self.control.serve(self.control.follow_master(self._own_agent), "master")
         self.serve(self.control.wait(), "control client")
         loop = asyncio.get_running_loop()
         self._context = context.Context(loop, self.endpoint, self.control, self.control)
         context.install(self._context)
 
     async def _on_close(self) -> None:
+        """Refuse further use by this process, leave the job, and close the parts."""
         if self._context is not None and context.get_installed() is self._context:
             context.install(None)
-            context.start_on_first_use(None, _CLOSED)
+            context.start_on_first_use(None, _CLOSED_MESSAGE)
             context.set_unclaimed_spec(None)
-        if self._joined and self.leaves:
+        if self._has_joined and self.leaves:
             try:
-                async with asyncio.timeout(_LEAVE_S):
+                async with asyncio.timeout(_LEAVE_TIMEOUT_S):
                     await self.control.leave()
             except TimeoutError:
                 logger.info("left without being heard")

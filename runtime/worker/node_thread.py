@@ -1,8 +1,8 @@
-"""Event loops on threads of their own, for synchronous programs and notebooks.
+"""Run a process's `Node` on a thread of its own, beside the user's main thread.
 
-The *peer thread* runs one asyncio loop with one `Node` in it, beside the user's main thread. It is a
-daemon: a program that ends does not wait for it, `stop` ends it in a bounded time. Nothing that user
-code does to asyncio (policies, closing its own loop, `sys.exit` in a handler) ends it.
+This *peer thread* runs one asyncio loop, the *peer loop*. It is a daemon, so a program that ends
+does not wait for it. Nothing that user code does to asyncio ends it: no new policy, no closing of
+its own loop, and no `sys.exit` in a handler.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from runtime.base import futures
 from runtime.base.aio import background
 from runtime.base.loop_thread import LoopExecutor, cancel_remaining_tasks
-from runtime.calls import context
+from runtime.calls import context, peer_loop
 from runtime.calls.mailbox import FORKED_MESSAGE
 from runtime.errors import Closed, MisuseError, Timeout
 
@@ -33,202 +33,217 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_NAME = "runtime-peer"
+_THREAD_NAME = "runtime-peer"
+_START_TIMEOUT_S = 60.0
 _SWITCH_INTERVAL_S = 0.0005
-_USUAL_GC = 2000 if sys.version_info >= (3, 13) else 700
-"""Python's own threshold: nobody has chosen another one."""
-_PEER_GC = 10_000
-_STARTED_S = 60.0
-_NOT_RUNNING = "the node of this process is not running"
+_DEFAULT_GC_THRESHOLD = 2000 if sys.version_info >= (3, 13) else 700
+"""Python's own threshold, which shows that the user has not chosen one."""
+_RAISED_GC_THRESHOLD = 10_000
+_NOT_RUNNING_MESSAGE = "the node of this process is not running"
 
 
 class NodeThread:
-    """A node on its own thread. `make` is called on that thread, within its loop; `on_failure` too,
-    when the node ended without `stop`.
-
-    `start` may be called from any thread, any number of times; the first one starts the node.
-    """
+    """A node on its own thread. Any thread may call `start`, any number of times."""
 
     def __init__(
         self,
-        make: Callable[[], Node],
+        make_node: Callable[[], Node],
         *,
         on_failure: Callable[[], None] | None = None,
     ) -> None:
-        self._make, self._on_failure = make, on_failure
-        self._lock = threading.RLock()  # a signal handler may use the node, too
+        """Prepare the thread without starting it.
+
+        Both functions are called on the new thread: `make_node` within its loop, and `on_failure`
+        if the node ends without `stop`.
+        """
+        self._make_node = make_node
+        self._on_failure = on_failure
+        self._lock = threading.RLock()  # It is reentrant, since a signal handler may use the node.
         self._thread: threading.Thread | None = None
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._node: Node | None = None
-        self._stopping: asyncio.Event | None = None
-        self._stopped = False
-        self._ready: futures.SafeFuture[None] = futures.SafeFuture()
+        self._stop_event: asyncio.Event | None = None
+        self._is_stopped = False
+        self._start_finished: futures.SafeFuture[None] = futures.SafeFuture()
+        """Done when the node runs, or has failed to start."""
         self._error: BaseException | None = None
 
     @property
     def node(self) -> Node:
-        """The running node. Raises `Closed` when there is none."""
-        if self._node is None or not self.running:
-            raise Closed(_NOT_RUNNING)
+        """Return the running node. Raises `Closed` if there is none."""
+        if self._node is None or not self.is_running:
+            raise Closed(_NOT_RUNNING_MESSAGE)
         return self._node
 
     @property
     def error(self) -> BaseException | None:
-        """What the node failed of, if it did."""
+        """Return the error with which the node has failed, if it has."""
         return self._error
 
     @property
-    def running(self) -> bool:
-        """Whether the node is up."""
-        return self._node is not None and self._thread is not None and self._thread.is_alive()
+    def is_running(self) -> bool:
+        """Return whether the node has started, and its thread is alive."""
+        return self._node is not None and self._is_thread_alive()
 
-    def begin(self) -> None:
+    def start_in_background(self) -> None:
         """Start the thread without waiting for the node. Raises `MisuseError` in a forked child."""
         with self._lock:
             if os.getpid() != self._pid:
                 raise MisuseError(FORKED_MESSAGE)
             if self._thread is not None:
                 return
-            # A busy main thread keeps the interpreter for a whole interval whenever the loop has
-            # something to do: with the default of 5 ms each call would take that long.
-            sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
-            # A call makes some ten objects that the collector counts: with its default it looks through
-            # a thousand outstanding calls again and again, a fifth of what they take.
-            if gc.get_threshold()[0] == _USUAL_GC:
-                gc.set_threshold(_PEER_GC)
-            _begun.add(self)
-            self._thread = threading.Thread(target=self._main, name=_NAME, daemon=True)
+            _tune_interpreter()
+            _started_threads.add(self)
+            # The attribute is set before the thread runs, since code on that thread reads it.
+            self._thread = threading.Thread(target=self._run_loop, name=_THREAD_NAME, daemon=True)
             self._thread.start()
 
-    def start(self, timeout: float = _STARTED_S) -> None:
-        """Start the node, or wait for it to be up. Raises what kept it from starting; `Timeout` after
-        `timeout` seconds."""
-        self.begin()
-        if not futures.wait_for_all([self._ready], timeout):
+    def start(self, timeout: float = _START_TIMEOUT_S) -> None:
+        """Start the node unless that has been done, and wait until it runs.
+
+        Raises the error that has kept it from starting, or `Timeout` after `timeout` seconds.
+        """
+        self.start_in_background()
+        if not futures.wait_for_all([self._start_finished], timeout):
             raise Timeout(f"the node of this process did not start within {timeout:g} s", timeout)
         if self._error is not None:
             raise self._error
 
     def run(self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
-        """Run a coroutine on the peer loop and give its result; it is cancelled after `timeout`
-        seconds (`Timeout`), or when this thread is interrupted.
+        """Run a coroutine on the peer loop, and return its result. An interruption cancels it.
 
-        Raises `MisuseError` on the peer thread itself, `Closed` when the node does not run.
+        Raises `Timeout` and cancels it after `timeout` seconds. Raises `MisuseError` on the peer
+        thread itself, and `Closed` if the node does not run.
         """
         if threading.current_thread() is self._thread:
             work.close()
-            raise MisuseError(
-                "a blocking call on the peer loop would wait for itself: await the async form"
-            )
-        with self._lock:  # the loop does not end in between
-            alive = self._thread is not None and self._thread.is_alive()
-            loop = self._loop if alive else None
-            future = futures.submit(work, loop) if loop is not None else None
-        if future is None or loop is None:
-            work.close()
-            raise Closed(_NOT_RUNNING)
+            raise peer_loop.build_refusal("a blocking call", "its async form")
+        future = self._submit(work)
         try:
-            return future.result(timeout)
-        except concurrent.futures.TimeoutError:
-            if future.done():
-                raise
-            future.cancel()
+            return peer_loop.wait_or_cancel(future, timeout)
+        except TimeoutError:
+            if not future.cancelled():
+                raise  # It is the coroutine's own error.
             raise Timeout(f"no result within {timeout:g} s", timeout or 0.0) from None
         except concurrent.futures.CancelledError:
             if self._loop is not None:
                 raise
-            raise Closed(_NOT_RUNNING) from None
-        except BaseException:
-            future.cancel()
-            raise
+            raise Closed(_NOT_RUNNING_MESSAGE) from None
         finally:
-            del future  # or its error, by its traceback, would hold on to itself
+            del future  # Otherwise its error would refer to itself, through its traceback.
 
     def call_soon(self, function: Callable[..., object], *args: Any) -> None:
-        """Run `function(*args)` on the loop. Raises `Closed` when the node does not run."""
+        """Run `function(*args)` on the peer loop. Raises `Closed` if the node does not run."""
         with self._lock:
-            if self._loop is None or not self.running:
-                raise Closed(_NOT_RUNNING)
+            if self._loop is None or not self.is_running:
+                raise Closed(_NOT_RUNNING_MESSAGE)
             self._loop.call_soon_threadsafe(functools.partial(function, *args))
 
     def stop(self, timeout: float = 3.0, *, leave: bool = True) -> bool:
-        """Close the node and end the thread, within `timeout` seconds. Whether it did end.
+        """Close the node, and return whether its thread has ended within `timeout` seconds.
 
-        `leave`: say goodbye to the job.
+        With `leave`, the node tells the job that it is leaving.
         """
-        thread, loop = self._thread, self._loop
+        thread = self._thread
+        loop = self._loop
         if thread is None or os.getpid() != self._pid:
             return True
-        self._stopped = True
+        self._is_stopped = True
         if self._node is not None:
             self._node.leaves = leave
-        if loop is not None and self._stopping is not None:
-            with contextlib.suppress(RuntimeError):  # the loop has ended by itself
-                loop.call_soon_threadsafe(self._stopping.set)
+        if loop is not None and self._stop_event is not None:
+            with contextlib.suppress(RuntimeError):  # The loop has ended by itself.
+                loop.call_soon_threadsafe(self._stop_event.set)
         thread.join(timeout)
         if thread.is_alive():
             logger.warning("the peer thread did not end within %g s", timeout)
         return not thread.is_alive()
 
-    # -- the thread ---------------------------------------------------------------------------
+    def _is_thread_alive(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
 
-    def _main(self) -> None:
-        # Not asyncio.run: handlers of the user run here, and a `sys.exit` in one of them comes out of
-        # the loop. It ends that handler, not the node.
+    def _submit(self, work: Coroutine[Any, Any, T]) -> futures.SafeFuture[T]:
+        """Start `work` on the loop. Raises `Closed` if the loop has ended."""
+        with self._lock:  # The loop cannot end between the check and the submission.
+            if self._loop is not None and self._is_thread_alive():
+                return futures.submit(work, self._loop)
+        work.close()
+        raise Closed(_NOT_RUNNING_MESSAGE)
+
+    # -- on the peer thread -------------------------------------------------------------------
+
+    def _run_loop(self) -> None:
+        """Run the peer loop until the node has closed, and then clean up."""
+        # `asyncio.run` would not do: a `sys.exit` in a user's handler comes out of the loop, and
+        # must end only that handler.
         loop = asyncio.new_event_loop()
         asyncio.set_event_loop(loop)
         loop.set_default_executor(LoopExecutor())
         try:
-            life = loop.create_task(self._live(loop), name=_NAME)
-            while not life.done():
+            node_task = loop.create_task(self._run_node(loop), name=_THREAD_NAME)
+            while not node_task.done():
                 try:
-                    loop.run_until_complete(life)
+                    loop.run_until_complete(node_task)
                 except (SystemExit, KeyboardInterrupt) as error:
                     logger.error("a handler on the peer loop raised %r; it goes on", error)
-                except Exception as error:  # noqa: BLE001 - handed to whoever waits in start()
-                    self._failed(error)
+                except Exception as error:  # noqa: BLE001 - `start` raises it
+                    self._record_failure(error)
         finally:
             with self._lock:
                 self._loop = None
             cancel_remaining_tasks(loop)
-            self._ready.settle()
-            if self._on_failure is not None and not self._stopped:
+            self._start_finished.settle()
+            if self._on_failure is not None and not self._is_stopped:
                 self._on_failure()
             asyncio.set_event_loop(None)
             loop.close()
-            _begun.discard(self)
+            _started_threads.discard(self)
 
-    async def _live(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._stopping = asyncio.Event()
+    async def _run_node(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Make and start the node, and close it when it fails or `stop` is called."""
+        self._stop_event = asyncio.Event()
         self._loop = loop
-        node = self._make()
+        node = self._make_node()
         try:
             await node.start()
             self._node = node
-            self._ready.settle()
-            if self._stopped:
+            self._start_finished.settle()
+            if self._is_stopped:
                 return
             async with background(node.wait(), "node"):
-                await self._stopping.wait()
+                await self._stop_event.wait()
         finally:
             await node.close()
 
-    def _failed(self, error: Exception) -> None:
-        if self._ready.done():
+    def _record_failure(self, error: Exception) -> None:
+        # A failure to start is not logged, since `start` raises it.
+        if self._start_finished.done():
             logger.error("the node of this process failed: %s", error, exc_info=error)
         self._error = error
 
 
-_begun: set[NodeThread] = set()
+def _tune_interpreter() -> None:
+    """Change two settings of the interpreter whose defaults make calls slow."""
+    # A busy main thread keeps the interpreter for a whole interval whenever the loop has something
+    # to do. With the default of 5 ms, each call would take that long.
+    sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
+    # A call makes some ten objects that the collector counts. With its default it looks through a
+    # thousand outstanding calls again and again, which costs a fifth of their time.
+    if gc.get_threshold()[0] == _DEFAULT_GC_THRESHOLD:
+        gc.set_threshold(_RAISED_GC_THRESHOLD)
 
 
-def _after_fork() -> None:
-    """The thread does not exist in a child. What it held stays referenced, so that no socket's destructor runs there."""
-    for node in _begun:
-        node._lock = threading.RLock()
+_started_threads: set[NodeThread] = set()
+"""In a forked child this keeps the nodes referenced, so that no socket's destructor runs there."""
+
+
+def _disable_nodes_in_child() -> None:
+    """Refuse the use of the parent's node in a forked child, where its thread does not exist."""
+    for node_thread in _started_threads:
+        node_thread._lock = threading.RLock()
         context.install(None)
         context.start_on_first_use(None, FORKED_MESSAGE)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=_disable_nodes_in_child)

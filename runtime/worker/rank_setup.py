@@ -1,9 +1,9 @@
-"""Prepares a rank for its entry: selects its GPU, checks the node, and forms its process group.
+"""Prepare a rank for its entry: select its GPU, check the node, and form its process group.
 
 torchrun leaves all this to each script. Here it is done before a function or class of an elastic
 role runs, unless the role says no. torch is imported only when one of the steps is asked for.
 
-The worker itself finds out what it computes on, since the launcher's machine may have other
+The worker itself finds out what it computes on, since the launcher's host may have other
 devices, or none.
 """
 
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Literal
 
 from runtime.base import gpu
 from runtime.base.imports import get_imported
+from runtime.base.threads import run_with_timeout
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.worker import process_group
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CHECK_S = 60.0
+_CHECK_TIMEOUT_S = 60.0
 _MATMUL_SIZE = 256
 _ALL_REDUCE_SIZE = 1024
 
@@ -40,7 +41,7 @@ class TooFewGpusError(RendezvousError):
 
 @contextlib.contextmanager
 def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
-    """Set up what `spec` asks for around a block.
+    """Prepare the rank as `spec` asks, and destroy its process group after the block.
 
     Raises `RendezvousError` when the ranks do not come together, and `RuntimeFault` when the node
     check fails.
@@ -56,8 +57,8 @@ def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
     # collective, and waiting for them would hide the failure.
     try:
         yield
-    except SystemExit as end:
-        if not end.code:
+    except SystemExit as exit_request:
+        if not exit_request.code:
             process_group.destroy()
         raise
     process_group.destroy()
@@ -95,16 +96,16 @@ class HandlerGpu:
         self._spec = spec
         role = spec.job.roles[spec.info.role]
         # The workers of other roles see their own GPU as device 0, where each thread begins.
-        self._is_undecided = role.kind == "elastic" or role.rank_based_gpu_selection
+        self._must_choose_gpu = role.kind == "elastic" or role.rank_based_gpu_selection
 
     def enter(self) -> None:
         """Prepare the calling thread for a handler."""
         if threading.current_thread() is threading.main_thread():
             return  # It is on the device that the constructor has left it on.
-        if self._is_undecided and get_imported("torch") is not None:
+        if self._must_choose_gpu and get_imported("torch") is not None:
             if gpu.get_selected() is None:
                 select_gpu(self._spec)
-            self._is_undecided = False
+            self._must_choose_gpu = False
         gpu.apply_to_thread()
 
 
@@ -129,22 +130,25 @@ def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
 
 
 def _set_up(spec: WorkerSpec) -> None:
-    who = describe_rank(spec.info)
+    """Select the GPU and form the process group, and check each if the node check is on."""
+    rank_name = describe_rank(spec.info)
     device = select_gpu(spec)
     if device == "cpu" and spec.job.device_type == "GPU":
-        logger.warning('%s computes on the CPU: device_type = "GPU", but torch finds none', who)
+        logger.warning(
+            '%s computes on the CPU: device_type = "GPU", but torch finds none', rank_name
+        )
     if spec.node_check:
-        multiply = partial(check_matmul, who, device)
-        _run_node_check(f"a matmul on {device}", who, multiply, RuntimeFault)
+        multiply = partial(check_matmul, rank_name, device)
+        _run_node_check(f"a matmul on {device}", rank_name, multiply, RuntimeFault)
     if not spec.init_process_group:
         return
     if device != "cpu":
         _refuse_shared_gpus(spec)
-    process_group.create(who, on_gpu=device != "cpu")
+    process_group.create(rank_name, on_gpu=device != "cpu")
     if spec.node_check:
-        reduce = partial(process_group.check_all_reduce, who, device, _ALL_REDUCE_SIZE)
+        reduce = partial(process_group.check_all_reduce, rank_name, device, _ALL_REDUCE_SIZE)
         what = f"the all-reduce of {spec.info.world_size} ranks"
-        _run_node_check(what, who, reduce, RendezvousError)
+        _run_node_check(what, rank_name, reduce, RendezvousError)
 
 
 def select_gpu(spec: WorkerSpec) -> str:
@@ -160,7 +164,7 @@ def select_gpu(spec: WorkerSpec) -> str:
 
 
 def _refuse_shared_gpus(spec: WorkerSpec) -> None:
-    """Say in plain words what NCCL would report as "Duplicate GPU detected"."""
+    """Raise `TooFewGpusError` where NCCL would only report "Duplicate GPU detected"."""
     import torch
 
     if os.environ.get(MASK_VARIABLE) != spec.env.get(MASK_VARIABLE):
@@ -168,28 +172,31 @@ def _refuse_shared_gpus(spec: WorkerSpec) -> None:
     ranks = spec.info.local_world_size
     gpus = torch.cuda.device_count()
     if ranks > gpus:
+        noun = "GPUs" if gpus > 1 else "GPU"
         raise TooFewGpusError(
             f"role {spec.info.role} has {ranks} ranks on {spec.info.host}, but only {gpus} "
-            f"GPU{'s' * (gpus > 1)} there, and NCCL needs a different GPU for each rank. Start "
+            f"{noun} there, and NCCL needs a different GPU for each rank. Start "
             'fewer ranks on a host, or compute on the CPU with device_type = "CPU"'
         )
 
 
 def _run_node_check(
-    what: str, who: str, check: Callable[[], None], error_type: type[RuntimeFault]
+    what: str, rank_name: str, check: Callable[[], None], error_type: type[RuntimeFault]
 ) -> None:
     """Run `check` within a limit. Raises `error_type` if it hangs, or if torch raises in it."""
     try:
-        process_group.run_on_thread("runtime-node-check", check).result(_CHECK_S)
+        run_with_timeout("runtime-node-check", _CHECK_TIMEOUT_S, gpu.bind_to_current(check))
     except TimeoutError:
-        raise error_type(f"node check: {what} took longer than {_CHECK_S:g} s in {who}") from None
+        raise error_type(
+            f"node check: {what} took longer than {_CHECK_TIMEOUT_S:g} s in {rank_name}"
+        ) from None
     except RuntimeFault:
         raise
     except RuntimeError as error:
-        raise error_type(f"node check: {what} failed in {who}: {error}") from error
+        raise error_type(f"node check: {what} failed in {rank_name}: {error}") from error
 
 
-def check_matmul(who: str, device: str) -> None:
+def check_matmul(rank_name: str, device: str) -> None:
     """Multiply by a permutation, whose result is exact whatever the hardware's rounding."""
     import torch
 
@@ -199,4 +206,4 @@ def check_matmul(who: str, device: str) -> None:
     values = numbers.reshape(size, size) % 251
     swap = torch.eye(size, dtype=torch.float32, device=device).flip(0)
     if not torch.equal(swap @ values, values.flip(0)):
-        raise RuntimeFault(f"node check: a matmul on {device} gave a wrong result in {who}")
+        raise RuntimeFault(f"node check: a matmul on {device} gave a wrong result in {rank_name}")

@@ -1,4 +1,8 @@
-"""SIGTERM in a worker: a request to stop for a program that looks for one, else the program's end."""
+"""Handle SIGTERM in a worker: as a request to a program that watches for one, else as its end.
+
+Before an agent sends SIGTERM, it leaves a *stop note* for the worker: a symbolic link whose text
+says when the worker will be killed, and why. So a worker can tell its agent's signal from others.
+"""
 
 from __future__ import annotations
 
@@ -11,195 +15,241 @@ from collections.abc import Callable
 from contextlib import suppress
 from traceback import walk_stack
 from types import FrameType
+from typing import NamedTuple
 
+from runtime.base.threads import start_daemon
 from runtime.processes import spawn
-from runtime.worker import entrypoint
+from runtime.worker import finalization
 
-_STOPPED = 128 + signal.SIGTERM
-_NUDGE_S, _STUCK_S = 0.05, 0.3
-_AGENTS_WORD_S = 1.0
-"""How long a worker that serves waits to learn whether a SIGTERM was meant for the whole job."""
+STOPPED_EXIT_CODE = 128 + signal.SIGTERM
+_CTRL_C_EXIT_CODE = 128 + signal.SIGINT
+
+_POLL_S = 0.01
+_RESEND_AFTER_S = 0.05
+"""How long the main thread gets to handle a SIGTERM before it is sent to that thread again."""
+_STUCK_AFTER_S = 0.3
+"""How long the main thread gets in all, before it counts as stuck in C code."""
+_NOTE_TIMEOUT_S = 1.0
+"""How long a worker waits for its agent's note, after a SIGTERM that may be a scheduler's."""
 
 
 class _CtrlC(SystemExit, KeyboardInterrupt):
-    """Scripts that save on `KeyboardInterrupt` catch it. Uncaught, it ends the program without a traceback."""
+    """The exit after a Ctrl-C, which scripts that save on `KeyboardInterrupt` catch.
+
+    Since it is a `SystemExit` too, it ends any other program without a traceback.
+    """
+
+
+class _StopNote(NamedTuple):
+    """What the agent has written down about a stop. Both are zero if it has sent no signal."""
+
+    deadline: float = 0.0
+    """The `time.monotonic()` at which the worker is killed."""
+    job_exit_code: int = 0
+    """The exit code of the job, if the whole job is being stopped."""
 
 
 class StopRequest:
-    """SIGTERM, as the program sees it.
+    """The request to stop this worker, which arrives as a signal.
 
-    Nobody looks at `should_stop`: the main thread gets `SystemExit(143)`, which after Ctrl-C is a
-    `KeyboardInterrupt` as well; if it is stuck in code that does not return to the interpreter, a helper
-    thread ends the process instead. Somebody does look: they decide, until the agent's patience ends.
-
-    A scheduler signals all processes of a job at once. A worker that `serves` others then stays
-    until its agent asks it to stop, which is after the drivers have returned.
+    A program that has read `should_stop` ends by itself, until the agent's deadline. In any other
+    program the main thread gets `SystemExit(143)`, which after Ctrl-C is a `KeyboardInterrupt` as
+    well. If that thread is stuck in C code, a helper thread ends the process instead.
     """
 
-    def __init__(self, grace_s: float, deadline_link: str = "") -> None:
-        self._grace_s, self._link = grace_s, deadline_link
-        self._seen = self._nudged = False
+    def __init__(self, grace_s: float, note_path: str = "") -> None:
         self.event = threading.Event()
         self.is_requested = False
-        self._deadline: float | None = None
-        self.watched = False
-        self.serves = False
-        self._consulting = threading.Lock()
-        self._instead: Callable[[], None] | None = None
+        self.waits_for_agent = False
+        """True in a worker that serves others, and so must outlive the job's drivers.
+
+        A scheduler signals all processes of a job at once. Such a worker then stays until its own
+        agent asks it to stop, which is after the drivers have returned.
+        """
+        self._grace_s = grace_s
+        self._note_path = note_path
+        self._estimated_deadline: float | None = None
+        self._is_watched = False
+        self._has_handler_run = False
+        self._has_resent_signal = False
+        self._consulting_agent = threading.Lock()
+        self._redirect: Callable[[], None] | None = None
 
     @property
     def deadline(self) -> float | None:
-        """When the process is killed, as its agent has written down; else a guess."""
-        return self._deadline and (self._agents_note()[0] or self._deadline)
-
-    def _agents_note(self) -> tuple[float, int]:
-        """The deadline, and the exit code of the job that is being stopped. Zeros if the agent did not send the signal."""
-        try:
-            deadline, code = os.readlink(self._link).split()
-        except OSError:
-            return 0.0, 0
-        return float(deadline), int(code)
+        """Return when this process is killed, by the agent's note or else by an estimate."""
+        if self._estimated_deadline is None:
+            return None
+        return self._read_note().deadline or self._estimated_deadline
 
     @property
     def is_from_agent(self) -> bool:
-        """Tell whether the agent has asked this worker to stop."""
-        deadline, _ = self._agents_note()
-        return deadline > 0
+        """Return whether the agent has asked this worker to stop."""
+        return self._read_note().deadline > 0
 
-    def ends_job(self) -> bool:
-        """Tell whether the whole job is being stopped, and not only this worker. It may wait."""
-        # A scheduler's SIGTERM may reach this worker before its agent's.
-        limit = time.monotonic() + _AGENTS_WORD_S
-        while self._link and not self.is_from_agent and time.monotonic() < limit:
-            time.sleep(0.01)
-        _, code = self._agents_note()
-        return code != 0
-
-    def _by_ctrl_c(self) -> bool:
-        return self._agents_note()[1] == 128 + signal.SIGINT
-
-    def mark_watched(self) -> None:
-        """The program looks for the request, so SIGUSR1 is one, too.
-
-        Slurm signals every process of a job. There it stays ignored, as the program's children inherit that; the agent
-        sends SIGTERM."""
-        if (
-            not self.watched
-            and threading.current_thread() is threading.main_thread()
-            and self._is_ours()
-        ):
-            before = signal.getsignal(signal.SIGUSR1)
-            if before is signal.SIG_DFL or (
-                before is signal.SIG_IGN and "SLURM_JOB_ID" not in os.environ
-            ):
-                signal.signal(signal.SIGUSR1, self._on_signal)
-        self.watched = True
-
-    def leave_to(self, instead: Callable[[], None]) -> None:
-        """From now on `instead` is called, in the signal handler: the main thread serves calls, or is
-        leaving already, and must not be interrupted."""
-        self._instead = instead
-        if self.is_requested:
-            instead()
+    def is_for_whole_job(self) -> bool:
+        """Return whether the whole job is being stopped, and not only this worker. It may wait."""
+        # A scheduler's SIGTERM may reach this worker before it reaches the agent.
+        if self._note_path:
+            _wait_until(lambda: self.is_from_agent, _NOTE_TIMEOUT_S)
+        return self._read_note().job_exit_code != 0
 
     def install(self) -> None:
-        """Take over SIGTERM. On the main thread only."""
-        wake, wakeup = os.pipe()
-        os.set_blocking(wakeup, False)
-        signal.signal(signal.SIGTERM, self._on_signal)
-        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
-        # In a process that the program forks, its signals are its own business.
-        os.register_at_fork(after_in_child=self.give_back)
-        threading.Thread(
-            target=self._watch, args=(wake,), name="runtime-signals", daemon=True
-        ).start()
+        """Take over SIGTERM. Only the main thread may call this."""
+        read_fd, write_fd = os.pipe()
+        os.set_blocking(write_fd, False)
+        signal.signal(signal.SIGTERM, self._handle_signal)
+        signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
+        # A process that the program forks handles its signals itself.
+        os.register_at_fork(after_in_child=self.uninstall)
+        start_daemon("runtime-signals", self._monitor_signals, read_fd)
 
-    def give_back(self) -> None:
-        """SIGTERM ends the process again, as it does by default."""
-        if self._is_ours():
+    def uninstall(self) -> None:
+        """Let SIGTERM end the process again, unless the program has set a handler of its own."""
+        if self._is_installed():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.set_wakeup_fd(-1)
 
-    def _is_ours(self) -> bool:
-        return signal.getsignal(signal.SIGTERM) == self._on_signal
+    def mark_watched(self) -> None:
+        """Note that the program watches for the request. From now on SIGUSR1 is one, too."""
+        if not self._is_watched and _is_main_thread() and self._is_installed():
+            self._take_over_sigusr1()
+        self._is_watched = True
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number == signal.SIGTERM and self._may_be_too_early():
+    def redirect_to(self, callback: Callable[[], None]) -> None:
+        """Call `callback` at a request from now on, instead of raising in the main thread.
+
+        It is for a main thread that serves calls or is ending, and runs in the signal handler.
+        """
+        self._redirect = callback
+        if self.is_requested:
+            callback()
+
+    def _is_installed(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) == self._handle_signal
+
+    def _take_over_sigusr1(self) -> None:
+        handler = signal.getsignal(signal.SIGUSR1)
+        # Slurm signals every process of a job. There the signal stays ignored, which the program's
+        # children inherit, and the agent sends SIGTERM instead.
+        is_ignored_outside_slurm = handler is signal.SIG_IGN and "SLURM_JOB_ID" not in os.environ
+        if handler is signal.SIG_DFL or is_ignored_outside_slurm:
+            signal.signal(signal.SIGUSR1, self._handle_signal)
+
+    def _read_note(self) -> _StopNote:
+        try:
+            deadline, job_exit_code = os.readlink(self._note_path).split()
+        except OSError:
+            return _StopNote()
+        return _StopNote(float(deadline), int(job_exit_code))
+
+    def _is_from_ctrl_c(self) -> bool:
+        return self._read_note().job_exit_code == _CTRL_C_EXIT_CODE
+
+    # -- when a signal arrives ----------------------------------------------------------------
+
+    def _handle_signal(self, signal_number: int, frame: FrameType | None) -> None:
+        """Record the request, and end a program that does not watch for it."""
+        if signal_number == signal.SIGTERM and self._may_be_too_early():
             start_new_thread(self._consult_agent, ())
             return
-        first = not self._seen
-        self._seen = True
-        self._request()
-        if self._instead is not None:
-            self._instead()
-        elif first and not self.watched:
+        is_first = not self._has_handler_run
+        self._has_handler_run = True
+        self._record_request()
+        if self._redirect is not None:
+            self._redirect()
+        elif is_first and not self._is_watched:
             # pdb would catch a KeyboardInterrupt, and prompt again.
-            in_pdb = any(f.f_globals.get("__name__") == "pdb" for f, _ in walk_stack(frame))
-            raise (_CtrlC if self._by_ctrl_c() and not in_pdb else SystemExit)(_STOPPED)
+            if self._is_from_ctrl_c() and not _is_in_pdb(frame):
+                raise _CtrlC(STOPPED_EXIT_CODE)
+            raise SystemExit(STOPPED_EXIT_CODE)
 
     def _may_be_too_early(self) -> bool:
-        return self.serves and not self.is_requested and not self.is_from_agent
+        """Return whether a SIGTERM may be a scheduler's, which this worker must outlive."""
+        return self.waits_for_agent and not self.is_requested and not self.is_from_agent
 
     def _consult_agent(self) -> None:
         """Send the SIGTERM again, to be obeyed, unless the agent says that it will send its own."""
-        if not self._consulting.acquire(blocking=False):
+        if not self._consulting_agent.acquire(blocking=False):
             return
         try:
-            limit = time.monotonic() + _AGENTS_WORD_S
-            while not os.path.lexists(self._link):
-                if time.monotonic() >= limit:
-                    self.serves = False
-                    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
-                    return
-                time.sleep(0.01)
+            if not _wait_until(lambda: os.path.lexists(self._note_path), _NOTE_TIMEOUT_S):
+                self.waits_for_agent = False
+                _send_sigterm_to_main_thread()
         finally:
-            self._consulting.release()
+            self._consulting_agent.release()
 
-    def _request(self) -> None:
+    def _record_request(self) -> None:
         if self.is_requested:
             return
         self.is_requested = True
-        self._deadline = time.monotonic() + self._grace_s
-        # Not from here: a handler may have interrupted the main thread inside of this very lock.
+        self._estimated_deadline = time.monotonic() + self._grace_s
+        # Another thread sets the event: a signal may have interrupted this one inside its lock.
         start_new_thread(self.event.set, ())
 
-    def _watch(self, wake: int) -> None:
+    # -- on the helper thread -----------------------------------------------------------------
+
+    def _monitor_signals(self, read_fd: int) -> None:
+        """Act on each signal, even while the main thread is in C code and runs no handler."""
         while True:
             try:
-                numbers = os.read(wake, 64)
-            except OSError:  # the program closed all descriptors that it did not know
+                signal_numbers = os.read(read_fd, 64)
+            except OSError:  # The program has closed all descriptors that it did not know.
                 return
-            if not numbers:
+            if not signal_numbers:
                 return
-            if signal.SIGTERM in numbers and self._is_ours():
+            if signal.SIGTERM in signal_numbers and self._is_installed():
                 if self._may_be_too_early():
-                    self._consult_agent()  # The main thread may be in C code.
+                    self._consult_agent()
                 else:
-                    self._end_if_stuck()
-            elif any(number in numbers for number in spawn.WARNING_SIGNALS):
-                self._request()  # the program's own handler has it, in place of SIGTERM
+                    self._exit_if_stuck()
+            elif any(number in signal_numbers for number in spawn.WARNING_SIGNALS):
+                # The program's own handler gets this signal, in place of a SIGTERM.
+                self._record_request()
 
-    def _end_if_stuck(self) -> None:
-        if self._seen or self._nudged or self._seen_within(_NUDGE_S):
+    def _exit_if_stuck(self) -> None:
+        """End the process if the main thread does not handle a SIGTERM, and nobody watches."""
+        if self._has_resent_signal or self._wait_for_handler(_RESEND_AFTER_S):
             return
-        # The signal may have gone to another thread, or come just before a system call. Then that call goes on waiting.
-        self._nudged = True
-        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
-        if self._seen_within(_STUCK_S - _NUDGE_S):
+        # A system call goes on waiting if the signal came just before it, or to another thread.
+        self._has_resent_signal = True
+        _send_sigterm_to_main_thread()
+        if self._wait_for_handler(_STUCK_AFTER_S - _RESEND_AFTER_S):
             return
-        self._request()
-        if self.watched or self._instead is not None:
+
+        self._record_request()
+        if self._is_watched or self._redirect is not None:
             return
-        if self._by_ctrl_c():
+        if self._is_from_ctrl_c():
             # A script that saves on KeyboardInterrupt may be in the middle of a long backward pass.
-            if self._seen_within(self._grace_s / 2):
+            if self._wait_for_handler(self._grace_s / 2):
                 return
             with suppress(OSError):
                 os.write(2, b"runtime: stuck in C code; leaving without a KeyboardInterrupt\n")
-        entrypoint.end_now(_STOPPED)
+        finalization.exit_now(STOPPED_EXIT_CODE)
 
-    def _seen_within(self, seconds: float) -> bool:
-        limit = time.monotonic() + seconds
-        while not self._seen and time.monotonic() < limit:
-            time.sleep(0.01)
-        return self._seen
+    def _wait_for_handler(self, timeout: float) -> bool:
+        """Return whether the main thread runs the signal handler within `timeout` seconds."""
+        return _wait_until(lambda: self._has_handler_run, timeout)
+
+
+def _wait_until(condition: Callable[[], bool], timeout: float) -> bool:
+    """Poll until `condition()` is true. Return False if it is not within `timeout` seconds."""
+    deadline = time.monotonic() + timeout
+    while not condition():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_POLL_S)
+    return True
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+def _is_in_pdb(frame: FrameType | None) -> bool:
+    return any(caller.f_globals.get("__name__") == "pdb" for caller, _ in walk_stack(frame))
+
+
+def _send_sigterm_to_main_thread() -> None:
+    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)

@@ -1,12 +1,17 @@
-"""How the ranks of somebody else's job find each other: once, at torch's own store, before there is any node.
+"""Let the ranks of a torchrun, srun or mpirun job find each other at torch's key-value store.
 
-A store outlives the ranks that meet there (torchrun's survives restarts), so a key that was read may be of
-processes long dead; and a restart has no number that all ranks know: torchrun counts for each node by itself. Hence
-each rank writes its record, with a token of its own, over what stands there; rank 0 answers each token it finds under
-that token; who is alive then says so under the token of rank 0, which is the name of the round. Nothing else is ever
-read under a name that an earlier round could have used.
+A store can outlive the ranks that use it: torchrun's survives restarts. So a key may have been
+written by a process that is long dead. And a restart has no number that all ranks know, since
+torchrun counts on each node by itself. Each *round* therefore finds out who is alive:
 
-Only public keys and addresses go through the store: it is as open as torch leaves it.
+1. Each rank writes its record, with a random token, to `rank/<rank>`.
+2. Rank 0 answers each token that it finds by writing its own to `called/<token>`. The token of
+   rank 0 is the name of the round.
+3. A rank that is alive reads that, and confirms at `<round>/here/<token>`.
+4. Rank 0 writes all confirmed records to `<round>/records`.
+
+All later keys begin with the name of the round. Only public keys and addresses go through the
+store, because it is as open as torch leaves it.
 """
 
 from __future__ import annotations
@@ -15,181 +20,215 @@ import importlib
 import json
 import secrets
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from itertools import cycle, islice, product
 from typing import Any, TypeVar
 
+from runtime.base.threads import run_with_timeout
 from runtime.errors import RendezvousError
 from runtime.worker.torchrun_env import ExternalRank, StoreLocation
 
 T = TypeVar("T")
 
-_POLL_S = 0.02
-_SLOW_POLL_S = 0.25
-_PROBE_S = 1.0
-_CONNECT_S = 20.0
-"""Torch looks up the names of addresses, which a resolver that does not answer makes slow."""
-_LAST_TRY_S = 3.0
-"""What an attempt to connect is given even when the time is nearly up."""
-_VERDICT_S = 3.0
-_SHOWN = 16
-_OTHERS_A_ROUND = 4
+_THREAD_NAME = "runtime-store"
+_FIRST_POLL_S = 0.02
+_SLOWEST_POLL_S = 0.25
+_PROBE_TIMEOUT_S = 1.0
+_CONNECT_TIMEOUT_S = 20.0
+"""It is long because torch looks up the names of addresses, and the resolver may not answer."""
+_LAST_ATTEMPT_S = 3.0
+"""How long an attempt to connect may take, even when the deadline is near."""
+_EXTRA_WAIT_S = 3.0
+"""How long past a deadline a rank waits: for rank 0 to say who is missing, or for the store."""
+_MAX_LISTED = 16
+"""How many ranks, hosts or ports a message lists."""
+_OTHER_HOSTS_PER_PASS = 4
 
 
 class StoreRendezvous:
-    """One round of all ranks. Every wait ends by `timeout` seconds after the start (for ranks other than 0 a little
-    later, since rank 0 knows who is missing), or by a signal. All its errors are `RendezvousError`."""
+    """One rank's part in one round. A signal or the timeout ends every wait.
 
-    def __init__(self, outer: ExternalRank, timeout: float) -> None:
-        """Open the store, or serve it. Blocks until rank 0, or torchrun, does."""
-        _distributed()  # the first import may take seconds, which are not the others' fault
-        self._outer, self._timeout = outer, timeout
-        self._deadline = time.monotonic() + timeout + (_VERDICT_S if outer.rank else 0.0)
-        self._prefix = f"runtime/{outer.run_id}/"
+    All its errors are `RendezvousError`.
+    """
+
+    def __init__(self, me: ExternalRank, timeout: float) -> None:
+        """Serve the store, or wait until rank 0 or torchrun does and connect to it."""
+        _import_distributed()  # This may take seconds, which must not count towards the timeout.
+        self._me = me
+        self._timeout = timeout
+        self._deadline = time.monotonic() + timeout
+        if me.rank != 0:
+            self._deadline += _EXTRA_WAIT_S
+        self._prefix = f"runtime/{me.run_id}/"
+        self._marker_key = self._prefix + me.launcher
+        """A key that only a store of this very job has."""
         self._round = ""
-        self.way = (outer.place.hosts[0],) * 2
-        """Our address on the way to the store's host, and that host's, of any but who serves it."""
-        self._store = self._connect() if outer.rank or outer.place.served else self._serve()
-        """Of rank 0 it is the server, too: it is kept as long as the script's own groups may use it."""
+
+        self.own_address = me.store.hosts[0]
+        """This host's address on its route to the store. The rank that serves it has no route."""
+        self.store_address = me.store.hosts[0]
+        self._is_server = me.rank == 0 and not me.store.is_served
+        self._store = self._serve() if self._is_server else self._connect()
 
     # -- the round ----------------------------------------------------------------------------
 
-    def gather(self, mine: dict[str, Any]) -> list[dict[str, Any]]:
-        """What all ranks said of themselves, by rank."""
+    def gather(self, own_record: dict[str, Any]) -> list[dict[str, Any]]:
+        """Publish this rank's record, and return the records of all ranks, in their order."""
         token = secrets.token_hex(8)
-        rank = self._outer.rank
-        record = json.dumps({**mine, "token": token})
-        self._ask(self._store.set, f"{self._prefix}rank/{rank}", record)
-        if rank == 0:
+        own_record = {**own_record, "token": token}
+        self._write(f"rank/{self._me.rank}", json.dumps(own_record))
+        if self._me.rank == 0:
             self._round = token
-            self._call_all(record)
+            self._collect_records(own_record)
         else:
-            no_call = "rank 0 has not called runtime.init()"
-            self._round = self._wait(lambda: self._read(f"called/{token}", no_call))
+            problem = "rank 0 has not called runtime.init()"
+            self._round = _poll(lambda: self._read(f"called/{token}", problem))
             self.put(f"here/{token}", "1")
-        found: list[dict[str, Any]] = self.get("roster", "rank 0 has not gathered all ranks")
-        return found
+        records: list[dict[str, Any]] = self.get("records", "rank 0 has not gathered all ranks")
+        return records
 
     def put(self, name: str, value: Any) -> None:
-        """Say something to the others of this round (what JSON knows)."""
-        self._ask(self._store.set, f"{self._prefix}{self._round}/{name}", json.dumps(value))
+        """Publish a JSON value to the other ranks of this round."""
+        self._write(f"{self._round}/{name}", json.dumps(value))
 
-    def get(self, name: str, otherwise: str) -> Any:
-        """What was put; waits for it. `otherwise` says what is wrong when nobody does. An {"error": text} of
-        another rank is raised."""
-        return self._wait(lambda: self.look(name, otherwise))
+    def put_error(self, name: str, text: str, missing: Sequence[str] = ()) -> None:
+        """Make the ranks that `get` this name raise `RendezvousError(text, missing)`."""
+        self.put(name, {"error": text, "missing": missing})
 
-    def look(self, name: str, otherwise: str) -> Any:
-        """As `get`, without waiting: None when nobody has put it so far."""
-        value = json.loads(self._read(f"{self._round}/{name}", otherwise) or "null")
+    def get(self, name: str, problem: str) -> Any:
+        """Wait for a value and return it. `problem` says what is wrong if nobody puts one."""
+        return _poll(lambda: self.get_nowait(name, problem))
+
+    def get_nowait(self, name: str, problem: str) -> Any:
+        """Return a value as `get` does, or None if it is not there yet."""
+        text = self._read(f"{self._round}/{name}", problem)
+        if text is None:
+            return None
+        value = json.loads(text)
         if isinstance(value, dict) and "error" in value:
-            raise RendezvousError(value["error"], value.get("missing", ()))
+            raise RendezvousError(value["error"], value["missing"])
         return value
 
     def finish(self) -> None:
-        """Say that we have read what there was to read."""
-        self._ask(self._store.add, f"{self._prefix}{self._round}/finished", 1)
+        """Tell the rank that serves the store that this one needs it no longer."""
+        self._add_to_finished(1)
 
-    def linger(self) -> None:
-        """For who is about to end: the store ends with the one that serves it, which others may still have to read.
-        A few seconds at most, no errors."""
-        serves = self._outer.rank == 0 and not self._outer.place.served
-        self._deadline = time.monotonic() + _VERDICT_S
-        count = partial(self._store.add, f"{self._prefix}{self._round}/finished", 0)
+    def wait_for_readers(self) -> None:
+        """Wait a few seconds at most for all ranks to `finish`, if the store ends with this one."""
+        if not self._is_server:
+            return
+        self._deadline = time.monotonic() + _EXTRA_WAIT_S
         with suppress(RendezvousError):
-            while serves and self._ask(count) < self._outer.world_size:
-                if time.monotonic() > self._deadline:
-                    break
-                time.sleep(_POLL_S)
+            while self._add_to_finished(0) < self._me.world_size and not self._is_late():
+                time.sleep(_FIRST_POLL_S)
 
-    def _call_all(self, record: str) -> None:
-        """Of rank 0: until every rank has answered."""
-        found: dict[int, dict[str, Any]] = {0: json.loads(record)}
-        called: dict[int, str] = {}
-        missing = list(range(1, self._outer.world_size))
+    def _add_to_finished(self, count: int) -> int:
+        """Add to the number of ranks that have finished, and return the sum."""
+        key = f"{self._prefix}{self._round}/finished"
+        total: int = self._call_store(self._store.add, key, count)
+        return total
 
-        def all_there() -> bool | None:
-            late = time.monotonic() > self._deadline
-            self._ask(self._call_missing, missing, called, found)
-            return True if late or not missing else None
+    # -- in rank 0 ----------------------------------------------------------------------------
 
-        self._wait(all_there)
-        everyone = [found.get(rank) for rank in range(self._outer.world_size)]
-        self.put("roster", self._verdict(missing) if missing else everyone)
+    def _collect_records(self, own_record: dict[str, Any]) -> None:
+        """Wait until all ranks have confirmed, and publish their records or the missing ranks."""
+        all_ranks = range(self._me.world_size)
+        records = {0: own_record}
+        answered_tokens: set[str] = set()
 
-    def _call_missing(
-        self, missing: list[int], called: dict[int, str], found: dict[int, dict[str, Any]]
+        def check_once() -> bool | None:
+            was_late = self._is_late()
+            self._call_store(self._check_missing_ranks, records, answered_tokens)
+            if was_late or len(records) == len(all_ranks):
+                return True
+            return None
+
+        _poll(check_once)
+        missing = [rank for rank in all_ranks if rank not in records]
+        if missing:
+            names = [f"rank {rank}" for rank in missing]
+            self.put_error("records", self._describe_missing(missing), names)
+        else:
+            self.put("records", [records[rank] for rank in all_ranks])
+
+    def _check_missing_ranks(
+        self, records: dict[int, dict[str, Any]], answered_tokens: set[str]
     ) -> None:
-        """Those who answered meanwhile leave `missing`."""
-        for rank in missing.copy():
+        """Answer each new token, and add the ranks that have confirmed to `records`."""
+        for rank in range(self._me.world_size):
             key = f"{self._prefix}rank/{rank}"
-            if not self._store.check([key]):
+            if rank in records or not self._store.check([key]):
                 continue
             record = json.loads(self._store.get(key))
             token = record["token"]
-            if called.get(rank) != token:
-                called[rank] = token
+            if token not in answered_tokens:
+                answered_tokens.add(token)
                 self._store.set(f"{self._prefix}called/{token}", self._round)
             if self._store.check([f"{self._prefix}{self._round}/here/{token}"]):
-                found[rank] = record
-                missing.remove(rank)
+                records[rank] = record
 
-    def _verdict(self, missing: list[int]) -> dict[str, Any]:
-        shown = _some(missing)
-        who = f"rank {shown} has" if len(missing) == 1 else f"ranks {shown} have"
+    def _describe_missing(self, missing: list[int]) -> str:
+        """Say which ranks have not come, and where they may be looking instead."""
+        if len(missing) == 1:
+            subject = f"rank {missing[0]} has"
+        else:
+            subject = f"ranks {_join_first(missing)} have"
         text = (
-            f"{who} not called runtime.init() within {self._timeout:g} s (all {self._outer.world_size} "
-            f"ranks of {self._outer.launcher} job {self._outer.run_id} must)"
+            f"{subject} not called runtime.init() within {self._timeout:g} s "
+            f"(all {self._me.world_size} ranks of {self._me.launcher} job {self._me.run_id} must)"
         )
-        if not self._outer.place.served:
-            text += _where_rank_0_is(self._outer.place.hosts)
-        return {"error": text, "missing": [f"rank {rank}" for rank in missing]}
+        if self._is_server:
+            text += _describe_rank_0_host(self._me.store.hosts)
+        return text
 
     # -- the store ----------------------------------------------------------------------------
 
-    def _wait(self, look: Callable[[], T | None]) -> T:
-        """Not inside of torch: that handles no signals, and says something on stderr each time."""
-        pause = _POLL_S
-        while (found := look()) is None:
-            time.sleep(pause)
-            pause = min(_SLOW_POLL_S, pause * 1.2)
-        return found
+    def _is_late(self) -> bool:
+        return time.monotonic() > self._deadline
 
-    def _read(self, name: str, otherwise: str) -> str | None:
-        """What stands there. Raises when nothing does and it is too late."""
-        late = time.monotonic() > self._deadline
-        key = self._prefix + name
-        text = self._ask(lambda: self._store.get(key) if self._store.check([key]) else None)
-        if text is None and late:
-            raise RendezvousError(f"{otherwise} within {self._timeout:g} s")
-        return None if text is None else str(text, "utf-8")
+    def _write(self, name: str, text: str) -> None:
+        self._call_store(self._store.set, self._prefix + name, text)
 
-    def _ask(self, work: Callable[..., T], *args: Any) -> T:
-        """Talk to the store, until the end of all waits at most."""
+    def _read(self, name: str, problem: str) -> str | None:
+        """Return the text of a key, or None. If it is missing after the deadline, raise."""
+        was_late = self._is_late()
+        value = self._call_store(self._get_if_present, self._prefix + name)
+        if value is not None:
+            return str(value, "utf-8")
+        if was_late:
+            raise RendezvousError(f"{problem} within {self._timeout:g} s")
+        return None
+
+    def _get_if_present(self, key: str) -> Any:
+        return self._store.get(key) if self._store.check([key]) else None
+
+    def _call_store(self, function: Callable[..., T], *args: Any) -> T:
+        """Use the store on a thread: torch would wait for ever if its host has lost power."""
+        timeout = max(self._deadline - time.monotonic(), 0.0) + _EXTRA_WAIT_S
         try:
-            return _aside(max(self._deadline - time.monotonic(), 0.0) + _VERDICT_S, work, *args)
+            return run_with_timeout(_THREAD_NAME, timeout, function, *args)
         except (RuntimeError, TimeoutError) as error:
-            place = f"{self.way[1]}:{self._store.port}"
-            why = str(error) or "no answer"
+            location = f"{self.store_address}:{self._store.port}"
+            reason = str(error) or "no answer"
             raise RendezvousError(
-                f"the store of the job's ranks at {place} was lost: {why}"
+                f"the store of the job's ranks at {location} was lost: {reason}"
             ) from error
 
-    def _attempt(self, work: Callable[..., T], *args: Any) -> T:
-        """One step of opening the store. Raises `TimeoutError` when it hangs."""
-        left = max(self._deadline - time.monotonic(), _LAST_TRY_S)
-        return _aside(min(left, 2 * _CONNECT_S), work, *args)
+    def _attempt(self, function: Callable[..., T], *args: Any) -> T:
+        """Take one step of opening the store. Raises `TimeoutError` if it hangs."""
+        time_left = max(self._deadline - time.monotonic(), _LAST_ATTEMPT_S)
+        timeout = min(time_left, 2 * _CONNECT_TIMEOUT_S)
+        return run_with_timeout(_THREAD_NAME, timeout, function, *args)
 
     def _serve(self) -> Any:
+        """Serve the store at the first port that is free, and return it."""
         problem = ""
-        for port in self._outer.place.ports:
+        for port in self._me.store.ports:
             try:
-                return self._attempt(_server, port, self._sign)
+                return self._attempt(_open_server, port, self._marker_key)
             except RuntimeError as error:
                 problem = str(error).partition("\n")[0]
             except TimeoutError:
@@ -198,81 +237,102 @@ class StoreRendezvous:
         raise RendezvousError(f"rank 0 cannot serve a store for the job's ranks: {problem}")
 
     def _connect(self) -> Any:
-        """A client of the store, at the first of the places where it is ours."""
-        place, problem = self._outer.place, ""
-        for host, port in _search(place):
-            if problem and time.monotonic() > self._deadline:
+        """Return a client of the first store that belongs to this job."""
+        location = self._me.store
+        problem = ""
+        for host, port in _iterate_candidates(location):
+            if problem and self._is_late():
                 break
             try:
-                self.way = self._attempt(_way_to, host, port)
+                self.own_address, self.store_address = self._attempt(_probe_route, host, port)
             except (OSError, UnicodeError) as error:
                 problem = str(error) or "the name server does not answer"
                 continue
             problem = "what answers there is no store of this job"
             with suppress(RuntimeError, TimeoutError):
-                store = self._attempt(_open, self.way[1], port)
-                if place.served or self._attempt(store.check, [self._sign]):
+                store = self._attempt(_open_store, self.store_address, port)
+                if location.is_served or self._attempt(store.check, [self._marker_key]):
                     return store
-        who = "torchrun" if place.served else "rank 0"
+        server = "torchrun" if location.is_served else "rank 0"
         raise RendezvousError(
-            f"{who} does not serve a store at {_some(place.hosts)}, port {_some(place.ports)}, "
-            f"within {self._timeout:g} s: {problem}. If it is on another host, set MASTER_ADDR to that host"
+            f"{server} does not serve a store at {_join_first(location.hosts)}, "
+            f"port {_join_first(location.ports)}, within {self._timeout:g} s: {problem}. "
+            "If it is on another host, set MASTER_ADDR to that host"
         )
 
-    @property
-    def _sign(self) -> str:
-        """A key that only a store of this very job has."""
-        return f"runtime/{self._outer.run_id}/{self._outer.launcher}"
 
-
-def _distributed() -> Any:
-    """Imported late, and not typed: torch declares its stores nowhere."""
+def _import_distributed() -> Any:
+    """Import `torch.distributed`, without types: torch does not declare its stores."""
     return importlib.import_module("torch.distributed")
 
 
-def _search(place: StoreLocation) -> Iterator[tuple[str, int]]:
-    """Hosts and ports to try, without end. A round has the first host, which is the likeliest, and a few of the
-    others: thousands of ranks may be searching hundreds of hosts."""
-    first, *rest = place.hosts
-    others = cycle(rest)
+def _poll(check: Callable[[], T | None]) -> T:
+    """Call `check` until it returns something other than None, and return that.
+
+    torch's own waits would handle no signals, and would write to stderr at each timeout.
+    """
+    pause_s = _FIRST_POLL_S
+    while (result := check()) is None:
+        time.sleep(pause_s)
+        pause_s = min(_SLOWEST_POLL_S, pause_s * 1.2)
+    return result
+
+
+def _iterate_candidates(location: StoreLocation) -> Iterator[tuple[str, int]]:
+    """Yield the hosts and ports to try, without end.
+
+    Each pass has the first host, which is the likeliest, and only a few of the others, because
+    thousands of ranks may be searching hundreds of hosts.
+    """
+    first_host, *other_hosts = location.hosts
+    rotation = cycle(other_hosts)
+    others_per_pass = min(len(other_hosts), _OTHER_HOSTS_PER_PASS)
     while True:
-        hosts = [first, *islice(others, min(len(rest), _OTHERS_A_ROUND))]
-        # An address that leads nowhere takes its second at one port before another one has its turn.
-        yield from ((host, port) for port, host in product(place.ports, hosts))
-        time.sleep(_SLOW_POLL_S)
+        hosts = [first_host, *islice(rotation, others_per_pass)]
+        # Hosts change faster than ports, so one that never answers delays the others only once.
+        for port, host in product(location.ports, hosts):
+            yield host, port
+        time.sleep(_SLOWEST_POLL_S)
 
 
-def _way_to(host: str, port: int) -> tuple[str, str]:
-    """Both ends of a connection. Torch would wait, with words on stderr, where nobody listens yet."""
-    with socket.create_connection((host, port), _PROBE_S) as probe:
+def _probe_route(host: str, port: int) -> tuple[str, str]:
+    """Connect once, and return our address and the other end's.
+
+    Unlike torch, this fails at once and without output where nobody listens yet.
+    """
+    with socket.create_connection((host, port), _PROBE_TIMEOUT_S) as probe:
         return str(probe.getsockname()[0]), str(probe.getpeername()[0])
 
 
-def _open(host: str, port: int, **how: bool) -> Any:
-    limit = timedelta(seconds=_CONNECT_S)
-    return _distributed().TCPStore(host, port, timeout=limit, wait_for_workers=False, **how)
+def _open_store(host: str, port: int, **options: bool) -> Any:
+    timeout = timedelta(seconds=_CONNECT_TIMEOUT_S)
+    distributed = _import_distributed()
+    return distributed.TCPStore(host, port, timeout=timeout, wait_for_workers=False, **options)
 
 
-def _server(port: int, sign: str) -> Any:
-    """It listens on all addresses, and is shared with the script's own `init_process_group`. Torch uses the host
-    only to connect to itself, and would try a wrong MASTER_ADDR for minutes."""
-    store = _open("localhost", port, is_master=True, multi_tenant=True)
-    store.set(sign, "1")
+def _open_server(port: int, marker_key: str) -> Any:
+    """Serve a store on all addresses, which the script's own `init_process_group` can share."""
+    # torch uses the host only to connect to itself, and would try a wrong MASTER_ADDR for minutes.
+    store = _open_store("localhost", port, is_master=True, multi_tenant=True)
+    store.set(marker_key, "1")
     return store
 
 
-def _where_rank_0_is(hosts: Sequence[str]) -> str:
-    """Ranks that seem not to have come may be looking elsewhere. A foreign address is not refused at the start: it
-    may be forwarded to us."""
-    here = socket.gethostname()
-    text = f". Rank 0 is on {here}, and the others look for it at {_some(hosts)}"
+def _describe_rank_0_host(hosts: Sequence[str]) -> str:
+    """Say where rank 0 is, and whether the other ranks look for it elsewhere.
+
+    A foreign address is not refused at the start, since it may be forwarded to this host.
+    """
+    own_name = socket.gethostname()
+    text = f". Rank 0 is on {own_name}, and the others look for it at {_join_first(hosts)}"
     with suppress(TimeoutError):
-        if not _aside(_PROBE_S, any, map(_is_here, hosts)):
-            text += f", which is not this host: set MASTER_ADDR={here}"
+        if not run_with_timeout(_THREAD_NAME, _PROBE_TIMEOUT_S, any, map(_is_this_host, hosts)):
+            text += f", which is not this host: set MASTER_ADDR={own_name}"
     return text
 
 
-def _is_here(host: str) -> bool:
+def _is_this_host(host: str) -> bool:
+    """Return whether a socket can be bound to one of the addresses of `host`."""
     with suppress(OSError, UnicodeError):
         for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
             with suppress(OSError), socket.socket(family, kind) as probe:
@@ -281,26 +341,9 @@ def _is_here(host: str) -> bool:
     return False
 
 
-def _some(items: Sequence[object]) -> str:
-    return ", ".join(map(str, items[:_SHOWN])) + (", ..." if len(items) > _SHOWN else "")
-
-
-def _aside(limit: float, work: Callable[..., T], *args: Any) -> T:
-    """Torch waits without a limit for the answer of a store, and who answers may be none or have lost its power:
-    on a thread. Raises `TimeoutError` after `limit` seconds."""
-    results: list[T] = []
-    errors: list[Exception] = []
-
-    def run() -> None:
-        try:
-            results.append(work(*args))
-        except Exception as error:  # noqa: BLE001 - it is the result
-            errors.append(error)
-
-    thread = threading.Thread(target=run, name="runtime-store", daemon=True)
-    thread.start()
-    thread.join(limit)
-    if results:
-        return results[0]
-    # Taken out: a cycle through its traceback would keep the caller's store open.
-    raise errors.pop() if errors else TimeoutError
+def _join_first(items: Sequence[object]) -> str:
+    """Join the first items with commas, for a message."""
+    text = ", ".join(map(str, items[:_MAX_LISTED]))
+    if len(items) > _MAX_LISTED:
+        text += ", ..."
+    return text

@@ -23,7 +23,11 @@ def test_a_forked_child_has_no_node_and_does_not_hang(peer: NodeThread) -> None:
 
 def _check_forked(peer: NodeThread) -> int:
     problems = 0
-    for attempt in (lambda: runtime.barrier("x"), peer.begin, lambda: peer.run(_fail())):
+    for attempt in (
+        lambda: runtime.barrier("x"),
+        peer.start_in_background,
+        lambda: peer.run(_fail()),
+    ):
         try:
             attempt()
         except (MisuseError, Closed):

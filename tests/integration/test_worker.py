@@ -6,6 +6,7 @@ import gzip
 import shelve
 import signal
 import zipfile
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -489,3 +490,21 @@ def test_a_save_in_the_background_that_failed_unseen_fails_the_worker(
         assert ended.error is not None
         assert "step 7" in ended.error["message"]["message"]
         assert "contextlib" not in ended.stderr  # between frames of ours
+
+
+def test_the_command_that_a_dry_run_prints_for_an_entry_runs_it(
+    tmp_path: Path, shell: Callable[..., str]
+) -> None:
+    program = """
+        import runtime
+
+        def run():
+            print("ran as", runtime.current_worker().actor_info.rank)
+            raise SystemExit(3)
+        """
+    write(tmp_path, "app.py", program)
+    plan = shell("python -m runtime.launch --dry-run --entry app:run")
+    (command,) = [line for line in plan.splitlines() if "-m runtime.worker" in line]
+    output = shell(f"RANK=1 WORLD_SIZE=2 {command}", code=3)
+    assert "ran as 0" in output
+    assert "runs as rank 0 of 1, although WORLD_SIZE=2" in output

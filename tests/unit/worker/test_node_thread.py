@@ -105,7 +105,7 @@ def test_waiting_on_the_peer_thread_for_itself_is_refused(peer: NodeThread) -> N
     async def wrong() -> None:
         peer.run(_fail())
 
-    with pytest.raises(MisuseError, match="await the async form"):
+    with pytest.raises(MisuseError, match="use its async form"):
         peer.run(wrong())
 
 
@@ -134,7 +134,7 @@ def test_a_timeout_of_the_coroutines_own_is_its_own(peer: NodeThread) -> None:
 def test_starting_again_is_nothing_and_shortens_the_switch_interval(peer: NodeThread) -> None:
     before = threading.active_count()
     peer.start()
-    peer.begin()
+    peer.start_in_background()
     assert threading.active_count() == before
     assert sys.getswitchinterval() == pytest.approx(0.0005)
 
@@ -146,7 +146,7 @@ def test_the_garbage_collector_looks_less_often_unless_somebody_has_set_it(
     before: tuple[int, int, int], after: tuple[int, int, int]
 ) -> None:
     gc.set_threshold(*before)
-    NodeThread(_never).begin()
+    NodeThread(_never).start_in_background()
     assert gc.get_threshold() == after
 
 
@@ -171,14 +171,14 @@ def test_a_handler_that_asks_the_interpreter_to_end_does_not_end_the_node(
 
     peer.call_soon(handler)
     assert peer.run(asyncio.sleep(0.01, "still there")) == "still there"
-    assert peer.running
+    assert peer.is_running
 
 
 def test_stopping_ends_the_thread_and_tells_later_callers() -> None:
     peer = NodeThread(_WholeJob)
     peer.start()
     assert peer.stop()
-    assert not peer.running
+    assert not peer.is_running
     with pytest.raises(Closed):
         peer.run(_fail())
     with pytest.raises(Closed):
@@ -241,7 +241,7 @@ def test_a_stop_during_the_start_is_heard() -> None:
         return _WholeJob()
 
     peer = NodeThread(make)
-    peer.begin()
+    peer.start_in_background()
     assert started.wait(5)
     assert not peer.stop(timeout=0.01)
     go_on.set()

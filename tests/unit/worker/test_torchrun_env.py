@@ -39,9 +39,9 @@ MPIRUN = {
 
 
 def found(env: dict[str, str]) -> ExternalRank:
-    outer = find_external_rank(env)
-    assert outer is not None
-    return outer
+    rank = find_external_rank(env)
+    assert rank is not None
+    return rank
 
 
 def test_a_process_in_no_job_is_in_none() -> None:
@@ -67,12 +67,12 @@ def test_a_master_port_that_is_no_port_is_named(port: str) -> None:
 
 
 def test_a_rank_of_torchrun_has_its_role_its_round_and_the_agents_store() -> None:
-    place = StoreLocation(("node0",), (29500,), served=True)
-    assert found(TORCHRUN) == ExternalRank("torchrun", "run", 3, 4, 1, 2, place, "trainer", "1", 2)
+    store = StoreLocation(("node0",), (29500,), is_served=True)
+    assert found(TORCHRUN) == ExternalRank("torchrun", "run", 3, 4, 1, 2, store, "trainer", "1", 2)
 
 
 def test_torchrun_without_a_store_of_its_own_leaves_that_to_rank_0() -> None:
-    assert not found({**TORCHRUN, "TORCHELASTIC_USE_AGENT_STORE": "False"}).place.served
+    assert not found({**TORCHRUN, "TORCHELASTIC_USE_AGENT_STORE": "False"}).store.is_served
 
 
 def test_torchrun_inside_of_a_slurm_step_is_torchrun() -> None:
@@ -84,9 +84,9 @@ def test_mpirun_whose_daemons_srun_started_is_mpirun() -> None:
 
 
 def test_ranks_of_srun_look_for_rank_0_on_all_nodes_of_the_step() -> None:
-    outer = found(SRUN)
-    assert (outer.run_id, outer.rank, outer.world_size, outer.node) == ("77.0", 2, 4, "1")
-    assert outer.place.hosts == ("gpu01", "gpu02", "gpu03", "gpu07", "login")
+    rank = found(SRUN)
+    assert (rank.run_id, rank.rank, rank.world_size, rank.node) == ("77.0", 2, 4, "1")
+    assert rank.store.hosts == ("gpu01", "gpu02", "gpu03", "gpu07", "login")
 
 
 @pytest.mark.parametrize(
@@ -94,12 +94,12 @@ def test_ranks_of_srun_look_for_rank_0_on_all_nodes_of_the_step() -> None:
     [("one", "one"), ("a,b", "a"), ("x[7,9]y", "x7y"), ("n[1-2]-ib[3-4],z", "n1-ib3")],
 )
 def test_the_first_node_of_a_list(nodes: str, first: str) -> None:
-    assert found({**SRUN, "SLURM_STEP_NODELIST": nodes}).place.hosts[0] == first
+    assert found({**SRUN, "SLURM_STEP_NODELIST": nodes}).store.hosts[0] == first
 
 
 def test_the_ports_follow_from_the_job_and_leave_room_for_others() -> None:
-    one, again = found(SRUN).place.ports, found({**SRUN, "SLURM_PROCID": "0"}).place.ports
-    other = found({**SRUN, "SLURM_STEP_ID": "1"}).place.ports
+    one, again = found(SRUN).store.ports, found({**SRUN, "SLURM_PROCID": "0"}).store.ports
+    other = found({**SRUN, "SLURM_STEP_ID": "1"}).store.ports
     assert one == again != other
     assert len(set(one)) == len(one) > 1
     assert all(20_000 <= port < 30_000 for port in one)
@@ -107,25 +107,25 @@ def test_the_ports_follow_from_the_job_and_leave_room_for_others() -> None:
 
 def test_the_same_facts_under_other_names_are_found_too() -> None:
     old = {"SLURM_JOB_ID": "", "SLURM_JOBID": "78", "SLURM_STEP_NODELIST": ""}
-    outer = found({**SRUN, **old, "SLURM_JOB_NODELIST": "n[1-2]"})
-    assert (outer.run_id, outer.place.hosts) == ("78.0", ("n1", "n2"))
+    rank = found({**SRUN, **old, "SLURM_JOB_NODELIST": "n[1-2]"})
+    assert (rank.run_id, rank.store.hosts) == ("78.0", ("n1", "n2"))
     older = {**MPIRUN, "PMIX_NAMESPACE": "", "OMPI_MCA_ess_base_jobid": "5"}
     assert found(older).run_id == "5"
 
 
 def test_ranks_of_mpirun_meet_at_the_same_ports_whichever_they_are() -> None:
-    ports = [found({**MPIRUN, "OMPI_COMM_WORLD_RANK": rank}).place.ports for rank in "01"]
-    assert ports[0] == ports[1] != found({**MPIRUN, "PMIX_NAMESPACE": "7"}).place.ports
+    ports = [found({**MPIRUN, "OMPI_COMM_WORLD_RANK": rank}).store.ports for rank in "01"]
+    assert ports[0] == ports[1] != found({**MPIRUN, "PMIX_NAMESPACE": "7"}).store.ports
 
 
 def test_a_master_that_is_set_goes_before_what_can_be_derived() -> None:
-    place = found({**SRUN, "MASTER_ADDR": "m", "MASTER_PORT": "1234"}).place
-    assert place == StoreLocation(("m",), (1234,))
+    store = found({**SRUN, "MASTER_ADDR": "m", "MASTER_PORT": "1234"}).store
+    assert store == StoreLocation(("m",), (1234,))
 
 
 def test_mpirun_on_one_host_needs_no_master() -> None:
-    outer = found(MPIRUN)
-    assert (outer.place.hosts, outer.run_id, outer.node) == (("localhost",), "223084545", "")
+    rank = found(MPIRUN)
+    assert (rank.store.hosts, rank.run_id, rank.node) == (("localhost",), "223084545", "")
 
 
 MPIRUN_HOST = "77.0;tcp://10.0.0.1,172.17.0.1:4000;tcp6://[fd00::1,fd01::1]:4001"
@@ -135,8 +135,8 @@ SEVERAL = {**MPIRUN, "OMPI_COMM_WORLD_SIZE": "4", "OMPI_MCA_orte_hnp_uri": MPIRU
 def test_ranks_of_mpirun_meet_on_its_own_host_if_rank_0_is_there() -> None:
     addresses = ("10.0.0.1", "172.17.0.1", "fd00::1", "fd01::1")
     first = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_MCA_orte_local_daemon_uri": MPIRUN_HOST}
-    assert found(SEVERAL).place.hosts == found({**SEVERAL, **first}).place.hosts == addresses
-    assert found({**SEVERAL, "MASTER_ADDR": "m"}).place.hosts == ("m",)
+    assert found(SEVERAL).store.hosts == found({**SEVERAL, **first}).store.hosts == addresses
+    assert found({**SEVERAL, "MASTER_ADDR": "m"}).store.hosts == ("m",)
 
 
 @pytest.mark.parametrize(

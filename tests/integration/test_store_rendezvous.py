@@ -54,8 +54,8 @@ def meet(
 
     def one(rank: int, word: str) -> Any:
         try:
-            meeting = StoreRendezvous(outer(rank, place, size), timeout)
-            return [record["word"] for record in meeting.gather({"word": word})], meeting
+            rendezvous = StoreRendezvous(outer(rank, place, size), timeout)
+            return [record["word"] for record in rendezvous.gather({"word": word})], rendezvous
         except RendezvousError as error:
             return str(error), error.missing
 
@@ -64,7 +64,7 @@ def meet(
 
 
 def test_what_an_earlier_round_has_left_in_the_store_is_never_read(served: Served) -> None:
-    place = StoreLocation((HOST,), (served.port,), served=True)
+    place = StoreLocation((HOST,), (served.port,), is_served=True)
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
     assert meet(place, {0: "c", 1: "d"}) == [["c", "d"]] * 2
     # Of a round of three, rank 2 died before the others came: its record stands there.
@@ -78,14 +78,14 @@ def test_what_an_earlier_round_has_left_in_the_store_is_never_read(served: Serve
 def test_ranks_that_rank_0_does_not_call_say_so(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.2)
-    place = StoreLocation((HOST,), (served.port,), served=True)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._EXTRA_WAIT_S", 0.2)
+    place = StoreLocation((HOST,), (served.port,), is_served=True)
     (said,) = meet(place, {1: "b"}, timeout=0.3)
     assert said == "rank 0 has not called runtime.init() within 0.3 s"
 
 
 def test_the_store_is_found_at_whichever_address_leads_to_it(served: Served) -> None:
-    place = StoreLocation((*["no..name"] * 10, HOST), (served.port,), served=True)
+    place = StoreLocation((*["no..name"] * 10, HOST), (served.port,), is_served=True)
     assert meet(place, {0: "a", 1: "b"}) == [["a", "b"]] * 2
 
 
@@ -99,7 +99,7 @@ def test_a_port_that_another_job_has_is_passed_over(served: Served) -> None:
 def test_where_no_port_is_left_rank_0_names_it(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.2)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._EXTRA_WAIT_S", 0.2)
     zero, one = meet(StoreLocation((HOST,), (served.port,)), {0: "a", 1: "b"}, timeout=0.3)
     assert "rank 0 cannot serve a store" in zero
     assert str(served.port) in zero
@@ -114,7 +114,7 @@ def test_rank_0_says_when_the_others_look_for_it_on_another_host(
     host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rank 0 sends nothing to that host."""
-    monkeypatch.setattr("runtime.worker.store_rendezvous._PROBE_S", 10.0)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._PROBE_TIMEOUT_S", 10.0)
     (said,) = meet(StoreLocation((host,), (0,)), {0: "a"}, timeout=0.1)
     assert f"the others look for it at {host}" in said
     assert (f"not this host: set MASTER_ADDR={socket.gethostname()}" in said) == (host != HOST)
@@ -123,8 +123,8 @@ def test_rank_0_says_when_the_others_look_for_it_on_another_host(
 def test_a_name_server_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     over = threading.Event()
     monkeypatch.setattr("socket.getaddrinfo", lambda *_: over.wait() and [])
-    monkeypatch.setattr("runtime.worker.store_rendezvous._LAST_TRY_S", 0.1)
-    (said,) = meet(StoreLocation((HOST,), (1,), served=True), {0: "a"}, timeout=0.1)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._LAST_ATTEMPT_S", 0.1)
+    (said,) = meet(StoreLocation((HOST,), (1,), is_served=True), {0: "a"}, timeout=0.1)
     over.set()
     assert "the name server does not answer" in said
 
@@ -136,9 +136,9 @@ def test_who_serves_the_store_stays_until_all_have_read_it() -> None:
     with ThreadPoolExecutor(2) as pool:
         begun = [pool.submit(StoreRendezvous, outer(rank, place), 10.0) for rank in (0, 1)]
         zero, one = (future.result() for future in begun)
-        list(pool.map(lambda meeting: meeting.gather({}), (zero, one)))
+        list(pool.map(lambda rendezvous: rendezvous.gather({}), (zero, one)))
         zero.finish()
-        lingers = pool.submit(zero.linger)
+        lingers = pool.submit(zero.wait_for_readers)
         time.sleep(0.1)
         assert not lingers.done()
         one.finish()
@@ -159,7 +159,7 @@ def interrupted(seconds: float, work: Callable[[], object]) -> None:
 
 
 def test_a_signal_ends_every_wait(served: Served) -> None:
-    place = StoreLocation((HOST,), (served.port,), served=True)
+    place = StoreLocation((HOST,), (served.port,), is_served=True)
     interrupted(0.5, lambda: StoreRendezvous(outer(0, place), 60.0).gather({}))
     interrupted(0.5, lambda: StoreRendezvous(outer(1, place), 60.0).gather({}))
     free = _serve()
@@ -172,8 +172,10 @@ def test_a_store_that_says_nothing_any_more_is_given_up(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a power loss: torch itself would wait for ever."""
-    monkeypatch.setattr("runtime.worker.store_rendezvous._VERDICT_S", 0.1)
-    meeting = StoreRendezvous(outer(1, StoreLocation((HOST,), (served.port,), served=True)), 0.3)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._EXTRA_WAIT_S", 0.1)
+    rendezvous = StoreRendezvous(
+        outer(1, StoreLocation((HOST,), (served.port,), is_served=True)), 0.3
+    )
     answers = threading.Event()
 
     class Mute:
@@ -182,13 +184,13 @@ def test_a_store_that_says_nothing_any_more_is_given_up(
         def check(self, keys: list[str]) -> bool:
             return answers.wait()
 
-    meeting._store = Mute()
+    rendezvous._store = Mute()
     with pytest.raises(RendezvousError, match=rf"at {HOST}:{served.port} was lost: no answer"):
-        meeting.get("x", "nobody has put it")
+        rendezvous.get("x", "nobody has put it")
     answers.set()
 
 
-def test_what_interrupts_the_caller_ends_what_runs_aside() -> None:
+def test_what_interrupts_the_caller_ends_a_loop_thread() -> None:
     ended = threading.Event()
 
     async def work() -> None:

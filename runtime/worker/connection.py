@@ -1,0 +1,128 @@
+"""Decide when a worker's node starts, when it joins the job, and when it closes.
+
+A script that never makes a call needs no node, and must not pay for importing asyncio and ZeroMQ.
+So its node starts on first use, or when it defines its first `@rpc` function.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable, Iterable
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+from runtime.base import gpu
+from runtime.calls import context, method
+from runtime.worker import rank_setup
+from runtime.worker.handlers import HandlerRunner
+from runtime.worker.signals import StopRequest
+
+if TYPE_CHECKING:
+    from runtime.plan.worker_spec import WorkerSpec
+    from runtime.worker.node_thread import NodeThread
+
+_CLOSE_TIMEOUT_S = 3.0
+_JOIN_ANYWAY_S = 5.0
+"""How long after its node's start a script joins, even if it has not defined all its functions."""
+
+
+class JobConnection:
+    """A worker's connection to its job: the node, its thread, and the runner of its handlers."""
+
+    def __init__(self, spec: WorkerSpec, stop_request: StopRequest) -> None:
+        self.handlers = HandlerRunner()
+        self._spec = spec
+        self._stop_request = stop_request
+        self._pid = os.getpid()
+        self._node_thread: NodeThread | None = None
+        self._start_lock = threading.RLock()
+        self._awaited_functions: set[str] = set()
+        """The `@rpc` functions that the script has still to define before it joins the job."""
+
+    def start_in_background(self) -> NodeThread:
+        """Start the node's thread unless it runs, and return it without waiting for the node."""
+        if self._node_thread is None:
+            from runtime.worker.node import Node
+            from runtime.worker.node_thread import NodeThread
+
+            enter_gpu = rank_setup.HandlerGpu(self._spec).enter
+            make_node = partial(Node.from_spec, self._spec, runner=self.handlers, prepare=enter_gpu)
+            self._node_thread = NodeThread(make_node, on_failure=self.handlers.stop)
+        self._node_thread.start_in_background()
+        return self._node_thread
+
+    # -- scripts ------------------------------------------------------------------------------
+
+    def expect_functions(self, names: Iterable[str]) -> None:
+        """Keep a script from joining the job until it has defined these `@rpc` functions."""
+        self._awaited_functions = set(names)
+
+    def start_for_script(self) -> None:
+        """Start a script's node unless it has one, and join the job as soon as it can be called."""
+        with self._start_lock:
+            if context.get_installed() is not None:
+                return
+            gpu.adopt_main_threads_choice()
+            node_thread = self.start_in_background()
+            node_thread.start(self._spec.start_timeout_s)
+            method.set_export_listener(self.export_function)
+            self._join_if_complete()
+            if not node_thread.node.joined:
+                # A decorator around @rpc may hide a function, and callers must not wait for ever.
+                node_thread.call_soon(node_thread.node.join_later, _JOIN_ANYWAY_S)
+
+    def export_function(self, function: Callable[..., Any]) -> None:
+        """Export an `@rpc` function that the script has just defined. After the last, join."""
+        if self._node_thread is None or not self._node_thread.is_running:
+            self.start_for_script()  # It comes back here for each function defined so far.
+            return
+        gpu.adopt_main_threads_choice()
+        self._node_thread.node.endpoint.export_function(function)
+        self._awaited_functions.discard(function.__name__)
+        self._join_if_complete()
+
+    def _join_if_complete(self) -> None:
+        if not self._awaited_functions and self._node_thread is not None:
+            self._node_thread.run(self._node_thread.node.join())
+
+    # -- the end ------------------------------------------------------------------------------
+
+    def drain(self, timeout: float | None = None) -> None:
+        """Wait until others have fetched what this process keeps for them, such as queued items.
+
+        The wait also ends when all drivers have returned, at a stop request, and after `timeout`
+        seconds. Only a rank that no agent of ours can stop gives a timeout.
+        """
+        node_thread = self._node_thread
+        if node_thread is None or os.getpid() != self._pid:
+            return
+        running_context = context.get_installed()
+        if running_context is None or not running_context.before_leaving:
+            return
+        if not node_thread.is_running:
+            return
+
+        wakeups: SimpleQueue[None] = SimpleQueue()  # Its `put` is safe in a signal handler.
+        wake = partial(wakeups.put, None)
+        if not self._stop_request.is_requested:
+            # Only our own agents stop a job's workers in order.
+            self._stop_request.waits_for_agent = timeout is None
+            self._stop_request.redirect_to(wake)
+        elif not self._stop_request.is_for_whole_job():
+            return
+        node_thread.call_soon(node_thread.node.see_through, wake)
+        with contextlib.suppress(Empty):
+            wakeups.get(timeout=timeout)
+
+    def leave_for_good(self) -> None:
+        """Tell the job that this process goes on without it, and will not come back."""
+        if self._node_thread is not None and self._node_thread.is_running:
+            self._node_thread.run(self._node_thread.node.control.leave(final=True))
+
+    def close(self, *, leave: bool) -> None:
+        """Close the node. Without `leave`, the job learns of this process's end from its agent."""
+        if self._node_thread is not None:
+            self._node_thread.stop(_CLOSE_TIMEOUT_S, leave=leave)

@@ -1,0 +1,107 @@
+"""Start the agent of one host of a torchrun, srun or mpirun job, from that host's first rank.
+
+The rank takes the launcher's part until the agent is ready. The agent (`agent/adopted.py`) then
+watches the ranks of its host, and ends with the last of them. The outcome goes to the other ranks
+through the rendezvous.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import signal
+
+from runtime.agent.messages import (
+    AnyEvent,
+    ListeningEvent,
+    MasterAddressCommand,
+    ReadyEvent,
+    RefusedEvent,
+)
+from runtime.base import messages
+from runtime.base.loop_thread import LoopThread
+from runtime.errors import ConfigError, RuntimeFault
+from runtime.plan.assignment import Assignment
+from runtime.processes import spawn
+from runtime.processes.channel import Channel, FrameKind
+from runtime.processes.jobdir import remove_job_dir
+from runtime.processes.watch import ChildWatcher
+from runtime.worker.store_rendezvous import StoreRendezvous
+
+_READY_TIMEOUT_S = 30.0
+_POLL_S = 0.05
+_MASTER_KEY = "control"
+"""The name under which the first host publishes the address of the control plane."""
+
+
+def start_agent(assignment: Assignment, rendezvous: StoreRendezvous) -> None:
+    """Start this host's agent, and publish its job folder, or else why it has not started."""
+    host_key = _make_host_key(assignment.node_rank)
+    try:
+        LoopThread(_run_until_ready(assignment, rendezvous), "runtime-init").result()
+    except (OSError, RuntimeFault) as error:
+        text = f"the agent of {assignment.host} was not started: {error}"
+        if assignment.node_rank == 0:
+            rendezvous.put_error(_MASTER_KEY, text)
+        rendezvous.put_error(host_key, text)
+        raise
+    rendezvous.put(host_key, assignment.job_dir)
+
+
+def wait_for_agent(node_rank: int, host: str, rendezvous: StoreRendezvous) -> str:
+    """Wait until the agent of a host is ready, and return its job folder."""
+    problem = f"the agent of {host} was not there"
+    job_dir: str = rendezvous.get(_make_host_key(node_rank), problem)
+    return job_dir
+
+
+def _make_host_key(node_rank: int) -> str:
+    return f"host/{node_rank}"
+
+
+async def _run_until_ready(assignment: Assignment, rendezvous: StoreRendezvous) -> None:
+    """Start the agent's process and wait until it is ready. If anything fails, kill it."""
+    agent = spawn.start_agent(spawn.ADOPTING_AGENT_CODE)
+    exited = asyncio.Event()
+    watcher = ChildWatcher(agent.pid, lambda _watcher, _exit: exited.set())
+    channel = await Channel.open(agent.read_fd, agent.write_fd)
+    try:
+        channel.send(FrameKind.JOB, pickle.dumps(assignment, protocol=5))
+        if assignment.node_rank > 0:
+            channel.send_message(FrameKind.COMMAND, await _wait_for_master_address(rendezvous))
+        async with asyncio.timeout(_READY_TIMEOUT_S):
+            await _receive_until_ready(channel, rendezvous)
+    except BaseException as error:
+        watcher.send_signal(signal.SIGKILL)
+        await exited.wait()
+        remove_job_dir(assignment.job_dir)
+        if isinstance(error, TimeoutError):
+            raise RuntimeFault(f"it was not ready within {_READY_TIMEOUT_S:g} s") from None
+        raise
+    finally:
+        watcher.close()
+        await channel.close()
+
+
+async def _wait_for_master_address(rendezvous: StoreRendezvous) -> MasterAddressCommand:
+    """Poll the store, which has no notifications, until the first host has published it."""
+    while True:
+        published = rendezvous.get_nowait(_MASTER_KEY, "the control plane was not there")
+        if published is not None:
+            return messages.decode(published, MasterAddressCommand)
+        await asyncio.sleep(_POLL_S)
+
+
+async def _receive_until_ready(channel: Channel, rendezvous: StoreRendezvous) -> None:
+    """Handle the agent's events until it is ready. The first host's agent says where it listens."""
+    while (frame := await channel.receive()) is not None:
+        if frame.kind is not FrameKind.EVENT:
+            continue
+        match frame.decode(AnyEvent):
+            case ListeningEvent(peer=peer, address=address):
+                rendezvous.put(_MASTER_KEY, messages.encode(MasterAddressCommand(peer, address)))
+            case RefusedEvent(text=text):
+                raise ConfigError(text)
+            case ReadyEvent():
+                return
+    raise RuntimeFault("it ended at once")

@@ -1,0 +1,169 @@
+"""Describe a job that torchrun, srun or mpirun has started, from the records of its ranks.
+
+The result is an `Assignment` for each host's agent, like the one that our own launcher sends.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import Counter
+from dataclasses import replace
+from secrets import token_hex
+from typing import Any, Literal, NamedTuple
+
+from runtime.base.messages import Payload
+from runtime.config import read_config
+from runtime.errors import RendezvousError
+from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, format_actor_name
+from runtime.plan.assignment import Assignment, EmbeddedRanks
+from runtime.processes.jobdir import choose_job_dir
+from runtime.transport.security import Security
+
+
+class InitSettings(NamedTuple):
+    """The arguments of `runtime.init`."""
+
+    timeout: float
+    transport: Literal["auto", "zmq"]
+    arena: int | None
+    port_range: tuple[int, int] | None
+
+
+class RankRecord(Payload):
+    """What a rank tells the others about itself. Only local rank 0 sets the last four fields."""
+
+    pid: int
+    host: str
+    node: str
+    """The launcher's number for the node. If it is empty, `host` tells the nodes apart."""
+    local_rank: int
+    role: str
+    role_rank: int
+    restart_count: int
+    public_key: str = ""
+    """The public key of the host, in hexadecimal."""
+    own_address: str = ""
+    """The host's address on its route to the store."""
+    store_address: str = ""
+    """The address at which the host has reached the store."""
+    all_addresses: tuple[str, ...] = ()
+
+
+class EmbeddedJob:
+    """All ranks of such a job, grouped by node."""
+
+    def __init__(self, run_id: str, records: list[RankRecord]) -> None:
+        """Group `records`, which are by rank. Raises `RendezvousError` for wrong local ranks."""
+        self._run_id = run_id
+        self._records = records
+        self.nodes = _group_by_node(records)
+        """The ranks of each node, by local rank. The node of rank 0 is the first."""
+        self.leaders = [records[ranks[0]] for ranks in self.nodes]
+        """The record of each node's first rank, which starts that node's agent."""
+        self._places: dict[int, tuple[int, int]] = {}
+        for node_rank, ranks in enumerate(self.nodes):
+            for local_rank, rank in enumerate(ranks):
+                self._places[rank] = (node_rank, local_rank)
+
+    def locate(self, rank: int) -> tuple[int, int]:
+        """Return the node rank and the local rank of `rank`."""
+        return self._places[rank]
+
+    def list_actors(self) -> tuple[ActorInfo, ...]:
+        """Describe each rank as a worker of an elastic role that runs this script."""
+        entry = Entry("script", sys.argv[0] or "-", tuple(sys.argv[1:]))
+        role_sizes = Counter(record.role for record in self._records)
+        roles = {
+            role: RoleSpec(role, "elastic", entry, total=size) for role, size in role_sizes.items()
+        }
+        actors = []
+        for rank, record in enumerate(self._records):
+            node_rank, local_rank = self.locate(rank)
+            actor = ActorInfo(
+                format_actor_name(record.role, record.role_rank),
+                record.role,
+                record.role_rank,
+                node_rank=node_rank,
+                local_rank=local_rank,
+                world_size=role_sizes[record.role],
+                local_world_size=len(self.nodes[node_rank]),
+                host=record.host,
+                restart_count=record.restart_count,
+                spec=roles[record.role],
+            )
+            actors.append(actor)
+        return tuple(actors)
+
+    def build_assignment(self, node_rank: int, settings: InitSettings) -> Assignment:
+        """Build what the agent of one node needs to know, as if it were the only node."""
+        actors = self.list_actors()
+        roles = {actor.role: actor.spec for actor in actors if actor.spec}
+        pids = tuple(self._records[rank].pid for rank in self.nodes[node_rank])
+        return Assignment(
+            job_id=self._run_id,
+            job=JobSpec(self._run_id, roles),
+            first_host=self.leaders[0].host,
+            entry=self._describe_for_master(actors) if node_rank == 0 else {},
+            host=self.leaders[node_rank].host,
+            job_dir=choose_job_dir(token_hex(4), os.environ),
+            log_dir="",
+            workdir="",
+            env={},
+            transport=settings.transport,
+            arena=settings.arena,
+            port_range=settings.port_range,
+            settings=read_config(),
+            node_rank=node_rank,
+            embedded=EmbeddedRanks(pids, actors),
+        )
+
+    def add_network(self, assignment: Assignment, keys: Security) -> Assignment:
+        """Add what a job of several hosts needs: where this one listens, and whom it lets in."""
+        # The first host listens where the others have reached it. They listen where their route
+        # to it begins.
+        listen_addresses = [self.leaders[1].store_address]
+        listen_addresses += [leader.own_address for leader in self.leaders[1:]]
+        accepted_addresses = set(listen_addresses)
+        for leader in self.leaders:
+            accepted_addresses.update(leader.all_addresses)
+        allowed_keys = frozenset(bytes.fromhex(leader.public_key) for leader in self.leaders)
+        return replace(
+            assignment,
+            address=listen_addresses[assignment.node_rank],
+            accept_from=tuple(sorted(accepted_addresses)),
+            # It stays a `Security`, whose repr does not show the secret key.
+            security=keys._replace(allowed=allowed_keys),
+        )
+
+    def _describe_for_master(self, actors: tuple[ActorInfo, ...]) -> dict[str, Any]:
+        """Build the log entry with which the control plane begins the job."""
+        placed: dict[str, list[tuple[int, int]]] = {}
+        for actor in sorted(actors, key=lambda actor: actor.rank):
+            placed.setdefault(actor.role, []).append((actor.node_rank, actor.restart_count))
+        return {
+            "settings": {"embedded": True},
+            "nodes": [{"name": leader.host} for leader in self.leaders],
+            "roles": [{"name": role, "driver": True} for role in placed],
+            "placed": placed,
+        }
+
+
+def _group_by_node(records: list[RankRecord]) -> list[list[int]]:
+    """Return the ranks of each node, sorted by local rank."""
+    ranks_by_node: dict[str, list[int]] = {}
+    for rank, record in enumerate(records):
+        ranks_by_node.setdefault(record.node or record.host, []).append(rank)
+
+    for ranks in ranks_by_node.values():
+        ranks.sort(key=lambda rank: records[rank].local_rank)
+        local_ranks = [records[rank].local_rank for rank in ranks]
+        first = records[ranks[0]]
+        # `torchrun --virtual-local-rank` gives 0 to all, which then count in the order of ranks.
+        are_virtual = bool(first.node) and not any(local_ranks)
+        if not are_virtual and local_ranks != list(range(len(ranks))):
+            raise RendezvousError(
+                f"the ranks {ranks} on {first.host} have the local ranks {local_ranks}; "
+                "each host must have 0, 1, ... once"
+            )
+    return list(ranks_by_node.values())

@@ -1,0 +1,157 @@
+"""Report the error that has ended a worker's program.
+
+The traceback goes to stderr, with only the user's own frames. The same text goes to the *error
+file*, from which the agent learns why the worker has failed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import json
+import logging
+import os
+import sys
+import time
+import traceback
+from datetime import UTC, datetime
+from types import TracebackType
+from typing import Any
+
+from runtime.base import program
+from runtime.base.limits import ThreadLimitError
+from runtime.base.threads import start_daemon
+from runtime.errors import (
+    BarrierBroken,
+    PeerLostError,
+    RemoteError,
+    RuntimeFault,
+    WorkerFailureError,
+)
+from runtime.job import format_actor_name
+
+logger = logging.getLogger(__name__)
+
+_DISK_TIMEOUT_S = 5.0
+"""How long a worker waits for its error file to be written."""
+_HIDDEN_FILES = (
+    program.PACKAGE_FOLDER,
+    "<frozen importlib",
+    "<frozen runpy",
+    os.path.dirname(importlib.__file__) + os.sep,
+    contextlib.__file__,
+)
+"""Prefixes of the file names of this package, and of Python's code between it and the user's."""
+
+
+def is_reportable(error: BaseException | None) -> bool:
+    """Return whether Python would print something: for an exception, or `sys.exit("text")`."""
+    if isinstance(error, SystemExit):
+        return not (error.code is None or isinstance(error.code, int))
+    return error is not None
+
+
+def report_error(
+    error: BaseException, error_file: str, step: int | None = None, *, is_final: bool = False
+) -> None:
+    """Print `error` as an uncaught one, and write it to `error_file` unless that is empty.
+
+    `step` is the last one that the worker has reported. `is_final` says that no restart would help.
+    """
+    failed_at = time.monotonic()
+    if isinstance(error, SystemExit):
+        message = f"{error.code}"
+        full_text = message
+        with contextlib.suppress(OSError, ValueError):  # stderr may be closed
+            print(message, file=sys.stderr)  # noqa: T201 - as Python does for sys.exit("text")
+    else:
+        for linked_error in program.walk_errors(error):
+            linked_error.__traceback__ = trim_traceback(linked_error)
+        message = "".join(traceback.format_exception_only(error)).strip()
+        full_text = "".join(traceback.format_exception(error))
+        _print_uncaught(error)
+    if not error_file:
+        return
+
+    error_type = type(error)
+    timestamp = int(datetime.now(UTC).timestamp())
+    record = {
+        # This part has the shape of torchelastic's file, which tools around torchrun read.
+        "message": {
+            "message": message,
+            "extraInfo": {"py_callstack": full_text, "timestamp": str(timestamp)},
+        },
+        "type": f"{error_type.__module__}.{error_type.__qualname__}".removeprefix("builtins."),
+        "step": step,
+        "final": is_final,
+        "monotonic": failed_at,
+        "blames": list_blamed_workers(error),
+    }
+    # The disk may hang, so the file is written on a thread if there is one to be had.
+    try:
+        writer = start_daemon("runtime-error-file", _write_error_file, error_file, record)
+    except ThreadLimitError:
+        _write_error_file(error_file, record)
+    else:
+        writer.join(_DISK_TIMEOUT_S)
+
+
+def list_blamed_workers(error: BaseException) -> list[str]:
+    """Return the names of the other workers whose failure has caused `error`."""
+    if isinstance(error, RemoteError):
+        return []  # It may have the type of one of the errors below, but it is another worker's.
+    if isinstance(error, PeerLostError) and error.role:
+        return [format_actor_name(error.role, error.rank)]
+    if isinstance(error, BarrierBroken):
+        return list(error.missing)
+    if isinstance(error, WorkerFailureError):
+        return [format_actor_name(failure.role, failure.rank) for failure in error.failures]
+    return []
+
+
+def trim_traceback(error: BaseException) -> TracebackType | None:
+    """Return a copy of the error's traceback without the frames that tell the user nothing."""
+    entries = []
+    entry = error.__traceback__
+    while entry is not None:
+        entries.append(entry)
+        entry = entry.tb_next
+    user_entries = [entry for entry in entries if _is_user_code(entry)]
+
+    if isinstance(error, RuntimeFault | SyntaxError) or not isinstance(error, Exception):
+        # The error was raised on purpose, so it does not matter where in this package.
+        kept = user_entries
+    elif user_entries:
+        kept = entries[entries.index(user_entries[0]) :]
+    else:
+        # No user code took part. This is a bug of ours, to be seen as it is.
+        kept = entries
+
+    trimmed: TracebackType | None = None
+    for entry in reversed(kept):
+        trimmed = TracebackType(trimmed, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)
+    return trimmed
+
+
+def _is_user_code(entry: TracebackType) -> bool:
+    return not entry.tb_frame.f_code.co_filename.startswith(_HIDDEN_FILES)
+
+
+def _print_uncaught(error: BaseException) -> None:
+    frames = error.__traceback__
+    try:
+        sys.excepthook(type(error), error, frames)
+    except Exception:  # noqa: BLE001 - the hook may be the program's own, and stderr closed
+        sys.__excepthook__(type(error), error, frames)
+
+
+def _write_error_file(path: str, record: dict[str, Any]) -> None:
+    """Write the file under another name first, so that the agent never reads half of it."""
+    temporary_path = f"{path}.{os.getpid()}"
+    try:
+        os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
+        with open(temporary_path, "w", encoding="utf-8", errors="backslashreplace") as file:
+            json.dump(record, file)
+        os.replace(temporary_path, path)
+    except OSError as error:
+        logger.warning("cannot write the error file %s: %s", path, error)

@@ -1,0 +1,162 @@
+"""Do for a worker's program what the interpreter does at a normal exit, within a time limit.
+
+A worker ends by `os._exit`, because taking a forked interpreter apart costs most of a second. So
+this module joins the program's threads, runs its exit handlers, and finishes its open files.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import io
+import logging
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from runtime.base.program import PACKAGE_FOLDER
+from runtime.base.threads import start_daemon
+
+logger = logging.getLogger(__name__)
+
+_FLUSH_TIMEOUT_S = 0.3
+"""How long `exit_now` waits for files to be flushed."""
+
+
+def finish_program(close_loop: Callable[[], None]) -> None:
+    """Close the program's loop, join its threads, run its exit handlers, and finish its files.
+
+    This takes as long as they do: `exit_after_timeout` puts a limit on it.
+    """
+    try:
+        close_loop()
+        threading._shutdown()  # type: ignore[attr-defined]  # joins threads that are no daemons
+        atexit._run_exitfuncs()
+        _finalize_open_writers()
+    except BaseException as error:  # noqa: BLE001 - a Ctrl-C must not change the exit code
+        logger.warning("the end of the program was interrupted: %r", error)
+    _flush_files()
+
+
+@contextlib.contextmanager
+def exit_after_timeout(activity: str, timeout: float | None, exit_code: int) -> Iterator[None]:
+    """End the process with `exit_code` if the block takes longer than `timeout` seconds.
+
+    It then names the `activity` on stderr, with the stacks of the program's threads. A timeout of
+    None sets no limit.
+    """
+    finished = threading.Event()
+
+    def exit_unless_finished() -> None:
+        if finished.wait(timeout):
+            return
+        text = f"runtime: {activity} did not end within {timeout:g} s; leaving\n{_format_stacks()}"
+        os.write(2, text.encode(errors="backslashreplace"))
+        exit_now(exit_code)
+
+    if timeout is not None:
+        start_daemon("runtime-limit", exit_unless_finished)
+    try:
+        yield
+    finally:
+        finished.set()
+
+
+def exit_now(exit_code: int) -> None:
+    """End the process from a helper thread, after flushing what can be flushed quickly."""
+    # The main thread may hold the lock of a stream, so the flush may never finish.
+    start_daemon("runtime-flush", _flush_files).join(_FLUSH_TIMEOUT_S)
+    os._exit(exit_code)
+
+
+def _format_stacks() -> str:
+    """Format the user's frames of the threads that keep the program from ending."""
+    frames_by_thread = sys._current_frames()
+    hidden_files = (PACKAGE_FOLDER, threading.__file__)
+    lines = []
+    for thread in threading.enumerate():
+        if thread.daemon or thread.ident not in frames_by_thread:
+            continue
+        stack = traceback.extract_stack(frames_by_thread[thread.ident])
+        if stack[-1].name == "_shutdown":
+            continue  # This thread only waits for the others.
+        user_frames = [frame for frame in stack if not frame.filename.startswith(hidden_files)]
+        lines.append(f"  still running: {thread.name}\n")
+        lines += traceback.format_list(user_frames)
+    return "".join(lines)
+
+
+# -- files that the program has left open -----------------------------------------------------
+
+
+def _finalize_open_writers() -> None:
+    """Run the destructors of open writers, which give a gzip, zip or Parquet file its end."""
+    all_objects = gc.get_objects()
+    all_types = set(map(type, all_objects))
+    writer_types = set(filter(_is_writer_type, all_types))
+    writers = {id(writer): writer for writer in all_objects if type(writer) in writer_types}
+    writers.pop(id(sys.stdout), None)
+    writers.pop(id(sys.stderr), None)
+    if writers:
+        _flush_files()
+
+    # A writer is finalized before the one that it writes to. In a cycle, any order has to do.
+    while writers:
+        outermost_ids = writers.keys() - _find_inner_writers(writers)
+        for writer_id in outermost_ids or list(writers):
+            _finalize(writers.pop(writer_id))
+
+
+def _find_inner_writers(writers: dict[int, Any]) -> set[int]:
+    """Return the ids of the objects that one of `writers` may still write to."""
+    inner_ids: set[int] = set()
+    for writer_id, writer in writers.items():
+        attributes = getattr(writer, "__dict__", {})
+        inner_ids.update(map(id, attributes.values()))
+        # Any writer may have its file in a temporary folder, so these are removed last.
+        if type(writer).__module__ == "tempfile":
+            inner_ids.add(writer_id)
+    return inner_ids
+
+
+def _finalize(writer: Any) -> None:
+    """Run the destructor of `writer`. An error in it is only logged, as Python does."""
+    try:
+        # Closing a stream that a daemon thread reads, such as an HTTP response, would wait for it.
+        if isinstance(writer, io.IOBase) and (writer.closed or not writer.writable()):
+            return
+        writer.__del__()
+    except Exception as error:  # noqa: BLE001 - the destructor is the program's own code
+        type_name = type(writer).__name__
+        logger.warning("a %s that the program left open could not be closed: %r", type_name, error)
+
+
+def _is_writer_type(cls: type) -> bool:
+    """Return whether instances of `cls` write something that only their destructor completes."""
+    package = str(getattr(cls, "__module__", "")).partition(".")[0]
+    # Ordinary files need only a flush, which comes last. The node still uses asyncio's transports.
+    if package in ("_io", "asyncio") or io.RawIOBase in cls.__mro__:
+        return False
+    if not _defines(cls, "__del__"):
+        return False
+    return package in ("shelve", "tempfile", "wave") or _defines(cls, "write")
+
+
+def _defines(cls: type, name: str) -> bool:
+    """Return whether `cls` has an attribute. Unlike `hasattr`, this runs no code of a metaclass."""
+    return any(name in vars(base) for base in cls.__mro__)
+
+
+def _flush_files() -> None:
+    """Flush all ordinary files that are open, since the process ends without their destructors."""
+    # Types are compared exactly: `isinstance` is slow here, and runs code of proxy objects.
+    file_types = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
+    files = [file for file in gc.get_objects() if type(file) in file_types]
+    for file in files:
+        with contextlib.suppress(OSError, ValueError):
+            if not file.closed:
+                file.flush()

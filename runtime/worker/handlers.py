@@ -1,0 +1,62 @@
+"""Choose the thread on which a worker's sync `@rpc` handlers run."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from queue import SimpleQueue
+
+from runtime.base.threads import ThreadRunner
+
+logger = logging.getLogger(__name__)
+
+
+class HandlerRunner:
+    """Runs sync handlers on the main thread if that has nothing else to do, else on another one.
+
+    Which it is becomes known when the entry has been loaded, and the worker calls either `serve` or
+    `use_own_thread`. Calls that arrive before that wait.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        """The handlers that wait for `serve`. A None ends `serve`."""
+        self._own_thread: ThreadRunner | None = None
+
+    def submit(self, work: Callable[[], None]) -> None:
+        """Queue a handler. The node's loop calls this."""
+        with self._lock:
+            if self._own_thread is not None:
+                self._own_thread.submit(work)
+            else:
+                self._queue.put(work)
+
+    def use_own_thread(self) -> None:
+        """Run handlers beside the main thread from now on, beginning with those that wait."""
+        with self._lock:
+            if self._own_thread is not None:
+                return
+            self._own_thread = ThreadRunner("runtime-handlers")
+            while not self._queue.empty():
+                work = self._queue.get()
+                if work is not None:
+                    self._own_thread.submit(work)
+
+    def serve(self, after_each: Callable[[], None]) -> None:
+        """Run handlers on the calling thread, up to those that were queued before `stop`."""
+        after_each()
+        while (work := self._queue.get()) is not None:
+            try:
+                work()
+            except SystemExit as error:
+                logger.error("a handler asked to exit (%s): its caller was told so", error.code)
+            except Exception:
+                logger.exception("a handler failed after it was answered")
+            del work  # It holds the arguments, and the next call may be long in coming.
+            after_each()
+
+    def stop(self) -> None:
+        """Make `serve` return. A signal handler may call this."""
+        self._queue.put(None)

@@ -1,0 +1,78 @@
+"""Run the stages of a function or class entry on the main thread, all with one event loop.
+
+A *stage* is the entry's function, or the `setup`, `run` or `teardown` of its class. Each may be
+sync or async. The loop is the *user loop* of `calls/user_loop.py`, which is imported late because
+a script may never need asyncio.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from runtime.base import gpu
+from runtime.errors import MisuseError
+
+if TYPE_CHECKING:
+    from runtime.calls.user_loop import UserLoop
+
+
+class StageRunner:
+    """Runs the stages of one entry. `prepare` must come first."""
+
+    def __init__(self) -> None:
+        self._loop: UserLoop | None = None
+
+    def prepare(self) -> None:
+        """Give the main thread the user loop. The entry's module may ask for it when imported."""
+        from runtime.calls import user_loop
+
+        self._loop = user_loop.adopt_main_thread()
+
+    def construct(self, cls: Callable[[], Any]) -> Any:
+        """Create the instance of a class entry."""
+        from runtime.calls import user_loop
+
+        user_loop.restore_on_main_thread()
+        return cls()
+
+    def run(self, stage: Callable[..., Any], *args: Any) -> None:
+        """Run a sync or async stage to its end."""
+        assert self._loop is not None
+        result = stage(*args)
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise MisuseError(
+                f"{result.__name__}() is a generator that nobody reads: put its items into a "
+                "DataQueue, or yield them from an @rpc method"
+            )
+        if inspect.iscoroutine(result):
+            self._loop.run_stage(result)
+
+    def run_main_stage(self, stage: Callable[..., Any], *args: Any) -> None:
+        """Run the entry's function, or the `run` method of its class."""
+        from runtime.calls import user_loop
+
+        with user_loop.refuse_tasks():
+            self.run(stage, *args)
+
+    def adopt_gpu_and_start_tasks(self) -> None:
+        """Move the loop to the GPU that the main thread has chosen, and then `start_tasks`."""
+        assert self._loop is not None
+        gpu.adopt_main_threads_choice()
+        self._loop.follow_gpu()
+        self.start_tasks()
+
+    def start_tasks(self) -> None:
+        """Start the tasks that sync code on the main thread has created."""
+        from runtime.calls import user_loop
+
+        if self._loop is not None:
+            # The next sync code needs the loop again, even if the last has called `asyncio.run`.
+            user_loop.restore_on_main_thread()
+            self._loop.start_tasks()
+
+    def close(self) -> None:
+        """Cancel the tasks that the stages have left, and wait for them."""
+        if self._loop is not None:
+            self._loop.end_program()

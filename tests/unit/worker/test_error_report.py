@@ -1,0 +1,73 @@
+"""The error that ends a program gives an exit code, and a traceback of its own frames."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from runtime.base import program
+from runtime.errors import BarrierBroken, Failure, MisuseError, PeerLostError, WorkerFailureError
+from runtime.job import Entry
+from runtime.worker import error_report, objects
+from tests.support.worker_process import write
+
+pytestmark = pytest.mark.usefixtures("restored_process")
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "failure"),
+    [
+        (None, 0, False),
+        (SystemExit(), 0, False),
+        (SystemExit(3), 3, False),
+        (SystemExit(256), 0, False),
+        (SystemExit("text"), 1, True),
+        (ValueError(), 1, True),
+        (KeyboardInterrupt(), 130, True),
+    ],
+)
+def test_exit_codes_are_those_of_the_interpreter(
+    error: BaseException | None, code: int, failure: bool
+) -> None:
+    assert program.convert_error_to_exit_code(error) == code
+    assert error_report.is_reportable(error) is failure
+
+
+@pytest.mark.parametrize(
+    ("error", "names"),
+    [
+        (ValueError("trainer-1"), []),
+        (PeerLostError("gone"), []),
+        (PeerLostError("gone", role="trainer", rank=1), ["trainer-1"]),
+        (BarrierBroken("broken", "epoch", ["a-0", "a-2"]), ["a-0", "a-2"]),
+        (WorkerFailureError("failed", [Failure("policy", 3, "host", "exit 1")]), ["policy-3"]),
+    ],
+)
+def test_an_error_names_the_workers_that_have_caused_it(error: Exception, names: list[str]) -> None:
+    assert error_report.list_blamed_workers(error) == names
+
+
+def _names(error: BaseException) -> list[str]:
+    frames, names = error_report.trim_traceback(error), []
+    while frames is not None:
+        names.append(frames.tb_frame.f_code.co_name)
+        frames = frames.tb_next
+    return names
+
+
+def test_our_frames_before_the_programs_are_left_out(tmp_path: Path) -> None:
+    write(tmp_path, "ep_raises.py", "def inner(): 1 / 0\ninner()")
+    with pytest.raises(ZeroDivisionError) as raised:
+        objects.load_object(Entry("object", "ep_raises:x"))
+    assert _names(raised.value)[-2:] == ["<module>", "inner"]
+    error = raised.value.with_traceback(raised.value.__traceback__.tb_next)  # type: ignore[union-attr]
+    assert _names(error) == ["<module>", "inner"]
+
+
+def test_of_an_error_that_we_raise_only_the_programs_frames_are_shown() -> None:
+    with pytest.raises(MisuseError) as raised:
+        objects.load_object(Entry("object", "x"))
+    assert _names(raised.value) == [
+        "test_of_an_error_that_we_raise_only_the_programs_frames_are_shown"
+    ]

@@ -1,0 +1,34 @@
+"""Start, watch and end the processes of one host, and manage their pipes and files.
+
+This package knows nothing of jobs or of the control plane. The launcher and the agent build on it.
+Begin with `spawn.py`, and then follow a worker's start through `starter.py`, `zygote.py` and
+`child.py`.
+
+Starting and ending processes:
+    spawn.py        starts a program in a session of its own, and signals or kills processes
+    starter.py      starts workers by fork or by exec; it is the agent's side of the zygote
+    zygote.py       the fork server, which imports torch once
+    child.py        what a new worker process does before its `main`
+    tunables.py     the C library's settings for workers
+    reaper.py       the agent's parent, which cleans up if the agent is killed
+    guard.py        the reaper's name in version 0.1
+    writers.py      starts checkpoint writers; `writer_messages.py` declares their messages
+
+Watching processes:
+    watch.py        reports a child's exit to the event loop
+    family.py       finds and kills everything that a process has started
+    proctable.py    reads /proc
+    cgroups.py      reads memory limits
+
+Pipes and output:
+    channel.py      frames between the launcher and an agent
+    descriptors.py  passes a file descriptor over a unix socket
+    output.py       reads what workers print; `lines.py` formats it, and `logfile.py` stores it
+
+Other resources of a host:
+    jobdir.py       the private folder for a job's sockets
+    disks.py        file operations on disks that may hang
+    ports.py        free TCP ports
+    lease.py        keeps a lost host from changing checkpoints
+    awake.py        a timeout that does not count the time in which this process stood still
+"""

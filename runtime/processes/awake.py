@@ -1,4 +1,4 @@
-"""A timeout that leaves out the time in which this process has stood still.
+"""Provide a timeout that leaves out the time in which this process has stood still.
 
 A program stands still while it is suspended, sits in a debugger, or one of its threads holds the
 interpreter lock. A plain timeout fires when it goes on, although the answer may be there.
@@ -11,13 +11,16 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 _STEPS = 50
-"""A standstill of any length uses up one step. An answer takes a few passes of the loop to be read,
-and a program that is busy again and again may stand still before each of them."""
+"""The number of timers into which a timeout is divided. A standstill of any length uses up one.
+
+Reading an answer takes a few passes of the loop, and a program that is busy again and again may
+stand still before each of them.
+"""
 
 
 @asynccontextmanager
 async def timeout_awake(seconds: float) -> AsyncIterator[None]:
-    """Raise `TimeoutError` when the block has taken so long while this event loop could run."""
+    """Raise `TimeoutError` once the block has taken `seconds` in which this event loop could run."""
     loop = asyncio.get_running_loop()
     step_s = seconds / _STEPS
     timer: asyncio.TimerHandle

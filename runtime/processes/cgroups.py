@@ -1,4 +1,4 @@
-"""Reads the memory limits that containers and schedulers set: cgroups of version 1 and 2.
+"""Read the memory limits that containers and schedulers set: cgroups of version 1 and 2.
 
 The host's free memory says nothing about them, and the kernel kills a process that goes above one.
 """
@@ -31,11 +31,11 @@ class MemoryLimit(NamedTuple):
         # The counter "cache" would include shared memory, which cannot be dropped.
         counters = _read_counters(self.folder)
         caches = counters.get("total_active_file", 0) + counters.get("total_inactive_file", 0)
-        room = self.size - self._read("memory.usage_in_bytes", 0)
-        if self._read("memory.swappiness", 0) > 0:
+        room = self.size - self._read_setting("memory.usage_in_bytes", 0)
+        if self._read_setting("memory.swappiness", 0) > 0:
             room += free_swap
-        limit_with_swap = self._read("memory.memsw.limit_in_bytes", _NO_LIMIT)
-        room_with_swap = limit_with_swap - self._read("memory.memsw.usage_in_bytes", 0)
+        limit_with_swap = self._read_setting("memory.memsw.limit_in_bytes", _NO_LIMIT)
+        room_with_swap = limit_with_swap - self._read_setting("memory.memsw.usage_in_bytes", 0)
         return max(0, min(room, room_with_swap) + caches)
 
     def _measure_room_v2(self, free_swap: int) -> int:
@@ -43,16 +43,17 @@ class MemoryLimit(NamedTuple):
         counters = _read_counters(self.folder)
         names = ("active_file", "inactive_file", "slab_reclaimable")
         caches = sum(counters.get(name, 0) for name in names)
-        room = self.size - self._read("memory.current", 0)
-        swap_room = self._read("memory.swap.max", _NO_LIMIT) - self._read("memory.swap.current", 0)
+        room = self.size - self._read_setting("memory.current", 0)
+        swap_limit = self._read_setting("memory.swap.max", _NO_LIMIT)
+        swap_room = swap_limit - self._read_setting("memory.swap.current", 0)
         return max(0, room + caches + min(swap_room, free_swap))
 
-    def _read(self, name: str, default: int) -> int:
+    def _read_setting(self, name: str, default: int) -> int:
         return _read_number(self.folder / name, default)
 
 
 def find_memory_limits(process: Path = _OWN_PROCESS) -> list[MemoryLimit]:
-    """Return the limits of a process's cgroup and of those above it. Each of them holds."""
+    """Return the limits of a process's cgroup and of those above it. All of them apply."""
     limits = []
     for version, mount_point, inside in _find_cgroups(process):
         for level in (inside, *inside.parents):
@@ -66,10 +67,10 @@ def find_memory_limits(process: Path = _OWN_PROCESS) -> list[MemoryLimit]:
 def _read_limit(folder: Path, version: int) -> int:
     if version == 2:
         return _read_number(folder / "memory.max", _NO_LIMIT)
-    own = _read_number(folder / "memory.limit_in_bytes", _NO_LIMIT)
-    # This one also knows the cgroups above, which a container does not see.
+    own_limit = _read_number(folder / "memory.limit_in_bytes", _NO_LIMIT)
+    # This counter includes the cgroups above, which a container does not see.
     inherited = _read_counters(folder).get("hierarchical_memory_limit", _NO_LIMIT)
-    return min(own, inherited)
+    return min(own_limit, inherited)
 
 
 def _find_cgroups(process: Path) -> Iterator[tuple[int, Path, PurePosixPath]]:
@@ -110,7 +111,7 @@ def _read_counters(folder: Path) -> dict[str, int]:
 def _read_number(file: Path, default: int) -> int:
     try:
         return int(file.read_text())
-    except (OSError, ValueError):  # no such file, or "max"
+    except (OSError, ValueError):  # There is no such file, or it says "max".
         return default
 
 

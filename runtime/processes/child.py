@@ -1,12 +1,12 @@
-"""What a new worker process does between its birth and the worker's `main`.
+"""Prepare a new worker process, between its fork or exec and the worker's `main`.
 
-A worker is born by fork from a zygote or by exec of a fresh interpreter; from here on both are the same:
-a session of its own, its agent as the parent whose death is its death, default signals, its own standard
-streams, environment and directory; then the preloaded modules, fresh random seeds and the thread count
-its environment asks for. The function to run is named by the agent ("runtime.worker.main:main"), since the
-launcher's layer knows nothing of workers.
+A worker is forked from a zygote, or executed as a fresh interpreter. From here on both are the
+same. The worker gets a session of its own, dies with its agent, and has default signal handlers and
+its own standard streams, environment and directory. Then come the preloaded modules, fresh random
+seeds, and the number of threads that its environment asks for. The agent names the function to run
+("runtime.worker.main:main"), since this layer knows nothing of workers.
 
-This module is imported by every worker before anything else: it must stay light.
+Every worker imports this module before anything else, so it must stay light.
 """
 
 from __future__ import annotations
@@ -29,80 +29,85 @@ from typing import Any, NamedTuple, NoReturn
 from runtime.base import syscalls
 from runtime.processes import family, proctable, spawn
 
-_ADOPTION_S = 10.0
+_ADOPTION_TIMEOUT_S = 10.0
+_ADOPTION_POLL_S = 0.0005
+_MAX_PROCESS_NAME = 15
 
 
 class ChildSpec(NamedTuple):
-    """What the agent tells a new process. Plain values; `argument` is opened by the process alone."""
+    """The agent's instructions for a new process."""
 
     function: str
-    """ "module:function"; it is called with the unpickled `argument` and returns the exit code."""
+    """The function to run, as "module:function". It returns the exit code."""
     argument: bytes
+    """The function's pickled argument. Only the new process unpickles it, never the zygote."""
     env: dict[str, str]
     workdir: str
     agent_pid: int
     preload: tuple[str, ...] = ()
+    """The modules to import before the function runs."""
     title: str = ""
-    """Shown as the process's name (at most 15 bytes of it)."""
+    """The name under which `ps` shows the process. Only the first 15 characters are used."""
 
 
-def pack_spec(order: ChildSpec) -> int:
-    """The order as an anonymous file, to be handed over as a descriptor. The caller closes it."""
-    fd = syscalls.memfd_create("order")
+def pack_spec(spec: ChildSpec) -> int:
+    """Write a spec to an anonymous file, and return its descriptor. The caller closes it."""
+    fd = syscalls.memfd_create("spec")
     with open(fd, "wb", closefd=False) as file:
-        pickle.dump(tuple(order), file, protocol=5)
+        pickle.dump(tuple(spec), file, protocol=5)
     os.lseek(fd, 0, os.SEEK_SET)
     return fd
 
 
 def read_spec(fd: int) -> ChildSpec:
-    """Read and close what `pack_spec` made."""
+    """Read a spec from a file that `pack_spec` has made, and close the file."""
     with open(fd, "rb") as file:
         return ChildSpec(*pickle.load(file))
 
 
-def make_command(python: str, order_fd: int) -> list[str]:
-    """The command line of a worker that is exec'd."""
-    return [python, "-c", spawn.make_bootstrap_code("runtime.processes.child", order_fd)]
+def make_command(python: str, spec_fd: int) -> list[str]:
+    """Return the command line of a worker that is started by exec."""
+    return [python, "-c", spawn.make_bootstrap_code("runtime.processes.child", spec_fd)]
 
 
 def restore_path() -> None:
-    """Undo what `spawn.make_bootstrap_code` did to `sys.path`: the program's own directory is to be put first.
+    """Take the package's root from the front of `sys.path`, where the bootstrap code has put it.
 
-    Where the package is not installed its root stays, behind everything else.
+    That place belongs to the program's own directory. If the package is not installed, its root
+    stays on the path, behind everything else.
     """
     root = sys.path.pop(0)
     if root not in sys.path:
         sys.path.append(root)
 
 
-def main(order_fd: int) -> None:
-    """Of an exec'd worker: the standard streams are in place, we are our session's leader."""
+def main(spec_fd: int) -> None:
+    """Run a worker that was started by exec, and so has its session and standard streams."""
     restore_path()
-    order = read_spec(order_fd)
-    if not spawn.die_with_parent(order.agent_pid):
+    spec = read_spec(spec_fd)
+    if not spawn.die_with_parent(spec.agent_pid):
         os._exit(1)
-    end(become(order))
+    exit_quickly(run_worker(spec))
 
 
-def end(code: int) -> NoReturn:
-    """End this process as `sys.exit` would, but without taking the interpreter apart.
+def exit_quickly(code: int) -> NoReturn:
+    """Exit as `sys.exit` would, but without tearing the interpreter down.
 
-    Non-daemon threads are joined, `atexit` functions run and streams are flushed. What is left out
-    would write to nearly every page that a forked worker shares with its zygote: most of a second of
-    a core with torch loaded. `multiprocessing` ends its children in this way, too.
+    Non-daemon threads are joined, `atexit` functions run, and streams are flushed. The teardown
+    would write to nearly every page that a forked worker shares with its zygote, which takes most
+    of a second with torch loaded. `multiprocessing` ends its children in this way, too.
     """
     threading._shutdown()  # type: ignore[attr-defined,unused-ignore]
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
-        # Nobody reads it any more, or the program has closed or replaced it.
+        # Nobody may read the stream any more, or the program may have closed or replaced it.
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()
     os._exit(code & 0xFF)
 
 
-def settle_forked(agent_pid: int, streams: Sequence[int]) -> None:
-    """Of a forked worker: cut what ties it to the zygote. `streams`: new stdin, stdout, stderr."""
+def detach_from_zygote(agent_pid: int, streams: Sequence[int]) -> None:
+    """Give a forked worker its own session, the agent as its parent, and three standard streams."""
     os.setsid()
     _wait_for_adoption(agent_pid)
     for target, fd in enumerate(streams):
@@ -113,70 +118,79 @@ def settle_forked(agent_pid: int, streams: Sequence[int]) -> None:
 
 
 def _wait_for_adoption(agent_pid: int) -> None:
-    # The process between the zygote and us ends at once; then the agent, as subreaper, is our parent.
+    # The intermediate process exits at once, and then the agent, as subreaper, becomes our parent.
     # Only from then on does the parent-death signal mean the agent's death.
-    limit = time.monotonic() + _ADOPTION_S
+    deadline = time.monotonic() + _ADOPTION_TIMEOUT_S
     while os.getppid() != agent_pid:
-        if proctable.is_gone(agent_pid) or time.monotonic() > limit:
+        if proctable.is_gone(agent_pid) or time.monotonic() > deadline:
             os._exit(1)
-        time.sleep(0.0005)
+        time.sleep(_ADOPTION_POLL_S)
     if not spawn.die_with_parent(agent_pid):
         os._exit(1)
 
 
-def become(order: ChildSpec) -> int:
-    """Take on environment, directory, streams and seeds; run the function; give its exit code."""
+def run_worker(spec: ChildSpec) -> int:
+    """Set this process up as `spec` says, run its function, and return the exit code."""
     family.take_mark()
-    _default_signals()
+    _reset_signals()
     spawn.offer_to_oom_killer()
-    _name_process(order.title)
-    take_environment(order.env)
+    _name_process(spec.title)
+    replace_environment(spec.env)
     try:
-        os.chdir(order.workdir)
+        os.chdir(spec.workdir)
     except OSError as error:
-        os.write(
-            2,
-            f"cannot change to the working directory: {error}\n".encode(errors="backslashreplace"),
-        )
+        message = f"cannot change to the working directory: {error}\n"
+        os.write(2, message.encode(errors="backslashreplace"))
         return 126
-    _fresh_streams()
-    if problem := _start_logging():
+    _reopen_streams()
+    problem = _start_logging()
+    if problem:
         sys.stderr.write(f"runtime: {problem}\n")
         return 2
-    faulthandler.disable()  # its handlers were taken away with the zygote's others
+
+    # `_reset_signals` has removed the handlers of faulthandler, which still takes them for set.
+    faulthandler.disable()
     faulthandler.enable()
-    for name in order.preload:
-        import_quietly(name)
-    _fresh_seeds()
-    _thread_count()
-    module, _, name = order.function.partition(":")
+    for name in spec.preload:
+        try_to_import(name)
+    _reseed_generators()
+    _set_torch_threads()
+
+    module, _, name = spec.function.partition(":")
     try:
         function = getattr(importlib.import_module(module), name)
-        return int(function(pickle.loads(order.argument)) or 0)
+        return int(function(pickle.loads(spec.argument)) or 0)
     except SystemExit as error:
-        return error.code if isinstance(error.code, int) else int(error.code is not None)
-    except BaseException:  # noqa: BLE001 - the outermost frame of a process, as the interpreter's own
+        if isinstance(error.code, int):
+            return error.code
+        return 0 if error.code is None else 1
+    except BaseException:  # noqa: BLE001 - this is the outermost frame of the process
         sys.excepthook(*sys.exc_info())
         return 1
 
 
 def exec_program(argv: Sequence[str]) -> int:
-    """Become another program (`--no-python`). Gives 127 where it is not found, 126 where it cannot be
-    executed, after saying so: the codes a shell would give."""
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # what is ignored stays so across exec
+    """Replace this process with another program, for `--no-python`.
+
+    If that fails, print why and return a shell's code: 127 if the program is not found, and 126
+    if it cannot be executed.
+    """
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # An ignored signal would stay so across exec.
     try:
         os.execvp(argv[0], list(argv))
     except FileNotFoundError:
-        reason, code = "no such program", 127
+        reason = "no such program"
+        code = 127
     except OSError as error:
-        reason, code = os.strerror(error.errno or 0), 126
+        reason = os.strerror(error.errno or 0)
+        code = 126
     sys.stderr.write(f"cannot execute {argv[0]!r}: {reason}\n")
     return code
 
 
-def import_quietly(name: str) -> None:
-    """Import a module of the preload list; one that fails is left to the program, which shows why."""
-    gc.disable()  # it would take a seventh of torch's time, and find nothing
+def try_to_import(name: str) -> None:
+    """Preload a module. If that fails, only warn: the program's own import will show the error."""
+    gc.disable()  # The collector would take a seventh of torch's import time, and find nothing.
     try:
         importlib.import_module(name)
     except Exception as error:  # noqa: BLE001 - a module's own code may raise anything
@@ -185,71 +199,79 @@ def import_quietly(name: str) -> None:
         gc.enable()
 
 
-def _default_signals() -> None:
+def replace_environment(env: dict[str, str]) -> None:
+    """Make `env` the whole environment of this process."""
+    obsolete_names = [name for name in os.environ if name not in env]
+    for name in obsolete_names:
+        del os.environ[name]
+    for name, value in env.items():
+        try:
+            os.environ[name] = value
+        except UnicodeEncodeError:  # The locale is not UTF-8.
+            os.environb[name.encode()] = value.encode(errors="surrogateescape")
+
+
+def _reset_signals() -> None:
+    """Set all signal handlers and the signal mask as a fresh interpreter has them."""
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
         if number < signal.SIGRTMIN:
             signal.signal(number, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # as the interpreter itself has it
+    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
 
 def _name_process(title: str) -> None:
     try:
         with open("/proc/self/comm", "w") as file:
-            file.write(title[:15])
-    except OSError:  # cosmetic
+            file.write(title[:_MAX_PROCESS_NAME])
+    except OSError:  # The name is only cosmetic.
         pass
 
 
-def take_environment(env: dict[str, str]) -> None:
-    for name in [name for name in os.environ if name not in env]:
-        del os.environ[name]
-    for name, value in env.items():
-        try:
-            os.environ[name] = value
-        except UnicodeEncodeError:  # a locale that is not UTF-8
-            os.environb[name.encode()] = value.encode(errors="surrogateescape")
-
-
-def _fresh_streams() -> None:
-    # Unbuffered, as `python -u`: what was printed before a crash has left the process.
-    # A file name or a sample that is no good text must not end a long run: it is printed with escapes.
+def _reopen_streams() -> None:
     sys.stdin = open(0, encoding="utf-8", errors="surrogateescape", closefd=False)  # noqa: SIM115
-    sys.stdout = sys.__stdout__ = _stream(1)  # type: ignore[misc]
-    sys.stderr = sys.__stderr__ = _stream(2)  # type: ignore[misc]
+    sys.stdout = sys.__stdout__ = _open_output_stream(1)  # type: ignore[misc]
+    sys.stderr = sys.__stderr__ = _open_output_stream(2)  # type: ignore[misc]
 
 
-def _stream(fd: int) -> io.TextIOWrapper:
+def _open_output_stream(fd: int) -> io.TextIOWrapper:
+    """Open an unbuffered text stream, so that nothing that was printed is lost in a crash."""
     raw: Any = io.FileIO(fd, "wb", closefd=False)
     encoding = os.environ.get("PYTHONIOENCODING", "").partition(":")[0] or "utf-8"
+    # A file name or sample that is not valid text is printed with escapes. It must not end a run.
     return io.TextIOWrapper(
         raw, encoding=encoding, errors="backslashreplace", newline="\n", write_through=True
     )
 
 
 def _start_logging() -> str:
-    """Our own records, at the levels of RUNTIME_LOG, on stderr; what is wrong with that variable."""
+    """Log to stderr at the levels of RUNTIME_LOG. Return what is wrong with its value, or ""."""
     from runtime.base.logs import configure_logging
     from runtime.config import parse_log_spec
     from runtime.errors import ConfigError
 
     try:
         configure_logging(parse_log_spec(os.environ.get("RUNTIME_LOG", "")), sys.stderr)
-    except ConfigError as error:  # a role's own environment may say it: nobody has checked that
+    except ConfigError as error:  # A role's own environment may set it, and nobody checks that.
         return error.reason
     return ""
 
 
-def _fresh_seeds() -> None:
-    # `random` reseeds itself after a fork; these two do not. Other generators belong to the program.
-    if numpy_random := sys.modules.get("numpy.random"):
+def _reseed_generators() -> None:
+    """Give numpy and torch fresh seeds, so that forked workers do not share the zygote's."""
+    # `random` reseeds itself after a fork. Any other generator belongs to the program.
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random:
         numpy_random.seed()
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         torch.default_generator.seed()
 
 
-def _thread_count() -> None:
+def _set_torch_threads() -> None:
+    """Apply OMP_NUM_THREADS to a torch that was imported before the variable was set."""
     threads = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
-    if (torch := sys.modules.get("torch")) and threads.isdigit() and int(threads) > 0:
+    torch = sys.modules.get("torch")
+    if torch and threads.isdigit() and int(threads) > 0:
         torch.set_num_threads(int(threads))

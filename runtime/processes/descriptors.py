@@ -1,4 +1,4 @@
-"""Passes one file descriptor over a unix stream socket, attached to a byte of its own.
+"""Pass one file descriptor over a unix stream socket, attached to a byte of its own.
 
 Opening another process's `/proc/PID/fd/N` would be simpler, but Linux refuses that between user
 namespaces, and rootless containers give each rank its own.
@@ -12,31 +12,31 @@ import socket
 import time
 
 NO_DESCRIPTOR = b"."
-"""What to send where the receiver expects a descriptor and there is none."""
+"""The byte to send where the receiver expects a descriptor and there is none."""
 
 _RETRY_S = 0.05
 
 
-def send(link: socket.socket, fd: int, patience_s: float = 0.0) -> None:
-    """Send a descriptor. Raises `OSError`.
+def send(link: socket.socket, fd: int, timeout_s: float = 0.0) -> None:
+    """Send a descriptor. Raise `OSError` if that fails.
 
-    A user may have only `ulimit -n` descriptors on their way, over all processes. This waits up to
-    `patience_s` for others to arrive.
+    A user may have only `ulimit -n` descriptors in transit, over all processes. At that limit,
+    wait up to `timeout_s` for others to arrive.
     """
-    give_up = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [fd]))
     while True:
         try:
             link.sendmsg([NO_DESCRIPTOR], [rights], socket.MSG_NOSIGNAL)
             return
         except OSError as error:
-            if error.errno != errno.ETOOMANYREFS or time.monotonic() >= give_up:
+            if error.errno != errno.ETOOMANYREFS or time.monotonic() >= deadline:
                 raise
         time.sleep(_RETRY_S)
 
 
 def receive(link: socket.socket) -> int | None:
-    """Receive a descriptor, which the caller must close. Raises `OSError`.
+    """Receive a descriptor, which the caller must close. Raise `OSError` if that fails.
 
     Return None if none was sent, the link is closed, or this process has too many open files.
     """

@@ -18,12 +18,12 @@ from contextlib import suppress
 
 from runtime.processes import proctable, spawn
 
-_RLIMIT_LOCKS = 10  # Python's `resource` has no name for it
-_PID_BITS = 22  # Linux has at most 2**22 pids
+_RLIMIT_LOCKS = 10  # Python's `resource` has no name for it.
+_PID_BITS = 22  # Linux has at most 2**22 pids.
 
 
 def take_mark() -> None:
-    """Mark this process as the head of a family. Where that is refused, its session has to do."""
+    """Mark this process as the head of a family. If that is refused, its session stands in."""
     with suppress(OSError, ValueError):
         _, hard = resource.getrlimit(_RLIMIT_LOCKS)
         resource.setrlimit(_RLIMIT_LOCKS, (_make_mark(os.getpid()), hard))
@@ -39,21 +39,24 @@ def _make_mark(pid: int) -> int:
 def _read_mark(pid: int) -> int | None:
     try:
         soft, _ = resource.prlimit(pid, _RLIMIT_LOCKS)
-    except OSError:  # it is gone, or runs as another user
+    except OSError:  # The process is gone, or runs as another user.
         return None
     return soft
 
 
 class Family:
-    """The family of `head`, a child of this process that has not been reaped yet."""
+    """The process `head` and all that it has started. `head` is our child, and is not yet reaped.
+
+    A head that has taken no mark, such as an ssh client, is recognised by its session.
+    """
 
     def __init__(self, head: int) -> None:
         self._head = head
         self._mark = _make_mark(head)
-        self._known: set[tuple[int, int]] = set()
+        self._known_members: set[tuple[int, int]] = set()
 
-    def find(self) -> list[proctable.ProcessInfo]:
-        """Return the members that exist, with zombies.
+    def find_members(self) -> list[proctable.ProcessInfo]:
+        """Return the members that exist, including zombies.
 
         A process looks like a zombie as soon as its first thread has ended, while its other
         threads may still hold its memory and devices. It is gone when it can be reaped.
@@ -63,19 +66,19 @@ class Family:
         # We adopt all orphans, so each member is our child or the child of another member.
         pending = [(pid, False) for pid in proctable.list_children(os.getpid())]
         while pending:
-            pid, has_member_above = pending.pop()
+            pid, has_member_as_parent = pending.pop()
             info = proctable.read_process(pid)
             if info is None:
                 continue
-            if has_member_above or self._is_member(info, own_mark):
+            if has_member_as_parent or self._is_member(info, own_mark):
                 members.append(info)
                 # A member that has changed its mark must still be found when its parent has died.
-                self._known.add((info.pid, info.started))
+                self._known_members.add((info.pid, info.started))
                 pending += [(child, True) for child in proctable.list_children(pid)]
         return members
 
     def _is_member(self, info: proctable.ProcessInfo, own_mark: int | None) -> bool:
-        if (info.pid, info.started) in self._known:
+        if (info.pid, info.started) in self._known_members:
             return True
         mark = _read_mark(info.pid)
         if mark == self._mark:
@@ -85,7 +88,7 @@ class Family:
 
     def kill(self, *, spare_trackers: bool = True) -> list[proctable.ProcessInfo]:
         """Send SIGKILL to all members, and return those that were found."""
-        members = self.find()
+        members = self.find_members()
         for info in members:
             if not (spare_trackers and proctable.is_resource_tracker(info.pid)):
                 spawn.send_signal(info.pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The private folder of a job's sockets on a host."""
+"""Choose, make and remove the private folder that holds a job's unix sockets on a host."""
 
 from __future__ import annotations
 
@@ -12,106 +12,126 @@ from contextlib import suppress
 from runtime.errors import ConfigError
 
 ADDRESS_LIMIT = 107
-_LONGEST_NAME = 24
-_OLD_S = 600.0
+"""The longest path of a unix socket, in bytes."""
+
+_LONGEST_FILE_NAME = 24
+_ABANDONED_AFTER_S = 600.0
 
 
 def choose_job_dir(token: str, env: Mapping[str, str]) -> str:
-    """Where a job's sockets are to be: short, since the path of a unix socket has at most 107 bytes.
+    """Return a path for a job's folder that is short enough for unix sockets.
 
-    `$XDG_RUNTIME_DIR` where it is set, usable and short enough, else runtime-<uid> in /tmp or, where that is
-    read-only, in `$TMPDIR`.
+    It lies in `$XDG_RUNTIME_DIR` if that is set, usable and short. Otherwise it lies in the folder
+    runtime-<uid> of /tmp or, where /tmp is read-only, of `$TMPDIR`.
     """
-    base = env.get("XDG_RUNTIME_DIR", "")
-    fits = len(base) + len(f"/runtime-{token}/") + _LONGEST_NAME <= ADDRESS_LIMIT
-    if base and fits and os.path.isabs(base) and os.access(base, os.W_OK | os.X_OK):
-        return os.path.join(base, f"runtime-{token}")
-    own, tmpdir = f"/runtime-{os.getuid()}/{token}", env.get("TMPDIR", "")
-    fits = len(tmpdir + own) + _LONGEST_NAME < ADDRESS_LIMIT
-    return choose_temp_folder("/tmp", tmpdir if fits else "") + own
+    runtime_dir = env.get("XDG_RUNTIME_DIR", "")
+    longest_path = len(runtime_dir) + len(f"/runtime-{token}/") + _LONGEST_FILE_NAME
+    if longest_path <= ADDRESS_LIMIT and _is_writable(runtime_dir):
+        return os.path.join(runtime_dir, f"runtime-{token}")
+
+    suffix = f"/runtime-{os.getuid()}/{token}"
+    candidates = ["/tmp"]
+    tmpdir = env.get("TMPDIR", "")
+    if len(tmpdir + suffix) + _LONGEST_FILE_NAME < ADDRESS_LIMIT:
+        candidates.append(tmpdir)
+    return choose_temp_folder(*candidates) + suffix
 
 
-def choose_temp_folder(*wished: str) -> str:
-    """The first of these that can be written to, else /dev/shm."""
-    usable = (path for path in wished if os.path.isabs(path) and os.access(path, os.W_OK | os.X_OK))
-    return next(usable, "/dev/shm").rstrip("/")
+def choose_temp_folder(*candidates: str) -> str:
+    """Return the first of these folders that is writable, or else /dev/shm."""
+    for path in candidates:
+        if _is_writable(path):
+            return path.rstrip("/")
+    return "/dev/shm"
+
+
+def _is_writable(folder: str) -> bool:
+    return os.path.isabs(folder) and os.access(folder, os.W_OK | os.X_OK)
 
 
 def make_private(path: str) -> None:
-    """Make a private folder in a shared one, as /tmp. Raises `OSError`, and `ConfigError` if it is not ours alone."""
+    """Make a private folder inside a shared one, such as /tmp.
+
+    Raise `ConfigError` if it exists and others can use it, and `OSError` if it cannot be made.
+    """
     os.makedirs(path, mode=0o700, exist_ok=True)
-    found = os.lstat(path)
-    if found.st_uid != os.getuid() or found.st_mode & 0o077:
+    status = os.lstat(path)
+    if status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise ConfigError(
-            f"{path} is not a private folder of ours (owner {found.st_uid}, mode "
-            f"{found.st_mode & 0o777:o}); remove it, or set XDG_RUNTIME_DIR and TMPDIR"
+            f"{path} is not a private folder of ours (owner {status.st_uid}, mode "
+            f"{status.st_mode & 0o777:o}); remove it, or set XDG_RUNTIME_DIR and TMPDIR"
         )
 
 
 def locate_spec_file(job_dir: str, local_rank: int) -> str:
-    """Where an embedded rank finds its `WorkerSpec`, pickled. It removes the file."""
+    """Return the file in which an adopted rank finds its pickled `WorkerSpec`."""
     return os.path.join(job_dir, f"{local_rank}.spec")
 
 
 def locate_admin_socket(job_dir: str) -> str:
-    """Where the agent answers commands and programs of its user."""
+    """Return the socket of the agent's admin endpoint. Other versions rely on its name."""
     return f"{job_dir}/door"
 
 
 def locate_saves_socket(job_dir: str) -> str:
-    """Where the agent takes over the states that workers save."""
+    """Return the socket at which workers hand their checkpoints to the agent."""
     return f"{job_dir}/saves"
 
 
 def locate_arena_socket(job_dir: str) -> str:
-    """Return where adopted ranks get the table of their host's shared memory."""
+    """Return the socket at which adopted ranks get the table of their host's shared memory."""
     return f"{job_dir}/arena"
 
 
 def locate_stop_note(address: str) -> str:
-    """Of the worker that listens at `address`: a link whose target is the `time.monotonic()` at which it is killed, and
-    the exit code of the job (0: none yet)."""
+    """Return the path of the stop note for the worker that listens at `address`.
+
+    The note is a symbolic link. Its target holds two numbers: the `time.monotonic()` at which the
+    worker will be killed, and the job's exit code (0 if there is none yet).
+    """
     return address.removeprefix("ipc://") + ".stop"
 
 
 def make_job_dir(path: str) -> None:
-    """Make the job's private folder. Raises `ConfigError` when it is not, or cannot be, ours alone."""
-    above = os.path.dirname(path)
-    shared = os.path.basename(above) == f"runtime-{os.getuid()}"
+    """Make a job's folder. Raise `ConfigError` if that fails, or others could use the folder."""
+    parent = os.path.dirname(path)
+    has_own_parent = _is_users_temp_folder(parent)
     try:
-        if shared:
-            make_private(above)
+        if has_own_parent:
+            make_private(parent)
         os.mkdir(path, 0o700)
-        if shared:
-            _sweep(above, os.stat(path).st_mtime)
+        if has_own_parent:
+            _remove_abandoned(parent, now=os.stat(path).st_mtime)
     except OSError as error:
         raise ConfigError(f"cannot make the job's folder {path}: {error.strerror}") from error
 
 
-def _sweep(above: str, now: float) -> None:
-    """Remove what jobs have left here whose host lost its power: old folders in which nobody listens."""
-    for folder in os.scandir(above):
-        with suppress(OSError):  # its job ends just now
-            if now - folder.stat().st_mtime > _OLD_S and not any(map(_listens, _inside(folder))):
+def remove_job_dir(path: str) -> None:
+    """Remove a job's folder, and also its parent if that is ours and is now empty."""
+    shutil.rmtree(path, ignore_errors=True)
+    parent = os.path.dirname(path)
+    if _is_users_temp_folder(parent):
+        with suppress(OSError):  # Other jobs have folders there.
+            os.rmdir(parent)
+
+
+def _is_users_temp_folder(path: str) -> bool:
+    return os.path.basename(path) == f"runtime-{os.getuid()}"
+
+
+def _remove_abandoned(parent: str, now: float) -> None:
+    """Remove old job folders in which nobody listens. A power failure leaves such folders."""
+    for folder in os.scandir(parent):
+        with suppress(OSError):  # The folder's job is ending just now.
+            is_old = now - folder.stat().st_mtime > _ABANDONED_AFTER_S
+            if is_old and not _has_listener(folder.path):
                 shutil.rmtree(folder, ignore_errors=True)
 
 
-def _inside(folder: os.DirEntry[str]) -> list[str]:
-    return [os.path.join(folder, name) for name in os.listdir(folder)]
-
-
-def _listens(path: str) -> bool:
-    with socket.socket(socket.AF_UNIX) as asking:
-        asking.setblocking(False)
-        return asking.connect_ex(path) != errno.ECONNREFUSED
-
-
-def remove_job_dir(path: str) -> None:
-    """Remove the job's folder, and the one above if that was made for it and is empty now."""
-    shutil.rmtree(path, ignore_errors=True)
-    above = os.path.dirname(path)
-    if os.path.basename(above) == f"runtime-{os.getuid()}":
-        try:
-            os.rmdir(above)
-        except OSError:  # other jobs have folders there
-            pass
+def _has_listener(folder: str) -> bool:
+    for name in os.listdir(folder):
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.setblocking(False)
+            if probe.connect_ex(os.path.join(folder, name)) != errno.ECONNREFUSED:
+                return True
+    return False

@@ -1,9 +1,9 @@
 """Keep the processes of a lost host from changing checkpoints.
 
 A host that was frozen wakes without knowing that the job has gone on. So its agent notes in a file
-until when the master cannot have given the host up, and renews that *lease* with each heartbeat
-that is answered. Workers and writers look at it before each change. When it has run out they wait,
-until the agent either renews it or kills them. Only this host's own clock is read.
+the time before which the master cannot declare the host lost, and renews that *lease* with each
+heartbeat that is answered. Workers and writers check it before each change. If it has expired they
+wait until the agent either renews it or kills them. Only this host's own clock is read.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from contextlib import suppress
 
 logger = logging.getLogger(__name__)
 
-_END = struct.Struct("d")
+_END_FORMAT = struct.Struct("d")
 _POLL_S = 0.02
 _WARN_AFTER_S = 5.0
 
@@ -37,7 +37,7 @@ def renew(path: str, end: float) -> None:
         # The bytes are replaced in place, which needs no room on a full disk.
         fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
-            os.write(fd, _END.pack(end))
+            os.write(fd, _END_FORMAT.pack(end))
         finally:
             os.close(fd)
     except OSError as error:
@@ -55,7 +55,7 @@ def wait_until_held(path: str) -> None:
     if not path:
         return
     warn_at: float | None = read_clock() + _WARN_AFTER_S
-    while _has_run_out(path):
+    while _has_expired(path):
         if warn_at is not None and read_clock() >= warn_at:
             logger.warning(
                 "a change of checkpoints waits: the master has not answered this host lately, "
@@ -65,13 +65,13 @@ def wait_until_held(path: str) -> None:
         time.sleep(_POLL_S)
 
 
-def _has_run_out(path: str) -> bool:
+def _has_expired(path: str) -> bool:
     try:
         with open(path, "rb", buffering=0) as file:
-            stored = file.read(_END.size)
+            stored = file.read(_END_FORMAT.size)
     except FileNotFoundError:
         return False
-    if len(stored) < _END.size:
-        return False  # The agent has only just made it.
-    (end,) = _END.unpack(stored)
+    if len(stored) < _END_FORMAT.size:
+        return False  # The agent has only just created the file.
+    (end,) = _END_FORMAT.unpack(stored)
     return bool(end <= read_clock())

@@ -1,4 +1,8 @@
-"""One log file of a worker. A slow disk slows the worker down; one that is full or hangs costs only output, which is told."""
+"""Write one log file of a worker without blocking the event loop.
+
+A slow disk slows the worker down. A disk that is full or hangs only costs output, and that loss is
+reported.
+"""
 
 from __future__ import annotations
 
@@ -10,74 +14,88 @@ from contextlib import suppress
 
 from runtime.processes.disks import STUCK_S
 
-_AHEAD_BYTES = 1024 * 1024
-_MARK = "\n[runtime: output is missing here: {}]\n"
+_MAX_BUFFERED_BYTES = 1024 * 1024
+_GAP_MARKER = "\n[runtime: output is missing here: {}]\n"
 
 
 class LogFile:
-    """`run` writes what `write` is given, on a thread of `writer`. `lost` is told once if output goes missing."""
+    """A buffered log file. `write` fills the buffer, and `run` empties it on a thread.
 
-    def __init__(self, path: str, writer: Executor, lost: Callable[[str], None]) -> None:
-        self._path, self._writer, self._lost = path, writer, lost
-        self._waiting = bytearray()
-        self._more, self._taken = asyncio.Event(), asyncio.Event()
-        self._ended = self._stuck = self._told = False
+    `on_loss` is called with a text for the user the first time that output goes missing.
+    """
+
+    def __init__(self, path: str, executor: Executor, on_loss: Callable[[str], None]) -> None:
+        self._path = path
+        self._executor = executor
+        self._on_loss = on_loss
+        self._buffer = bytearray()
+        self._has_work = asyncio.Event()
+        self._buffer_taken = asyncio.Event()
+        self._has_ended = False
+        self._is_stuck = False
+        self._has_reported_loss = False
         self._fd = -1
 
     async def write(self, data: bytes) -> None:
-        """Waits while much is unwritten. When the disk is stuck, `data` is dropped until it answers again."""
-        if self._stuck:
+        """Buffer `data`, and wait if the buffer is full. Drop it while the disk is stuck."""
+        if self._is_stuck:
             return
-        self._waiting += data
-        self._more.set()
-        if len(self._waiting) > _AHEAD_BYTES:
-            self._taken.clear()
+        self._buffer += data
+        self._has_work.set()
+        if len(self._buffer) > _MAX_BUFFERED_BYTES:
+            self._buffer_taken.clear()
             try:
                 async with asyncio.timeout(STUCK_S):
-                    await self._taken.wait()
+                    await self._buffer_taken.wait()
             except TimeoutError:
-                self._stuck = True
-                self._waiting += _MARK.format("the disk did not answer").encode()
-                self._tell("the disk does not answer")
+                self._is_stuck = True
+                self._buffer += _GAP_MARKER.format("the disk did not answer").encode()
+                self._report_loss("the disk does not answer")
 
     def end(self) -> None:
-        """`run` returns when all is written."""
-        self._ended = True
-        self._more.set()
+        """Make `run` return once it has written everything."""
+        self._has_ended = True
+        self._has_work.set()
 
     async def run(self) -> None:
+        """Write the buffer to the file whenever it has data, until `end` is called."""
         loop = asyncio.get_running_loop()
         while True:
-            data, last = self._waiting, self._ended
-            self._waiting, self._stuck = bytearray(), False
-            self._more.clear()
-            self._taken.set()
+            data = self._buffer
+            is_last = self._has_ended
+            self._buffer = bytearray()
+            self._is_stuck = False
+            self._has_work.clear()
+            self._buffer_taken.set()
             try:
-                await loop.run_in_executor(self._writer, self._append, memoryview(data), last)
+                await loop.run_in_executor(self._executor, self._append, memoryview(data), is_last)
             except OSError as error:
-                self._tell(str(error.strerror))
-            if last:
+                self._report_loss(str(error.strerror))
+            if is_last:
                 return
-            await self._more.wait()
+            await self._has_work.wait()
 
-    def _tell(self, why: str) -> None:
-        if not self._told:
-            self._told = True
-            self._lost(f"output is missing in {self._path}: {why}")
+    def _report_loss(self, reason: str) -> None:
+        if not self._has_reported_loss:
+            self._has_reported_loss = True
+            self._on_loss(f"output is missing in {self._path}: {reason}")
 
-    def _append(self, data: memoryview, last: bool) -> None:
+    def _append(self, data: memoryview, is_last: bool) -> None:
+        """Append to the file, and mark the gap if that fails. This runs on a thread."""
         if self._fd < 0:
             os.makedirs(os.path.dirname(self._path), exist_ok=True)
             self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
         try:
             while data:
-                data = data[os.write(self._fd, data) :]
+                written = os.write(self._fd, data)
+                data = data[written:]
         except OSError as error:
-            mark = _MARK.format(error.strerror).encode()
+            # The marker overwrites the last bytes of the file, which needs no free space.
+            marker = _GAP_MARKER.format(error.strerror).encode()
             with suppress(OSError), open(self._path, "r+b") as file:
-                file.seek(-len(mark), os.SEEK_END)  # over the last bytes: that needs no space
-                file.write(mark)
+                file.seek(-len(marker), os.SEEK_END)
+                file.write(marker)
             raise
         finally:
-            if last:
+            if is_last:
                 os.close(self._fd)

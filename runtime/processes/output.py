@@ -1,12 +1,10 @@
-"""What workers print: as it came into files, as whole lines with their rank onto the console.
+"""Read what workers print, and send it to their log files and to the launcher's console.
 
-Each worker has two pipes. What is read from one is written to its log file byte for byte, and cut into
-lines for the launcher's console: a line never mixes with another, whatever its length and encoding.
-Nothing is buffered without bound: while the console or the disk cannot take more, pipes are not read,
-and at last the worker itself waits in its `print`.
+Each worker has two pipes. Their bytes go to the log files unchanged, and to the console as whole
+lines with a prefix (`lines.py`). A progress bar appears there as one line per interval.
 
-A progress bar (states separated by carriage returns) is shown as one line per interval, its last state;
-in the file it is as it was.
+Nothing is buffered without bound. While the console or the disk cannot take more, the pipes are not
+read, and in the end the worker itself waits in its `print`.
 """
 
 from __future__ import annotations
@@ -14,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -23,47 +20,46 @@ from string import Template
 from typing import Literal, NamedTuple
 
 from runtime.base import aio
+from runtime.processes.lines import LineFormatter, OutputTail
 from runtime.processes.logfile import LogFile
 
 logger = logging.getLogger(__name__)
 
 StreamName = Literal["stdout", "stderr"]
-Sink = Callable[[StreamName, bytes], Awaitable[None]]
-"""Takes whole, prefixed lines for the console; returns when it can take more."""
 
-_CHUNK = 256 * 1024
-_TAIL_BYTES = 64 * 1024
-_C_STACK = (b"Current thread's C stack trace", b'  Binary file "')
-"""What Python 3.14 prints last at a crash. Among the last lines it would displace the program's own stack."""
+ConsoleSink = Callable[[StreamName, bytes], Awaitable[None]]
+"""A function that takes whole, prefixed lines for the console, and returns when it has room."""
+
+_CHUNK_BYTES = 256 * 1024
 _UNFINISHED_INTERVAL_S = 1.0
-_LONGEST_PROMPT = 4096
-LONGEST_LINE = 16 * 1024 * 1024
-_CONTINUED = b" [line continues]\n"
-_COLOURS = (36, 33, 35, 32, 34, 31)
+_ANSI_COLOURS = (36, 33, 35, 32, 34, 31)
+_OTHER_RANKS = -1
 
 
 @dataclass(frozen=True)
 class OutputSettings:
-    """Where output goes. `log_dir`: the job's own folder; None: no files.
-
-    `console` says which streams of a local rank go there (-1: of any other); an empty mapping means all.
-    `prefix` is the template of `--log-prefix`.
-    """
+    """Where the output of workers goes, and how its lines look on the console."""
 
     log_dir: str | None = None
+    """The job's own log folder, or None for no files."""
     console: Mapping[int, frozenset[str]] = field(default_factory=dict)
+    """The streams to show, by local rank. The key -1 stands for other ranks. Empty shows all."""
     prefix: str | None = None
+    """The template of `--log-prefix`."""
     timestamp: bool = False
     colour: bool = False
     several_hosts: bool = False
 
     def shows(self, local_rank: int, stream: StreamName) -> bool:
-        """Whether a stream appears on the console."""
-        return not self.console or stream in self.console.get(local_rank, self.console.get(-1, ()))
+        """Return whether a worker's stream appears on the console."""
+        if not self.console:
+            return True
+        default_streams = self.console.get(_OTHER_RANKS, ())
+        return stream in self.console.get(local_rank, default_streams)
 
 
 class OutputSource(NamedTuple):
-    """Whose output it is."""
+    """The worker process that some output comes from."""
 
     role: str
     rank: int
@@ -71,200 +67,117 @@ class OutputSource(NamedTuple):
     host: str
     attempt: int
     colour: int = 0
-    """Position of the role in the job: roles of a terminal's screen differ in colour."""
-
-
-class LineFormatter:
-    """Bytes in, whole lines with a prefix out. Pure; one for each stream of a worker."""
-
-    def __init__(self, prefix: Callable[[], bytes]) -> None:
-        self._prefix = prefix
-        self._partial = bytearray()
-        self._bar: bytes | None = None
-        """The last state of a progress bar that was not shown yet."""
-        self._seen = self._shown = b""
-        """Beginnings of a line: as it was when `unfinished` was last asked, as it was last shown."""
-
-    def feed(self, data: bytes) -> bytes:
-        """The lines that are complete with `data`, ready for the console."""
-        end = data.rfind(b"\n") + 1
-        whole = b""
-        if end:
-            whole = self._finished(bytes(self._partial) + data[:end])
-            self._partial.clear()
-            self._bar, self._seen, self._shown = None, b"", b""
-        self._partial += data[end:]
-        if b"\r" in self._partial:
-            self._keep_bar()
-        elif len(self._partial) >= LONGEST_LINE:
-            whole += self._prefix() + bytes(self._partial) + _CONTINUED
-            self._partial.clear()
-        return whole
-
-    def unfinished(self) -> bytes:
-        """What stands on the line that has not ended yet, as a line, unless it was shown already: of a
-        progress bar the last state, of other text if it has not grown since this was asked last."""
-        if self._bar is not None:
-            state, self._bar = self._bar, None
-            return self._prefix() + state + b"\n"
-        if not self._partial or b"\r" in self._partial or len(self._partial) > _LONGEST_PROMPT:
-            return b""
-        text, seen = bytes(self._partial), self._seen
-        self._seen = text
-        if text != seen or text == self._shown:
-            return b""
-        self._shown = text
-        return self._prefix() + text + b"\n"
-
-    def end(self) -> bytes:
-        """What came after the last newline, as a line of its own."""
-        rest = bytes(self._partial)
-        self._partial.clear()
-        if b"\r" in rest:
-            return self.unfinished()
-        return self._finished(rest + b"\n") if rest and rest != self._shown else b""
-
-    def _keep_bar(self) -> None:
-        states = bytes(self._partial).split(b"\r")
-        current = states[-1]
-        finished = [state for state in states[:-1] if state.strip()]
-        if current.strip():
-            self._bar = current  # it may be cut off here; the next interval shows the rest
-        elif finished:
-            self._bar = finished[-1]
-            current = finished[-1] + b"\r"
-        self._partial = bytearray(current if current.endswith(b"\r") else b"\r" + current)
-
-    def _finished(self, block: bytes) -> bytes:
-        if b"\r" in block:
-            block = b"".join(_last_state(line) + b"\n" for line in block[:-1].split(b"\n"))
-        prefix = self._prefix()
-        return prefix + block[:-1].replace(b"\n", b"\n" + prefix) + b"\n"
-
-
-def _last_state(line: bytes) -> bytes:
-    """Of a line with carriage returns: what a terminal would show in the end."""
-    states = [state for state in line.split(b"\r") if state.strip()]
-    return states[-1] if states else b""
-
-
-class OutputTail:
-    """The last lines of a stream, for the failure box."""
-
-    def __init__(self) -> None:
-        self._chunks: deque[bytes] = deque()
-        self._size = 0
-
-    def feed(self, data: bytes) -> None:
-        self._chunks.append(data[-_TAIL_BYTES:])
-        self._size += len(self._chunks[-1])
-        while self._size - len(self._chunks[0]) >= _TAIL_BYTES:
-            self._size -= len(self._chunks.popleft())
-
-    def lines(self, count: int = 50) -> list[str]:
-        """At most `count`, oldest first; undecodable bytes are shown as escapes."""
-        states = map(_last_state, b"".join(self._chunks).rstrip().split(b"\n"))
-        kept = [state for state in states if state and not state.startswith(_C_STACK)]
-        return [state.decode(errors="backslashreplace") for state in kept[-count:]]
+    """The position of the role in the job, which selects the colour of its prefix."""
 
 
 class Capture:
-    """The output of one worker process, from its start to the end of its pipes."""
+    """Reads the output of one worker process, from its start until its pipes are closed."""
 
     def __init__(
         self,
         source: OutputSource,
         settings: OutputSettings,
-        sink: Sink,
-        log_file: Callable[[str], LogFile],
+        sink: ConsoleSink,
+        open_log_file: Callable[[str], LogFile],
     ) -> None:
-        self._source, self._settings, self._sink, self._log_file = source, settings, sink, log_file
+        self._source = source
+        self._settings = settings
+        self._sink = sink
+        self._open_log_file = open_log_file
         self.pid = 0
         self.tails: dict[StreamName, OutputTail] = {"stdout": OutputTail(), "stderr": OutputTail()}
-        self._lines = {name: LineFormatter(self._prefix) for name in self.tails}
-        self._ends: dict[StreamName, int] = {}
-        self._pumps: set[asyncio.Task[None]] = set()
-        self._idle: set[StreamName] = set()
-        """Streams of which everything that the worker wrote has been read."""
+        self._formatters = {name: LineFormatter(self._make_prefix) for name in self.tails}
+        self._read_fds: dict[StreamName, int] = {}
+        self._readers: set[asyncio.Task[None]] = set()
+        self._idle_streams: set[StreamName] = set()
+        """The streams from which everything that the worker has written was read."""
 
     @property
     def folder(self) -> str | None:
-        """Where its files are."""
-        base, source = self._settings.log_dir, self._source
-        if base is None:
+        """Return the folder of this process's log files, or None if there are none."""
+        log_dir = self._settings.log_dir
+        if log_dir is None:
             return None
-        return os.path.join(base, f"attempt_{source.attempt}", source.role, str(source.rank))
+        source = self._source
+        return os.path.join(log_dir, f"attempt_{source.attempt}", source.role, str(source.rank))
 
-    def last_lines(self) -> list[str]:
-        """Of its standard error, or else of its standard output."""
-        return self.tails["stderr"].lines() or self.tails["stdout"].lines()
+    def list_last_lines(self) -> list[str]:
+        """Return the last lines of standard error or, if that is empty, of standard output."""
+        return self.tails["stderr"].list_lines() or self.tails["stdout"].list_lines()
 
     def open(self) -> tuple[int, int]:
-        """Make the pipes; gives the ends that the worker writes to (they are the caller's)."""
-        writes = []
-        for name in self.tails:
-            self._ends[name], write_end = os.pipe()
-            writes.append(write_end)
-        return writes[0], writes[1]
+        """Make the pipes. Return the worker's stdout and stderr, which the caller must close."""
+        self._read_fds["stdout"], stdout = os.pipe()
+        self._read_fds["stderr"], stderr = os.pipe()
+        return stdout, stderr
 
     def run(self, service: aio.Service) -> None:
-        """Read the pipes in tasks of `service` until their ends."""
-        for name, fd in self._ends.items():
-            source = self._source
-            task = service.spawn(self._pump(name, fd), f"{source.role}-{source.rank} {name}")
-            self._pumps.add(task)
+        """Start reading the pipes, in tasks of `service`."""
+        source = self._source
+        for name, fd in self._read_fds.items():
+            task = service.spawn(self._copy_stream(name, fd), f"{source.role}-{source.rank} {name}")
+            self._readers.add(task)
 
     async def wait(self, timeout: float) -> bool:
-        """Wait for the ends of both pipes; False when somebody still holds one after `timeout` s."""
-        if not self._pumps:
+        """Wait until both pipes are closed. Return False if one is still open after `timeout`."""
+        if not self._readers:
             return True
-        _, pending = await asyncio.wait(self._pumps, timeout=timeout)
+        _, pending = await asyncio.wait(self._readers, timeout=timeout)
         return not pending
 
     async def show_unfinished(self) -> None:
-        """Show progress bars and prompts as they stand."""
-        for name in tuple(self._idle):
-            text = self._lines[name].unfinished()
+        """Show the current state of progress bars and prompts."""
+        for name in tuple(self._idle_streams):
+            text = self._formatters[name].take_unfinished()
             if text and self._settings.shows(self._source.local_rank, name):
                 await self._sink(name, text)
 
-    async def _pump(self, name: StreamName, fd: int) -> None:
+    async def _copy_stream(self, name: StreamName, fd: int) -> None:
+        """Copy one pipe to its tail, its log file and the console, until the pipe is closed."""
         loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(limit=_CHUNK)
+        reader = asyncio.StreamReader(limit=_CHUNK_BYTES)
         transport, _ = await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(fd, "rb", 0)
         )
-        file = self._log_file(f"{self.folder}/{name}.log") if self.folder else None
-        shown = self._settings.shows(self._source.local_rank, name)
-        lines, tail = self._lines[name], self.tails[name]
+        file = None
+        if self.folder:
+            file = self._open_log_file(f"{self.folder}/{name}.log")
+        is_shown = self._settings.shows(self._source.local_rank, name)
+        formatter = self._formatters[name]
+        tail = self.tails[name]
         try:
             while data := await self._read(name, reader):
                 tail.feed(data)
                 if file is not None:
                     await file.write(data)
-                if (text := lines.feed(data)) and shown:
-                    await self._sink(name, text)
+                lines = formatter.feed(data)
+                if lines and is_shown:
+                    await self._sink(name, lines)
         finally:
             transport.close()
             if file is not None:
                 file.end()
-            if (text := lines.end()) and shown:
-                await self._sink(name, text)
+            last_line = formatter.end()
+            if last_line and is_shown:
+                await self._sink(name, last_line)
 
     async def _read(self, name: StreamName, reader: asyncio.StreamReader) -> bytes:
-        self._idle.add(name)
+        self._idle_streams.add(name)
         try:
-            return await reader.read(_CHUNK)
+            return await reader.read(_CHUNK_BYTES)
         finally:
-            self._idle.discard(name)
+            self._idle_streams.discard(name)
 
-    def _prefix(self) -> bytes:
-        source, settings = self._source, self._settings
+    def _make_prefix(self) -> bytes:
+        """Return the prefix for the lines that are shown now."""
+        source = self._source
+        settings = self._settings
         time = ""
         if settings.timestamp or (settings.prefix and "time" in settings.prefix):
             time = datetime.now().astimezone().isoformat(sep=" ", timespec="milliseconds")
+
         if settings.prefix is not None:
-            text = Template(settings.prefix).safe_substitute(
+            prefix = Template(settings.prefix).safe_substitute(
                 role=source.role,
                 rank=source.rank,
                 local_rank=source.local_rank,
@@ -275,65 +188,71 @@ class Capture:
         else:
             host = f" {source.host}" if settings.several_hosts else ""
             stamp = f"{time} " if settings.timestamp else ""
-            text = f"{stamp}[{source.role} {source.rank}{host}] "
-        if settings.colour and text:
-            text = f"\x1b[{_COLOURS[source.colour % len(_COLOURS)]}m{text}\x1b[0m"
-        return text.encode(errors="backslashreplace")
+            prefix = f"{stamp}[{source.role} {source.rank}{host}] "
+
+        if settings.colour and prefix:
+            colour = _ANSI_COLOURS[source.colour % len(_ANSI_COLOURS)]
+            prefix = f"\x1b[{colour}m{prefix}\x1b[0m"
+        return prefix.encode(errors="backslashreplace")
 
 
 class Outputs(aio.Service):
-    """The captures of all workers of this host. Its tasks read the pipes; `close` bounds the reading."""
+    """Owns the captures of all workers on this host, and the tasks that read their pipes."""
 
-    def __init__(self, settings: OutputSettings, sink: Sink) -> None:
+    def __init__(self, settings: OutputSettings, sink: ConsoleSink) -> None:
         super().__init__("output", close_timeout=1.0)
-        self._settings, self._sink = settings, sink
-        self._writer = ThreadPoolExecutor(4, thread_name_prefix="log-writer")
+        self._settings = settings
+        self._sink = sink
+        self._executor = ThreadPoolExecutor(4, thread_name_prefix="log-writer")
         self._captures: set[Capture] = set()
-        self._files: set[asyncio.Task[None]] = set()
-        self.missing = ""
-        """In words, the first loss of output."""
+        self._file_tasks: set[asyncio.Task[None]] = set()
+        self.first_loss = ""
+        """A text for the user about the first output that went missing, or "" if none did."""
 
     def capture(self, source: OutputSource) -> Capture:
-        """A capture for a process that is to be started; `open` and `run` it."""
-        capture = Capture(source, self._settings, self._sink, self._log_file)
+        """Make a capture for a process that is to be started. Call its `open` and `run` next."""
+        capture = Capture(source, self._settings, self._sink, self._open_log_file)
         self._captures.add(capture)
         return capture
 
     def forget(self, capture: Capture) -> None:
-        """The process is gone and its pipes are read."""
+        """Drop the capture of a process that has exited and whose pipes have been read."""
         self._captures.discard(capture)
 
     async def drain(self, timeout: float) -> bool:
-        """Wait for the ends of all pipes; False when some are still held after `timeout` seconds."""
-        ends = [await capture.wait(timeout) for capture in tuple(self._captures)]
-        return all(ends)
+        """Wait until all pipes are closed. Return False if one is still open after `timeout`."""
+        closed = [await capture.wait(timeout) for capture in tuple(self._captures)]
+        return all(closed)
 
     async def flush(self, timeout: float) -> None:
-        """After `drain`: wait until the files have all of it."""
-        if self._files and (await asyncio.wait(self._files, timeout=timeout))[1]:
-            self._lost(
+        """Wait until the log files have all the output. Call `drain` first."""
+        if not self._file_tasks:
+            return
+        _, pending = await asyncio.wait(self._file_tasks, timeout=timeout)
+        if pending:
+            self._report_loss(
                 f"output may be missing in {self._settings.log_dir}: the disk does not answer"
             )
 
-    def _log_file(self, path: str) -> LogFile:
-        file = LogFile(path, self._writer, self._lost)
+    def _open_log_file(self, path: str) -> LogFile:
+        file = LogFile(path, self._executor, self._report_loss)
         task = self.spawn(file.run(), path)
-        self._files.add(task)
-        task.add_done_callback(self._files.discard)
+        self._file_tasks.add(task)
+        task.add_done_callback(self._file_tasks.discard)
         return file
 
-    def _lost(self, text: str) -> None:
+    def _report_loss(self, text: str) -> None:
         logger.warning("%s; --log-dir chooses another place", text)
-        self.missing = self.missing or text
+        self.first_loss = self.first_loss or text
 
     async def _on_start(self) -> None:
-        self.serve(self._show_unfinished(), "unfinished lines")
+        self.serve(self._show_unfinished_lines(), "unfinished lines")
 
-    async def _show_unfinished(self) -> None:
+    async def _show_unfinished_lines(self) -> None:
         while True:
             await asyncio.sleep(_UNFINISHED_INTERVAL_S)
             for capture in tuple(self._captures):
                 await capture.show_unfinished()
 
     async def _on_close(self) -> None:
-        self._writer.shutdown(wait=False)
+        self._executor.shutdown(wait=False)

@@ -1,100 +1,120 @@
-"""Choosing a free TCP port for somebody else to listen on."""
+"""Choose and reserve free TCP ports on which another process is going to listen."""
 
 from __future__ import annotations
 
+import errno
 import random
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import product
 
 from runtime.errors import ConfigError, ResourceInsufficientError
 
-_LOWEST = 15_000
-_HIGHEST = 32_768
+_LOWEST_PORT = 15_000
+_USUAL_FIRST_EPHEMERAL_PORT = 32_768
+_FEWEST_PORTS = 1000
+_MAX_RESERVATIONS = 256
+_NO_IPV6_ERRORS = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 class PortChooser:
-    """Gives ports that are free at this moment, each once.
+    """Chooses ports that are free at the moment, and avoids choosing one twice.
 
-    Without a range (lowest, highest) they lie below those that the kernel itself hands out to
-    outgoing connections, so that none of these takes a port before its worker listens there.
+    `port_range` has the lowest and the highest port. By default the ports lie below those that the
+    kernel gives to outgoing connections, so that none of these takes a port before its worker does.
     """
 
     def __init__(self, port_range: tuple[int, int] | None = None) -> None:
-        self._range = port_range or (_LOWEST, _below_ephemeral() - 1)
-        self._given: set[int] = set()
+        self._range = port_range or (_LOWEST_PORT, _find_end_of_default_range() - 1)
+        self._chosen: set[int] = set()
 
     def choose(self) -> int:
-        """A free port. Raises `ResourceInsufficientError` naming the range when there is none."""
+        """Return a free port. Raise `ResourceInsufficientError` if the range has none."""
         low, high = self._range
         ports = list(range(low, high + 1))
+        # Agents that choose at the same time should not begin at the same port.
         start = random.randrange(len(ports))
-        # With `SO_REUSEADDR` a reserved port looks free, and without it one that was closed a moment ago does not.
-        for reuse, port in product((False, True), ports[start:] + ports[:start]):
-            if port not in self._given and is_free(port, reuse=reuse):
-                self._given.add(port)
-                return port
-        if self._given:
-            self._given.clear()  # those of earlier attempts may be free again
+        ports = ports[start:] + ports[:start]
+
+        # With `SO_REUSEADDR` a reserved port looks free, so the first pass goes without it. The
+        # second pass finds the ports that were closed a moment ago.
+        for reuse in (False, True):
+            for port in ports:
+                if port not in self._chosen and is_free(port, reuse=reuse):
+                    self._chosen.add(port)
+                    return port
+        if self._chosen:
+            self._chosen.clear()  # The ports of earlier attempts may be free again.
             return self.choose()
         raise ResourceInsufficientError(f"no free TCP port in {low}:{high} on this host")
 
 
-class Reservations:
-    """Ports that stay bound, so that the kernel and other agents give them to nobody else. The oldest of 256 is let go."""
+class PortReservations:
+    """Keeps ports bound, so that the kernel and other agents give them to nobody else.
+
+    Beyond 256 reservations, the oldest one is released.
+    """
 
     def __init__(self) -> None:
-        self._held: dict[int, socket.socket] = {}
+        self._sockets: dict[int, socket.socket] = {}
 
     async def reserve(self, low: int, high: int) -> int:
-        """`high` is excluded; port 0 is any."""
-        held = socket.socket()
-        for port in range(low, high):
+        """Reserve and return a port in `range(low, high)`. Port 0 stands for any port."""
+        holder = socket.socket()
+        for candidate in range(low, high):
             with suppress(OSError):
-                held.bind(("", port))
-                # Only now: the port was free, and from here on a server with this option can listen beside us.
-                held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                self._held[chosen := int(held.getsockname()[1])] = held
-                await self.release(next(iter(self._held)) if len(self._held) > 256 else 0)
-                return chosen
-        held.close()
+                holder.bind(("", candidate))
+                # The option is set after the bind, which has proved that the port was free. From
+                # now on a server that sets the option, too, can listen on the port.
+                holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                port = int(holder.getsockname()[1])
+                self._sockets[port] = holder
+                if len(self._sockets) > _MAX_RESERVATIONS:
+                    oldest = next(iter(self._sockets))
+                    await self.release(oldest)
+                return port
+        holder.close()
         raise ResourceInsufficientError(
             f"no free TCP port from {low} to {high - 1}; a used one is free again after a minute"
         )
 
     async def release(self, port: int) -> None:
-        if port in self._held:
-            self._held.pop(port).close()
+        """End the reservation of a port, if there is one."""
+        if port in self._sockets:
+            self._sockets.pop(port).close()
 
 
 def refuse_taken(ports: Iterable[str]) -> None:
-    """Raises `ConfigError` if a port that the user chose for a rank 0 of this host is in use."""
+    """Raise `ConfigError` if a port that the user chose for a rank 0 on this host is in use."""
     for port in ports:
         if port.isdecimal() and int(port) < 65536 and not is_free(int(port)):
             raise ConfigError(
-                f"port {port} is in use; leave --master-port (MASTER_PORT) out, and a free one is chosen"
+                f"port {port} is in use; "
+                "leave --master-port (MASTER_PORT) out, and a free one is chosen"
             )
 
 
-def _below_ephemeral() -> int:
-    try:
-        with open("/proc/sys/net/ipv4/ip_local_port_range") as file:
-            low = int(file.read().split()[0])
-    except (OSError, ValueError, IndexError):
-        low = _HIGHEST
-    return low if low > _LOWEST + 1000 else _HIGHEST
-
-
 def is_free(port: int, *, reuse: bool = True) -> bool:
-    """Whether nobody on this host listens there."""
+    """Return whether a port can be bound on all addresses. `reuse` sets `SO_REUSEADDR` for that."""
     for family, host in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")):
         try:
             with socket.socket(family, socket.SOCK_STREAM) as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
                 probe.bind((host, port))
         except OSError as error:
-            if family == socket.AF_INET6 and error.errno in (97, 99):  # no IPv6 on this host
+            if family == socket.AF_INET6 and error.errno in _NO_IPV6_ERRORS:
                 continue
             return False
     return True
+
+
+def _find_end_of_default_range() -> int:
+    """Return the kernel's first ephemeral port, unless that leaves too few ports below it."""
+    try:
+        with open("/proc/sys/net/ipv4/ip_local_port_range") as file:
+            first_ephemeral = int(file.read().split()[0])
+    except (OSError, ValueError, IndexError):
+        return _USUAL_FIRST_EPHEMERAL_PORT
+    if first_ephemeral > _LOWEST_PORT + _FEWEST_PORTS:
+        return first_ephemeral
+    return _USUAL_FIRST_EPHEMERAL_PORT

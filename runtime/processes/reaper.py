@@ -1,9 +1,11 @@
-"""The process above an agent, for the case that the agent is killed.
+"""Run the reaper: the agent's parent process, which cleans up if the agent is killed.
 
-It waits for the agent, ends whatever of the job has outlived it, carries out the agent's `Will`,
-and exits with the agent's code as a shell gives it. So a launcher need not adopt orphans, or tell
-them from its program's own children. The guard holds neither end of the launcher's link, so that
-the link ends with the agent.
+The reaper waits for the agent, kills whatever of the job has outlived it, carries out the agent's
+`CleanupPlan`, and exits with the agent's code as a shell would give it. So a launcher need not
+adopt orphans, or tell them apart from its program's own children. The reaper holds neither end of
+the pipe to the launcher, so that pipe closes when the agent dies.
+
+The reaper is forked from a bare interpreter, so this module and its imports must stay light.
 """
 
 from __future__ import annotations
@@ -18,76 +20,82 @@ from runtime.base import syscalls
 from runtime.processes import spawn, zygote
 
 
-class Will(NamedTuple):
-    """What the guard does if the agent dies.
-
-    It removes `job_dir`. Once no process of the job is left here, it calls `report` with the cause.
-    """
+class CleanupPlan(NamedTuple):
+    """The agent's message to its reaper, which says what to do if the agent dies."""
 
     job_dir: str
-    report: Callable[[str], None] | None = None
+    """The folder to remove."""
+    report_death: Callable[[str], None] | None = None
+    """A function to call with the cause, once no process of the job is left on this host."""
 
 
-def leave_will(fd: int, will: Will) -> None:
-    """Replace the will that the guard has. `fd` is a file in memory, since a will has keys."""
-    os.pwrite(fd, pickle.dumps(will), 0)
+def store_cleanup_plan(fd: int, plan: CleanupPlan) -> None:
+    """Replace the plan that the reaper has. `fd` is a file in memory, since a plan holds keys."""
+    os.pwrite(fd, pickle.dumps(plan), 0)
 
 
-def start_guarded() -> zygote.Started:
-    """Go on as the child of a guard, which never returns from here; then start the first zygote.
+def fork_agent() -> zygote.StartedZygote:
+    """Fork. The parent becomes the reaper and never returns; the child returns as the agent.
 
-    The result's `guard` is the descriptor for `leave_will`.
+    Return the agent's first zygote, together with the descriptor for `store_cleanup_plan`.
     """
     spawn.fill_standard_streams()
-    will_fd = syscalls.memfd_create("will")
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # whatever the launching program has set
+    plan_fd = syscalls.memfd_create("cleanup-plan")
+    # The launching program may have ignored SIGCHLD, and then no child could be waited for.
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    # The signal stays pending until the reaper has a handler for it.
     signal.pthread_sigmask(signal.SIG_SETMASK, [spawn.KILL_AGENT_SIGNAL])
-    agent = os.fork()
-    if agent:
-        code = 1
+    agent_pid = os.fork()
+    if agent_pid:
+        exit_code = 1
         try:
-            exit = _wait_for(agent)
-            code = exit.shell_code
-            _clean_up(exit, will_fd)
+            status = _wait_for_agent(agent_pid)
+            exit_code = status.shell_code
+            _clean_up(status, plan_fd)
         finally:
-            os._exit(code)
+            os._exit(exit_code)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
-    return zygote.start_first()._replace(guard=will_fd)
+    return zygote.start_first()._replace(cleanup_plan_fd=plan_fd)
 
 
-def _wait_for(agent: int) -> spawn.ExitStatus:
-    """Pass signals on to the agent until it ends."""
-    passed_on = (signal.SIGTERM, *spawn.WARNING_SIGNALS)  # to Slurm we are the task
+def _wait_for_agent(agent_pid: int) -> spawn.ExitStatus:
+    """Forward signals to the agent until it exits, and return its status."""
+    # Slurm takes the reaper for its task, and so signals it rather than the agent.
+    forwarded = (signal.SIGTERM, *spawn.WARNING_SIGNALS)
     for number in (signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # the agent's business
-    for number in passed_on:
-        signal.signal(number, lambda got, _: spawn.send_signal(agent, got))
+        signal.signal(number, signal.SIG_IGN)  # The agent decides when the job ends.
+    for number in forwarded:
+        signal.signal(number, lambda received, _: spawn.send_signal(agent_pid, received))
     spawn.become_subreaper()
-    signal.signal(spawn.KILL_AGENT_SIGNAL, lambda *_: spawn.send_signal(agent, signal.SIGKILL))
+    signal.signal(spawn.KILL_AGENT_SIGNAL, lambda *_: spawn.send_signal(agent_pid, signal.SIGKILL))
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for stream in (0, 1):
-        os.dup2(nothing, stream)
+
+    # Let go of the pipes to the launcher.
+    null = os.open(os.devnull, os.O_RDWR)
+    os.dup2(null, 0)
+    os.dup2(null, 1)
+
     while True:
         pid, status = os.wait()
-        if pid == agent:
+        if pid == agent_pid:
             break
-    for number in (spawn.KILL_AGENT_SIGNAL, *passed_on):
-        signal.signal(number, signal.SIG_IGN)  # Another process may get the agent's id now.
+    for number in (spawn.KILL_AGENT_SIGNAL, *forwarded):
+        signal.signal(number, signal.SIG_IGN)  # Another process may get the agent's pid now.
     return spawn.ExitStatus.from_status(status)
 
 
-def _clean_up(exit: spawn.ExitStatus, will_fd: int) -> None:
+def _clean_up(status: spawn.ExitStatus, plan_fd: int) -> None:
+    """Kill what the agent has left behind. If the agent has failed, carry out its plan."""
     survivors = spawn.kill_descendants()
-    size = os.fstat(will_fd).st_size
-    if not exit.shell_code or not size:
+    size = os.fstat(plan_fd).st_size
+    if not status.shell_code or not size:
         return
 
     from runtime.processes.jobdir import remove_job_dir
 
-    # What a longer will has left behind the end of this one is not read.
-    will: Will = pickle.loads(os.pread(will_fd, size, 0))
-    remove_job_dir(will.job_dir)
-    if will.report is not None and not survivors:
-        how = "was killed by" if exit.signal else "ended with"
-        will.report(f"its agent {how} {exit.cause}")
+    # The rest of an earlier, longer plan may follow this one. `pickle` ignores it.
+    plan: CleanupPlan = pickle.loads(os.pread(plan_fd, size, 0))
+    remove_job_dir(plan.job_dir)
+    if plan.report_death is not None and not survivors:
+        how = "was killed by" if status.signal else "ended with"
+        plan.report_death(f"its agent {how} {status.cause}")

@@ -1,22 +1,23 @@
-"""Starting workers: from a zygote where that can be, else by exec; the agent's side of both.
+"""Start worker processes: by fork from a zygote where that is possible, and else by exec.
 
-One zygote serves all workers with the same preload list and the same values of those variables that
-libraries read while they are imported. A zygote that may not be forked, that crashes or hangs is given
-up with one line in the log, and its workers are exec'd; one that is killed later is replaced at the next
-start. The caller sees none of this: orders in, pids out, each pid a child of this process.
+One zygote serves all workers that have the same preload list, and the same values for the variables
+that libraries read while they are imported. A zygote that must not be forked, or that crashes or
+hangs, is given up with one line in the log, and its workers are started by exec. A zygote that is
+killed later is replaced at the next start. The caller sees none of this. It passes specs and gets
+pids, each of which is a child of this process.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
+import pickle
 import signal
 import socket
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 from runtime.errors import RuntimeFault
 from runtime.job import IDENTITY_ENV
@@ -26,239 +27,289 @@ from runtime.processes.watch import ChildWatcher
 
 logger = logging.getLogger(__name__)
 
-_FORK_S = 30.0
-_SET_FOR_EACH = frozenset(("PYTHONUNBUFFERED", "PYTHONFAULTHANDLER"))
-"""These need no zygote of their own: every worker does by itself what they ask for."""
+AnswerT = TypeVar("AnswerT", zygote.PreloadAnswer, zygote.ForkAnswer)
+
+_FORK_TIMEOUT_S = 30.0
+
+_APPLIED_BY_WORKER = frozenset(("PYTHONUNBUFFERED", "PYTHONFAULTHANDLER"))
+"""Variables that need no zygote of their own, because every worker does what they ask for."""
+
 _READ_AT_IMPORT = (
     *READ_AT_START,
     *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "NUMEXPR_", "ATEN_"),
     *("TORCH_", "TORCHINDUCTOR_", "TORCHDYNAMO_", "PYTORCH_", "TRITON_", "HF_", "TRANSFORMERS_"),
 )
+"""The prefixes of the variables that take effect before or while a zygote imports its modules."""
 
 
 class NewWorker(NamedTuple):
-    """A worker to be started: `stdout` and `stderr` become its own (we close them here)."""
+    """A worker that is to be started. The `Starter` closes `stdout` and `stderr`."""
 
-    order: child.ChildSpec
+    spec: child.ChildSpec
     stdout: int
     stderr: int
     stdin: int | None = None
-    """It stays open. None: /dev/null."""
+    """A descriptor that the `Starter` leaves open, or None for /dev/null."""
 
 
 class _ZygoteLost(RuntimeFault):
-    """The zygote cannot be used (any more); the text says why."""
+    """A zygote cannot be used. The reason is empty if it has been logged before."""
 
 
-class _Recipe(NamedTuple):
+class _ZygoteKey(NamedTuple):
+    """What workers must have in common to be forked from the same zygote."""
+
     env: tuple[tuple[str, str], ...]
     preload: tuple[str, ...]
 
 
-def _relevant(env: Mapping[str, str], prefixes: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
-    found = {k: v for k, v in env.items() if k.startswith(prefixes) and k not in _SET_FOR_EACH}
-    return tuple(sorted(found.items()))
+class _ZygoteClient:
+    """The agent's connection to one zygote. It sends one request at a time."""
 
-
-class _Zygote:
-    """One fork server process and the socket to it. Requests are made one after the other."""
-
-    def __init__(self, started: zygote.Started, env: Mapping[str, str]) -> None:
-        self._start_env = _relevant(env, READ_AT_START)
+    def __init__(self, started: zygote.StartedZygote, env: Mapping[str, str]) -> None:
+        self._start_env = _select_variables(env, READ_AT_START)
         self._socket = socket.socket(fileno=started.control_fd)
         self._socket.setblocking(False)
         self._lock = asyncio.Lock()
-        self.watch = ChildWatcher(started.pid, lambda watch, exit: None)
+        self.watcher = ChildWatcher(started.pid, lambda watcher, status: None)
 
-    @property
-    def alive(self) -> bool:
-        return self.watch.poll() is None
+    def is_alive(self) -> bool:
+        return self.watcher.poll() is None
 
-    def may_serve(self, env: Mapping[str, str]) -> bool:
-        """Whether workers with `env` may come from this process, as far as its start decides that."""
-        return _relevant(env, READ_AT_START) == self._start_env
+    def was_started_for(self, env: Mapping[str, str]) -> bool:
+        """Return whether `env` agrees with ours in all that a running process cannot change."""
+        return _select_variables(env, READ_AT_START) == self._start_env
 
-    async def preload(self, order: child.ChildSpec, timeout: float) -> None:
-        """Import the order's modules under its environment. Raises `_ZygoteLost`."""
-        fd = child.pack_spec(order)
+    async def preload(self, spec: child.ChildSpec, timeout: float) -> None:
+        """Have the zygote import the spec's modules. Raise `_ZygoteLost` if it is then unusable."""
+        spec_fd = child.pack_spec(spec)
         try:
-            answer = await self._ask({"op": "preload"}, [fd], timeout, "importing")
+            answer = await self._ask(
+                zygote.PreloadRequest(), [spec_fd], zygote.PreloadAnswer, timeout, "importing"
+            )
         finally:
-            os.close(fd)
-        if not answer["ready"]:
+            os.close(spec_fd)
+        if answer.fork_hazard is not None:
             self.close()
-            raise _ZygoteLost(answer["reason"])
+            raise _ZygoteLost(answer.fork_hazard)
 
     async def fork(self, workers: Sequence[NewWorker]) -> list[int]:
-        """Their pids: fewer than `workers` when no more processes could be had. Raises `_ZygoteLost`;
-        none of them runs then."""
-        begin, let_begin = os.pipe()
-        nothing = os.open(os.devnull, os.O_RDONLY)
-        fds: list[int] = []
-        orders: list[int] = []
+        """Fork workers and return their pids, which are fewer if the system refuses more processes.
+
+        If this raises `_ZygoteLost`, none of the workers runs.
+        """
+        begin_read, begin_write = os.pipe()
+        null = os.open(os.devnull, os.O_RDONLY)
+        spec_fds: list[int] = []
         try:
+            fds: list[int] = []
             for worker in workers:
-                orders.append(child.pack_spec(worker.order))
-                fds += [orders[-1], worker.stdin or nothing, worker.stdout, worker.stderr]
-            answer = await self._ask({"op": "spawn"}, [*fds, begin], _FORK_S, "forking")
-            pids: list[int] = answer["pids"]
-            os.write(let_begin, bytes(len(pids)))
+                spec_fd = child.pack_spec(worker.spec)
+                spec_fds.append(spec_fd)
+                fds += [spec_fd, worker.stdin or null, worker.stdout, worker.stderr]
+            fds.append(begin_read)
+            request = zygote.ForkRequest(len(workers))
+            answer = await self._ask(request, fds, zygote.ForkAnswer, _FORK_TIMEOUT_S, "forking")
+            # Each worker waits for one byte before it begins.
+            os.write(begin_write, bytes(len(answer.pids)))
         finally:
-            for fd in (*orders, nothing, begin, let_begin):
+            for fd in (*spec_fds, null, begin_read, begin_write):
                 os.close(fd)
-        return pids
+        return answer.pids
 
     async def _ask(
-        self, request: dict[str, Any], fds: Sequence[int], timeout: float, doing: str
-    ) -> dict[str, Any]:
-        data, reason = b"", f"it died while {doing}"
+        self,
+        request: zygote.PreloadRequest | zygote.ForkRequest,
+        fds: Sequence[int],
+        answer_class: type[AnswerT],
+        timeout: float,
+        activity: str,
+    ) -> AnswerT:
+        """Send a request and return its answer. `activity` names the request in error texts."""
+        loop = asyncio.get_running_loop()
+        data = b""
+        reason = f"it died while {activity}"
         async with self._lock:
             try:
                 async with asyncio.timeout(timeout):
-                    socket.send_fds(self._socket, [json.dumps(request).encode()], fds)
-                    data = await asyncio.get_running_loop().sock_recv(self._socket, 1 << 16)
+                    socket.send_fds(self._socket, [pickle.dumps(request)], fds)
+                    data = await loop.sock_recv(self._socket, zygote.MAX_MESSAGE_BYTES)
             except TimeoutError:
-                reason = f"{doing} took longer than {timeout:g} s"
+                reason = f"{activity} took longer than {timeout:g} s"
             except OSError as error:
-                reason = f"it is gone while {doing} ({error.strerror})"
+                reason = f"it is gone while {activity} ({error.strerror})"
             finally:
-                if not data:  # when cancelled, too: a late answer would be taken for the next one
+                # This covers cancellation, too: a late answer would be mistaken for the next one.
+                if not data:
                     self.close()
         if not data:
             raise _ZygoteLost(reason)
-        answer: dict[str, Any] = json.loads(data)
+        answer = pickle.loads(data)
+        if not isinstance(answer, answer_class):
+            self.close()
+            raise _ZygoteLost(f"it answered {answer!r} while {activity}")
         return answer
 
     def close(self) -> None:
-        """End the process; its workers live on."""
-        self.watch.send_signal(signal.SIGKILL)
+        """Kill the zygote. Its workers live on."""
+        self.watcher.send_signal(signal.SIGKILL)
         self._socket.close()
 
 
 class Starter:
-    """Starts workers on this host. Used on the event loop's thread; `close` ends its zygotes."""
+    """Starts worker processes on this host, and owns its zygotes. It belongs to one event loop."""
 
     def __init__(self, *, preload_timeout_s: float = 120.0) -> None:
         self._preload_timeout_s = preload_timeout_s
-        self._spare: _Zygote | None = None
-        self._zygotes: dict[_Recipe, _Zygote] = {}
-        self._locks: dict[_Recipe, asyncio.Lock] = {}
-        self._unusable: set[_Recipe] = set()
+        self._spare: _ZygoteClient | None = None
+        """The zygote that was started before the job was known, until a role uses it."""
+        self._zygotes: dict[_ZygoteKey, _ZygoteClient] = {}
+        self._locks: dict[_ZygoteKey, asyncio.Lock] = {}
+        self._unusable: set[_ZygoteKey] = set()
 
-    def adopt(self, started: zygote.Started) -> None:
-        """Use a zygote that `start_first` made, if it fits a job's workers."""
-        self._spare = _Zygote(started, zygote.first_env())
+    def adopt(self, started: zygote.StartedZygote) -> None:
+        """Take over the zygote of `zygote.start_first`, for the first role that it fits."""
+        self._spare = _ZygoteClient(started, zygote.guess_worker_env())
 
     @property
     def zygote_pids(self) -> list[int]:
-        """Of the fork servers that run."""
-        spare = [self._spare] if self._spare else []
-        return [z.watch.pid for z in (*self._zygotes.values(), *spare) if z.alive]
+        """Return the pids of the zygotes that are running."""
+        return [client.watcher.pid for client in self._list_clients() if client.is_alive()]
 
-    async def prepare(self, orders: Sequence[child.ChildSpec]) -> None:
-        """Make the zygote for these workers ready, so that `fork` takes no time. Never raises: where
-        there can be no zygote, `fork` will exec."""
+    async def prepare(self, specs: Sequence[child.ChildSpec]) -> None:
+        """Get the zygote for these workers ready, so that `fork` takes no time.
+
+        If there can be no zygote, this only logs why, and `fork` falls back to exec.
+        """
         try:
-            await self._zygote(orders)
+            await self._ensure_zygote(specs)
         except _ZygoteLost as error:
-            self._give_up(orders[0], error)
+            _warn_of_exec(specs[0], error)
 
     async def fork(self, workers: Sequence[NewWorker]) -> list[int]:
-        """Start workers of one role by forking, or by exec where that cannot be. Pids in that order.
+        """Fork the workers of one role, or exec them if that fails. Return their pids in order.
 
-        Their descriptors are closed in any case. Raises `OSError` when not even exec works.
+        Their output descriptors are closed in any case. Raise `OSError` if exec fails as well.
         """
         pids: list[int] = []
         try:
             try:
-                for first in range(0, len(workers), zygote.WORKERS_AT_ONCE):
-                    pids += await self._fork_batch(workers[first : first + zygote.WORKERS_AT_ONCE])
+                for first in range(0, len(workers), zygote.WORKERS_PER_REQUEST):
+                    batch = workers[first : first + zygote.WORKERS_PER_REQUEST]
+                    pids += await self._fork_batch(batch)
             except _ZygoteLost as error:
-                self._give_up(workers[0].order, error)
-            return pids + [_exec(sys.executable, worker) for worker in workers[len(pids) :]]
+                _warn_of_exec(workers[0].spec, error)
+            return pids + _exec_workers(sys.executable, workers[len(pids) :])
         finally:
             close_streams(workers)
 
-    async def _fork_batch(self, workers: Sequence[NewWorker]) -> list[int]:
-        orders = [worker.order for worker in workers]
-        parent = await self._zygote(orders)
-        try:
-            pids = await parent.fork(workers)
-        except _ZygoteLost:  # it was killed just now: another one does as well
-            parent = await self._zygote(orders)
-            pids = await parent.fork(workers)
-        return pids + [_exec(sys.executable, worker) for worker in workers[len(pids) :]]
-
     async def exec(self, python: str, workers: Sequence[NewWorker]) -> list[int]:
-        """Start workers as fresh interpreters. Raises `OSError` when `python` cannot be executed."""
+        """Start workers as fresh interpreters. Raise `OSError` if `python` cannot be executed."""
         try:
-            return [_exec(python, worker) for worker in workers]
+            return _exec_workers(python, workers)
         finally:
             close_streams(workers)
 
     def close(self) -> None:
-        """End the zygotes. Idempotent."""
-        for one in filter(None, (*self._zygotes.values(), self._spare)):
-            one.close()
-        self._spare, self._zygotes = None, {}
+        """Kill all zygotes. This is idempotent."""
+        for client in self._list_clients():
+            client.close()
+        self._spare = None
+        self._zygotes = {}
 
-    async def _zygote(self, orders: Sequence[child.ChildSpec]) -> _Zygote:
-        recipe = _Recipe(_relevant(orders[0].env, _READ_AT_IMPORT), orders[0].preload)
-        if recipe in self._unusable:
+    def _list_clients(self) -> list[_ZygoteClient]:
+        clients = list(self._zygotes.values())
+        if self._spare is not None:
+            clients.append(self._spare)
+        return clients
+
+    async def _fork_batch(self, workers: Sequence[NewWorker]) -> list[int]:
+        """Start as many workers as fit into one request."""
+        specs = [worker.spec for worker in workers]
+        client = await self._ensure_zygote(specs)
+        try:
+            pids = await client.fork(workers)
+        except _ZygoteLost:  # It was killed just now, and a new one will do.
+            client = await self._ensure_zygote(specs)
+            pids = await client.fork(workers)
+        return pids + _exec_workers(sys.executable, workers[len(pids) :])
+
+    async def _ensure_zygote(self, specs: Sequence[child.ChildSpec]) -> _ZygoteClient:
+        """Return a zygote that is ready for these workers. Raise `_ZygoteLost` if none can be."""
+        key = _ZygoteKey(_select_variables(specs[0].env, _READ_AT_IMPORT), specs[0].preload)
+        if key in self._unusable:
             raise _ZygoteLost("")
-        async with self._locks.setdefault(recipe, asyncio.Lock()):
-            known = self._zygotes.get(recipe)
-            if known is not None:
-                if known.alive:
-                    return known
-                known.close()
-            common = _common_env(orders)
-            found = self._take_spare(common) or _Zygote(zygote.start(common), common)
-            self._zygotes[recipe] = found
-            try:
-                await found.preload(orders[0]._replace(env=common), self._preload_timeout_s)
-            except _ZygoteLost:
-                self._unusable.add(recipe)
-                raise
-            return found
+        async with self._locks.setdefault(key, asyncio.Lock()):
+            existing = self._zygotes.get(key)
+            if existing is not None:
+                if existing.is_alive():
+                    return existing
+                existing.close()
 
-    def _take_spare(self, env: Mapping[str, str]) -> _Zygote | None:
+            env = _find_common_env(specs)
+            client = self._take_spare(env) or _ZygoteClient(zygote.start(env), env)
+            self._zygotes[key] = client
+            try:
+                await client.preload(specs[0]._replace(env=env), self._preload_timeout_s)
+            except _ZygoteLost:
+                self._unusable.add(key)
+                raise
+            return client
+
+    def _take_spare(self, env: Mapping[str, str]) -> _ZygoteClient | None:
         spare = self._spare
-        if spare is None or not spare.alive or not spare.may_serve(env):
+        if spare is None or not spare.is_alive() or not spare.was_started_for(env):
             return None
         self._spare = None
         return spare
 
-    def _give_up(self, order: child.ChildSpec, error: _ZygoteLost) -> None:
-        if error.reason:  # else it was said already
-            logger.warning(
-                "workers are started by exec, not forked from one that has imported %s: %s",
-                ", ".join(order.preload) or "nothing",
-                error,
-            )
-
-
-def _common_env(orders: Sequence[child.ChildSpec]) -> dict[str, str]:
-    """What all these workers have in their environments, except who they are."""
-    common = set.intersection(*(set(order.env.items()) for order in orders))
-    return {name: value for name, value in common if name not in IDENTITY_ENV}
-
-
-def _exec(python: str, worker: NewWorker) -> int:
-    fd = child.pack_spec(worker.order)
-    try:
-        return spawn.start(
-            child.make_command(python, fd),
-            env=worker.order.env,
-            streams=spawn.StandardStreams(worker.stdin, worker.stdout, worker.stderr),
-            pass_fds=[fd],
-        )
-    finally:
-        os.close(fd)
-
 
 def close_streams(workers: Sequence[NewWorker]) -> None:
-    """Of workers that are not to be started after all: `fork` and `exec` do it themselves."""
+    """Close the output descriptors of workers. `Starter.fork` and `exec` do this themselves."""
     for worker in workers:
         os.close(worker.stdout)
         os.close(worker.stderr)
+
+
+def _select_variables(
+    env: Mapping[str, str], prefixes: tuple[str, ...]
+) -> tuple[tuple[str, str], ...]:
+    """Return the variables that begin with one of `prefixes`, in a form that can be a key."""
+    return tuple(
+        (name, value)
+        for name, value in sorted(env.items())
+        if name.startswith(prefixes) and name not in _APPLIED_BY_WORKER
+    )
+
+
+def _find_common_env(specs: Sequence[child.ChildSpec]) -> dict[str, str]:
+    """Return the variables that all these workers share, without those that identify a worker."""
+    common = set.intersection(*(set(spec.env.items()) for spec in specs))
+    return {name: value for name, value in common if name not in IDENTITY_ENV}
+
+
+def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
+    """Start each worker as a fresh interpreter, and return their pids."""
+    pids = []
+    for worker in workers:
+        spec_fd = child.pack_spec(worker.spec)
+        try:
+            pid = spawn.start(
+                child.make_command(python, spec_fd),
+                env=worker.spec.env,
+                streams=spawn.StandardStreams(worker.stdin, worker.stdout, worker.stderr),
+                pass_fds=[spec_fd],
+            )
+        finally:
+            os.close(spec_fd)
+        pids.append(pid)
+    return pids
+
+
+def _warn_of_exec(spec: child.ChildSpec, error: _ZygoteLost) -> None:
+    if error.reason:
+        logger.warning(
+            "workers are started by exec, not forked from one that has imported %s: %s",
+            ", ".join(spec.preload) or "nothing",
+            error,
+        )

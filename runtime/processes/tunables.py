@@ -1,7 +1,7 @@
-"""What the C library of workers is told about memory: to back large allocations with large pages.
+"""Tell the C library of workers to back large allocations with huge pages.
 
-It doubles the speed of large messages. Where the system knows no large pages, nothing changes. It is read by the
-loader alone, so a fork server must be started with it, too.
+That doubles the speed of large messages, and changes nothing on a system without huge pages. Only
+the dynamic loader reads the setting, so a zygote must be started with it, too.
 """
 
 from __future__ import annotations
@@ -9,14 +9,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 NAME = "GLIBC_TUNABLES"
+
 READ_AT_START = ("PYTHON", "LD_", "MALLOC_", NAME)
-"""Prefixes of variables that the interpreter and the loader read: a running process cannot take them on."""
-_OURS = "glibc.malloc.hugetlb"
+"""The prefixes of variables that only take effect when the loader and the interpreter start."""
+
+_HUGE_PAGES = "glibc.malloc.hugetlb"
 
 
 def make_tunables(env: Mapping[str, str]) -> dict[str, str]:
-    """The variable to add to `env`: what it says there, and ours, unless it says that, too."""
-    said = [part for part in env.get(NAME, "").split(":") if part]
-    if any(part.partition("=")[0] == _OURS for part in said):
+    """Return the variable to add to `env`: its own tunables, and ours unless it sets that one."""
+    settings = [setting for setting in env.get(NAME, "").split(":") if setting]
+    if any(setting.partition("=")[0] == _HUGE_PAGES for setting in settings):
         return {NAME: env[NAME]}
-    return {NAME: ":".join([*said, f"{_OURS}=1"])}
+    return {NAME: ":".join([*settings, f"{_HUGE_PAGES}=1"])}

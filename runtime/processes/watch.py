@@ -1,66 +1,75 @@
-"""The end of a child process, seen through a pidfd: in well under a millisecond and with no thread."""
+"""Report the exit of a child process to the event loop.
+
+A pidfd makes this take well under a millisecond, and needs no thread.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from runtime.base import syscalls
+from runtime.base import syscalls, threads
 from runtime.processes import spawn
+from runtime.processes.family import Family
 
 
 class ChildWatcher:
-    """The end of one child, on the event loop's thread. Reaps the child; never signals a reused pid."""
+    """Reaps one child when it exits, and then calls `on_exit` on the event loop's thread.
 
-    def __init__(self, pid: int, ended: Callable[[ChildWatcher, spawn.ExitStatus], None]) -> None:
+    It never signals a pid that another process may have taken since.
+    """
+
+    def __init__(self, pid: int, on_exit: Callable[[ChildWatcher, spawn.ExitStatus], None]) -> None:
         self.pid = pid
         self.exit: spawn.ExitStatus | None = None
-        self._ended = ended
+        """The child's exit status, or None while it runs."""
+        self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self._pidfd = syscalls.pidfd_open(pid)
         self._loop.add_reader(self._pidfd, self.poll)
 
     def poll(self) -> spawn.ExitStatus | None:
-        """How it ended, if it has; its callback has run then."""
-        if self.exit is None:
-            try:
-                pid, status = os.waitpid(self.pid, os.WNOHANG)
-            except ChildProcessError:  # somebody else reaped it: we only know that it is gone
-                pid, status = self.pid, 0
-            if pid == 0:
+        """Return None while the child runs, and else its status, after `on_exit` has run."""
+        if self.exit is not None:
+            return self.exit
+        try:
+            reaped_pid, status = os.waitpid(self.pid, os.WNOHANG)
+        except ChildProcessError:
+            status = 0  # Somebody else has reaped it, so we only know that it is gone.
+        else:
+            if reaped_pid == 0:
                 return None
-            self.exit = spawn.ExitStatus.from_status(status)
-            self.close()
-            self._ended(self, self.exit)
+        self.exit = spawn.ExitStatus.from_status(status)
+        self.close()
+        self._on_exit(self, self.exit)
         return self.exit
 
     def send_signal(self, number: int) -> None:
-        """Signal the process itself; nothing happens when it has ended."""
+        """Signal the child, unless it has exited."""
         if self.exit is None:
             spawn.send_signal(self.pid, number)
 
     def kill(self) -> None:
-        """SIGKILL for the process and for what it has started in its session."""
+        """Kill the child and the processes that it has started, unless it has exited."""
         if self.exit is None:
-            spawn.kill_session(self.pid)
-            spawn.send_signal(self.pid, signal.SIGKILL)
+            Family(self.pid).kill()
+            self.send_signal(signal.SIGKILL)  # The search in /proc can miss a process.
 
     def disown(self) -> None:
-        """The process outlives this event loop: a thread reaps it."""
+        """Let the child outlive this event loop. A daemon thread reaps it."""
 
         def reap() -> None:
             with suppress(ChildProcessError):
                 os.waitpid(self.pid, 0)
 
         self.close()
-        threading.Thread(target=reap, name="runtime-reaper", daemon=True).start()
+        threads.start_daemon("runtime-reaper", reap)
 
     def close(self) -> None:
-        """Stop watching (the process goes on). Idempotent."""
+        """Stop watching, and leave the child running. This is idempotent."""
         if self._pidfd >= 0:
             self._loop.remove_reader(self._pidfd)
             os.close(self._pidfd)

@@ -1,4 +1,4 @@
-"""Starts the process that writes a checkpoint (`checkpoint/writer.py`), and finds those whose trainer has died."""
+"""Start checkpoint writers (`checkpoint/writer.py`), and find those whose trainer has died."""
 
 from __future__ import annotations
 
@@ -9,40 +9,47 @@ import sys
 
 from runtime.processes import proctable, spawn
 
-_CODE = spawn.make_bootstrap_code("runtime.checkpoint.writer")
-_SPARED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS)
+_WRITER_CODE = spawn.make_bootstrap_code("runtime.checkpoint.writer")
+
+_BLOCKED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS)
 """A scheduler sends these to all processes of a job, just when a checkpoint matters most."""
 
 
 def start_writer(memory: int, path: str, trainer: int) -> tuple[int, socket.socket]:
-    """Its pid, which the caller must wait for, and the link to it. Raises `OSError`."""
-    ours, its = socket.socketpair()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _SPARED)  # which it inherits
+    """Start a writer that saves the descriptor `memory` to `path`, for the process `trainer`.
+
+    Return the writer's pid, which the caller must reap, and a socket to it. Raise `OSError` if it
+    cannot be started.
+    """
+    own_end, writer_end = socket.socketpair()
+    # The writer inherits the signal mask, and so is protected from its first instruction on.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_SIGNALS)
     try:
-        argv = [sys.executable, "-c", _CODE, str(memory), path, str(trainer)]
-        return spawn.start(
-            argv, streams=spawn.StandardStreams(its.fileno()), pass_fds=[memory]
-        ), ours
+        pid = spawn.start(
+            [sys.executable, "-c", _WRITER_CODE, str(memory), path, str(trainer)],
+            streams=spawn.StandardStreams(stdin=writer_end.fileno()),
+            pass_fds=[memory],
+        )
+        return pid, own_end
     except BaseException:
-        ours.close()
+        own_end.close()
         raise
     finally:
-        its.close()
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        writer_end.close()
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def has_orphaned_writer(path: str) -> bool:
-    """Whether a writer on this host still writes to `path` for a trainer that is gone."""
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        # The command line of a process that hangs in the kernel may not be readable, so only likely ones are read.
-        info = proctable.read_process(pid)
-        words = (
-            os.fsdecode(proctable.read_command_line(pid)).split("\0")
-            if info and info.session == pid
-            else []
-        )
-        if len(words) > 5:
-            _, _, code, _, written, trainer = words[:6]
-            if (code, written) == (_CODE, path) and proctable.is_gone(int(trainer)):
-                return True
+    """Return whether a writer on this host still writes to `path` for a trainer that is gone."""
+    for info in proctable.iter_processes():
+        # Reading the command line of a process that hangs in the kernel may block. So only session
+        # leaders are read, which all writers are.
+        if info.session != info.pid:
+            continue
+        argv = os.fsdecode(proctable.read_command_line(info.pid)).split("\0")
+        if len(argv) < 6:
+            continue
+        _, _, code, _, writer_path, trainer = argv[:6]
+        if code == _WRITER_CODE and writer_path == path and proctable.is_gone(int(trainer)):
+            return True
     return False

@@ -1,24 +1,28 @@
-"""The fork server: a process that has imported the heavy modules once and is forked for each worker.
+"""Run the zygote: a fork server that imports the heavy modules once and is forked for each worker.
 
-It runs one thread and no event loop. Its agent tells it over a unix socket pair what to import and then,
-again and again, to fork workers; descriptors (the worker's order and standard streams) travel beside the
-message. Workers are forked by a process in between, which ends at once, so that they become children of
-the agent. All workers of one request are forked by the same one: a fork of a process that has torch in
-it costs some milliseconds. A worker begins only when the agent has its pid (a byte in a pipe says so): if
-the zygote is killed half way, none of a request's workers runs, and it can be made again.
+The zygote has one thread and no event loop. Its agent (`starter.py`) tells it over a unix socket
+pair what to import and then, again and again, to fork workers. Each worker's spec and standard
+streams travel beside the request, as descriptors.
 
-A fork copies one thread only. What must not be in the process when it is forked (a team of OpenMP
-threads, CUDA, a zmq context, a connection, any thread at all) is looked for after the imports; if it is
-there, the zygote says so and ends, and workers are exec'd.
+Workers are forked by an intermediate process that exits at once, so that they become children of
+the agent. One intermediate process forks all workers of a request, because forking a process with
+torch in it costs some milliseconds. A worker begins only when the agent has its pid, which a byte
+in a pipe signals. So if the zygote is killed halfway, no worker of the request runs, and the
+request can be repeated.
 
-The end of the socket is the end of the zygote. Its own death is no worker's concern.
+A fork copies only one thread. After the imports the zygote therefore looks for what must not be
+forked: OpenMP threads, CUDA, a zmq context, a connection, or any other thread. If it finds one, it
+says so, and the agent starts the workers by exec instead.
+
+The zygote exits when its socket closes. Its death does not affect the workers. The reaper imports
+this module, so its messages are pickled named tuples, which need no library.
 """
 
 from __future__ import annotations
 
 import gc
-import json
 import os
+import pickle
 import signal
 import socket
 import stat
@@ -26,192 +30,254 @@ import sys
 import threading
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from runtime.processes import child, spawn
 from runtime.processes.tunables import make_tunables
 
-_MESSAGE_BYTES = 64 * 1024
-WARM = ("runtime.worker.main", "runtime.worker.node", "runtime.transport.zmq_transport")
-"""What every worker of ours imports. It reads no variable of a role, so a zygote can begin with it."""
+WORKER_MODULES = ("runtime.worker.main", "runtime.worker.node", "runtime.transport.zmq_transport")
+"""The modules that every worker imports.
+
+They read no environment variable of a role, so a zygote can import them before it knows its role.
+"""
+
+MAX_MESSAGE_BYTES = 64 * 1024
+
 FDS_PER_WORKER = 4
-WORKERS_AT_ONCE = 63
-"""Of one request: the kernel passes at most 253 descriptors with a message."""
+"""The number of descriptors for each worker: its spec, and its three standard streams."""
+
+WORKERS_PER_REQUEST = 63
+"""The most workers in one request. The kernel passes at most 253 descriptors with a message."""
 
 
-class Started(NamedTuple):
-    """A zygote's process, and the descriptor of the agent's end of its socket. `guard`: where an agent that is
-    guarded leaves its will (`reaper.py`)."""
+class PreloadRequest(NamedTuple):
+    """Import the modules of the attached `ChildSpec`, under its environment."""
+
+
+class PreloadAnswer(NamedTuple):
+    """The zygote's answer to a `PreloadRequest`."""
+
+    fork_hazard: str | None
+    """Why the zygote must not be forked, or None if it may be."""
+
+
+class ForkRequest(NamedTuple):
+    """Fork `worker_count` workers.
+
+    `FDS_PER_WORKER` descriptors are attached for each, and then the pipe that lets them begin.
+    """
+
+    worker_count: int
+
+
+class ForkAnswer(NamedTuple):
+    """The zygote's answer to a `ForkRequest`."""
+
+    pids: list[int]
+    """The pids of the workers, in order. Some are missing if the system refused more processes."""
+
+
+class StartedZygote(NamedTuple):
+    """A zygote's pid, and the agent's end of its socket."""
 
     pid: int
     control_fd: int
-    guard: int | None = None
+    cleanup_plan_fd: int | None = None
+    """The file through which the agent instructs its reaper. Only `reaper.fork_agent` sets it."""
 
 
-def start(env: Mapping[str, str]) -> Started:
-    """Start a zygote as a child of this process, with `env`. Raises `OSError`."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with theirs:
-        code = spawn.make_bootstrap_code(__name__, theirs.fileno(), os.getpid())
+def start(env: Mapping[str, str]) -> StartedZygote:
+    """Start a zygote with `env`, as a child of this process. Raise `OSError` if that fails."""
+    agent_end, zygote_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with zygote_end:
+        code = spawn.make_bootstrap_code(__name__, zygote_end.fileno(), os.getpid())
         try:
             pid = spawn.start(
-                [sys.executable, "-u", "-c", code],  # unbuffered for the C library's printf, too
+                # With -u the C library's printf is unbuffered, too.
+                [sys.executable, "-u", "-c", code],
                 env=env,
-                streams=spawn.StandardStreams(
-                    stdout=2, stderr=2
-                ),  # imports' prints are no worker's output
-                pass_fds=[theirs.fileno()],
+                # What modules print while they are imported is no worker's output.
+                streams=spawn.StandardStreams(stdout=2, stderr=2),
+                pass_fds=[zygote_end.fileno()],
             )
         except OSError:
-            ours.close()
+            agent_end.close()
             raise
-    return Started(pid, ours.detach())
+    return StartedZygote(pid, agent_end.detach())
 
 
-def start_first() -> Started:
-    """The zygote that an agent starts before its own imports, on the chance that it fits its job."""
-    return start(first_env())
+def start_first() -> StartedZygote:
+    """Start a zygote before the agent's own imports, on the chance that it will fit the job."""
+    return start(guess_worker_env())
 
 
-def first_env() -> dict[str, str]:
-    """What that zygote is started with: what workers will have, as far as it can be known by then."""
+def guess_worker_env() -> dict[str, str]:
+    """Return the environment of workers, as far as it is known before the job is."""
     return {**os.environ, **make_tunables(os.environ)}
 
 
 def main(control_fd: int, agent_pid: int) -> None:
-    """Serve until the agent closes its end. In a forked worker this never returns."""
+    """Serve requests until the agent closes its end. In a forked worker this never returns."""
+    # The launcher handles these signals. Workers get their default handlers back.
     for number in (signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS):
-        signal.signal(number, signal.SIG_IGN)  # the launcher's business; workers get theirs back
+        signal.signal(number, signal.SIG_IGN)
     child.restore_path()
     if not spawn.die_with_parent(agent_pid):
         return
-    for name in WARM:
-        child.import_quietly(name)
-    order = _Zygote(socket.socket(fileno=control_fd), agent_pid).serve()
-    if order is not None:
-        child.end(child.become(order))
+    for name in WORKER_MODULES:
+        child.try_to_import(name)
+    spec = _ZygoteServer(socket.socket(fileno=control_fd), agent_pid).serve()
+    if spec is not None:
+        child.exit_quickly(child.run_worker(spec))
 
 
-class _Zygote:
-    """The serving loop. `serve` returns None at the end, and in each forked worker its order."""
+class _ZygoteServer:
+    """The zygote's request loop.
+
+    A forked worker returns through the methods of this class, which hand its spec up to `main`.
+    In the zygote itself they return None.
+    """
 
     def __init__(self, control: socket.socket, agent_pid: int) -> None:
-        self._control, self._agent_pid = control, agent_pid
+        self._control = control
+        self._agent_pid = agent_pid
 
     def serve(self) -> child.ChildSpec | None:
+        """Answer requests until the socket closes."""
+        max_fds = FDS_PER_WORKER * WORKERS_PER_REQUEST + 1
         while True:
-            message, fds, _, _ = socket.recv_fds(
-                self._control, _MESSAGE_BYTES, FDS_PER_WORKER * WORKERS_AT_ONCE + 1
-            )
-            if not message:
+            data, fds, _, _ = socket.recv_fds(self._control, MAX_MESSAGE_BYTES, max_fds)
+            if not data:
                 return None
-            request = json.loads(message)
-            if request["op"] == "preload":
-                self._preload(child.read_spec(fds[0]))
-            elif (order := self._spawn(fds)) is not None:
-                return order
+            match pickle.loads(data):
+                case PreloadRequest():
+                    self._preload(child.read_spec(fds[0]))
+                case ForkRequest(worker_count):
+                    spec = self._fork_intermediate(worker_count, fds)
+                    if spec is not None:
+                        return spec
+                case unknown:
+                    raise TypeError(f"the zygote knows no request {unknown!r}")
 
-    def _preload(self, order: child.ChildSpec) -> None:
-        child.take_environment(order.env)
-        for name in order.preload:
-            child.import_quietly(name)
-        reason = unsafe_to_fork({self._control.fileno()})
+    def _preload(self, spec: child.ChildSpec) -> None:
+        child.replace_environment(spec.env)
+        for name in spec.preload:
+            child.try_to_import(name)
+        fork_hazard = find_fork_hazard({self._control.fileno()})
+        # The collector does not touch frozen objects, so workers go on sharing their pages.
         gc.collect()
         gc.freeze()
-        self._reply({"ready": reason is None, "reason": reason})
+        self._answer(PreloadAnswer(fork_hazard))
 
-    def _spawn(self, fds: Sequence[int]) -> child.ChildSpec | None:
-        read_end, write_end = os.pipe()
-        between = os.fork()
-        if between == 0:
-            os.close(read_end)
-            return self._between(fds, write_end)
-        for fd in (*fds, write_end):
+    def _fork_intermediate(self, count: int, fds: Sequence[int]) -> child.ChildSpec | None:
+        """Have an intermediate process fork the workers, and answer with their pids."""
+        pids_read, pids_write = os.pipe()
+        intermediate_pid = os.fork()
+        if intermediate_pid == 0:
+            os.close(pids_read)
+            return self._fork_workers(count, fds, pids_write)
+        for fd in (*fds, pids_write):
             os.close(fd)
-        with open(read_end) as pids:
-            found = [int(word) for word in pids.read().split()]
-        os.waitpid(between, 0)
-        self._reply({"pids": found})
+        with open(pids_read) as pipe:
+            pids = [int(word) for word in pipe.read().split()]
+        os.waitpid(intermediate_pid, 0)
+        self._answer(ForkAnswer(pids))
         return None
 
-    def _between(self, fds: Sequence[int], report: int) -> child.ChildSpec | None:
-        """In the process between: fork the workers, tell their pids, end. In a worker: its order."""
+    def _fork_workers(self, count: int, fds: Sequence[int], pids_fd: int) -> child.ChildSpec:
+        """Fork the workers, write their pids to `pids_fd`, and exit. Only workers return."""
         pids = []
-        for first in range(0, len(fds) - 1, FDS_PER_WORKER):
+        # At its limit of open files, this process has received fewer descriptors than were sent.
+        for index in range(min(count, (len(fds) - 1) // FDS_PER_WORKER)):
             try:
                 pid = os.fork()
-            except OSError:  # no process to be had: those not reported are started by other means
+            except OSError:  # The agent starts the remaining workers by exec.
                 break
             if pid == 0:
-                os.close(report)
-                return self._worker(fds, first)
+                os.close(pids_fd)
+                return self._set_up_worker(fds, index)
             pids.append(pid)
-        os.write(report, " ".join(map(str, pids)).encode())
+        os.write(pids_fd, " ".join(map(str, pids)).encode())
         os._exit(0)
 
-    def _worker(self, fds: Sequence[int], first: int) -> child.ChildSpec:
-        order_fd, *streams = fds[first : first + FDS_PER_WORKER]
-        begin = fds[-1]
-        for fd in set(fds) - {order_fd, *streams, begin}:
+    def _set_up_worker(self, fds: Sequence[int], index: int) -> child.ChildSpec:
+        """Keep only this worker's descriptors, wait for the agent's signal, and return the spec."""
+        offset = index * FDS_PER_WORKER
+        spec_fd, *streams = fds[offset : offset + FDS_PER_WORKER]
+        begin_fd = fds[-1]
+        for fd in set(fds) - {spec_fd, *streams, begin_fd}:
             os.close(fd)
         self._control.close()
-        child.settle_forked(self._agent_pid, streams)
-        if not os.read(begin, 1):
-            os._exit(1)
-        os.close(begin)
-        return child.read_spec(order_fd)._replace(preload=())
+        child.detach_from_zygote(self._agent_pid, streams)
+        if not os.read(begin_fd, 1):
+            os._exit(1)  # The agent has not learnt our pid, and repeats its request.
+        os.close(begin_fd)
+        return child.read_spec(spec_fd)._replace(preload=())
 
-    def _reply(self, answer: dict[str, Any]) -> None:
-        self._control.sendall(json.dumps(answer).encode())
+    def _answer(self, answer: PreloadAnswer | ForkAnswer) -> None:
+        self._control.sendall(pickle.dumps(answer))
 
 
-def unsafe_to_fork(own_fds: set[int]) -> str | None:
-    """Why this process must not be forked any more, in words; None when it may be.
+def find_fork_hazard(own_fds: set[int]) -> str | None:
+    """Return why this process must not be forked any more, or None if it may be.
 
-    A trial fork comes first: libraries that stop their threads before a fork (OpenBLAS does, which
-    numpy starts when it is imported) have done so then, and those that do not are what is looked for.
+    `own_fds` are the sockets that are allowed to be open.
     """
-    if names := [t.name for t in threading.enumerate() if t is not threading.main_thread()]:
-        return f"a Python thread is running: {', '.join(names)}"
-    if (torch := sys.modules.get("torch")) is not None and torch.cuda.is_initialized():
+    main_thread = threading.main_thread()
+    thread_names = [thread.name for thread in threading.enumerate() if thread is not main_thread]
+    if thread_names:
+        return f"a Python thread is running: {', '.join(thread_names)}"
+
+    torch = sys.modules.get("torch")
+    if torch is not None and torch.cuda.is_initialized():
         return "CUDA is initialized"
-    if reason := _zmq_context():
-        return reason
-    with warnings.catch_warnings():
-        # Of forking beside native threads: that is what is tested here.
-        warnings.simplefilter("ignore", DeprecationWarning)
-        trial = os.fork()
-    if trial == 0:
-        os._exit(0)
-    os.waitpid(trial, 0)
-    threads = len(os.listdir("/proc/self/task"))
-    if threads > 1:
+
+    if _has_open_zmq_context():
+        return "a zmq context is open"
+
+    # Some libraries stop their threads before a fork, as numpy's OpenBLAS does. Only the threads
+    # that remain after a trial fork are a hazard.
+    _fork_once()
+    native_threads = len(os.listdir("/proc/self/task")) - 1
+    if native_threads > 0:
         return (
-            f"{threads - 1} native threads are running (a parallel operation was executed; "
+            f"{native_threads} native threads are running (a parallel operation was executed; "
             "OpenMP threads do not survive a fork)"
         )
-    return _foreign_descriptor(own_fds)
+    return _find_unsafe_descriptor(own_fds)
 
 
-def _zmq_context() -> str | None:
+def _fork_once() -> None:
+    with warnings.catch_warnings():
+        # Python warns of a fork beside native threads, which is just what is being tested.
+        warnings.simplefilter("ignore", DeprecationWarning)
+        pid = os.fork()
+    if pid == 0:
+        os._exit(0)
+    os.waitpid(pid, 0)
+
+
+def _has_open_zmq_context() -> bool:
     zmq = sys.modules.get("zmq")
     if zmq is None:
-        return None
-    context = zmq.Context
-    # Not isinstance: that asks objects which pretend to be others, and some warn about it.
-    if any(issubclass(type(o), context) and not o.closed for o in gc.get_objects()):
-        return "a zmq context is open"
-    return None
+        return False
+    context_class = zmq.Context
+    # `isinstance` would ask objects that pretend to be others, and some of them warn about it.
+    return any(
+        issubclass(type(candidate), context_class) and not candidate.closed
+        for candidate in gc.get_objects()
+    )
 
 
-def _foreign_descriptor(own_fds: set[int]) -> str | None:
+def _find_unsafe_descriptor(own_fds: set[int]) -> str | None:
+    """Describe an open socket or GPU device that workers would inherit, if there is one."""
     for name in os.listdir("/proc/self/fd"):
         fd = int(name)
         try:
             if fd > 2 and fd not in own_fds and stat.S_ISSOCK(os.fstat(fd).st_mode):
                 return f"a socket is open (descriptor {fd})"
             target = os.readlink(f"/proc/self/fd/{fd}")
-        except OSError:  # the directory's own descriptor
+        except OSError:  # This was the descriptor with which the directory was listed.
             continue
         if target.startswith("/dev/nvidia"):
             return f"{target} is open"

@@ -1,0 +1,135 @@
+"""Cut the bytes that a worker prints into whole lines for the console, and keep its last lines.
+
+A line never mixes with another, whatever its length and encoding. A progress bar, whose states are
+separated by carriage returns, is reduced to its latest state. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+LONGEST_LINE = 16 * 1024 * 1024
+"""A longer line is shown in pieces."""
+
+_CONTINUED = b" [line continues]\n"
+
+_LONGEST_PROMPT = 4096
+"""Longer text without a line feed is not shown before its line has ended."""
+
+_TAIL_BYTES = 64 * 1024
+
+_C_STACK_PREFIXES = (b"Current thread's C stack trace", b'  Binary file "')
+"""Python 3.14 prints these lines last at a crash. They would displace the program's own stack."""
+
+
+class LineFormatter:
+    """Turns the bytes of one stream into whole lines, each with the result of `make_prefix`."""
+
+    def __init__(self, make_prefix: Callable[[], bytes]) -> None:
+        self._make_prefix = make_prefix
+        self._partial = bytearray()
+        """The bytes after the last line feed."""
+        self._bar_state: bytes | None = None
+        """The latest state of a progress bar, if it has not been shown yet."""
+        self._partial_at_last_look = b""
+        self._partial_shown = b""
+
+    def feed(self, data: bytes) -> bytes:
+        """Take more bytes, and return the lines that they complete."""
+        end = data.rfind(b"\n") + 1
+        lines = b""
+        if end:
+            lines = self._add_prefixes(bytes(self._partial) + data[:end])
+            self._partial.clear()
+            self._bar_state = None
+            self._partial_at_last_look = b""
+            self._partial_shown = b""
+        self._partial += data[end:]
+        if b"\r" in self._partial:
+            self._reduce_progress_bar()
+        elif len(self._partial) >= LONGEST_LINE:
+            lines += self._make_prefix() + bytes(self._partial) + _CONTINUED
+            self._partial.clear()
+        return lines
+
+    def take_unfinished(self) -> bytes:
+        """Return the line that has not ended yet, if it is worth showing and was not shown before.
+
+        For a progress bar that is its latest state. Other text, such as a prompt, is returned once
+        it has stayed the same between two calls.
+        """
+        if self._bar_state is not None:
+            state = self._bar_state
+            self._bar_state = None
+            return self._make_prefix() + state + b"\n"
+        if not self._partial or b"\r" in self._partial or len(self._partial) > _LONGEST_PROMPT:
+            return b""
+
+        text = bytes(self._partial)
+        has_grown = text != self._partial_at_last_look
+        self._partial_at_last_look = text
+        if has_grown or text == self._partial_shown:
+            return b""
+        self._partial_shown = text
+        return self._make_prefix() + text + b"\n"
+
+    def end(self) -> bytes:
+        """Return the text after the stream's last line feed, as a line of its own."""
+        rest = bytes(self._partial)
+        self._partial.clear()
+        if b"\r" in rest:
+            return self.take_unfinished()
+        if not rest or rest == self._partial_shown:
+            return b""
+        return self._add_prefixes(rest + b"\n")
+
+    def _reduce_progress_bar(self) -> None:
+        """Drop all states of a progress bar but the latest, so that the buffer does not grow."""
+        *earlier_states, current = bytes(self._partial).split(b"\r")
+        earlier_states = [state for state in earlier_states if state.strip()]
+        if current.strip():
+            # The state may be cut off here. The next interval shows the rest.
+            self._bar_state = current
+        elif earlier_states:
+            self._bar_state = earlier_states[-1]
+            current = earlier_states[-1] + b"\r"
+        # A carriage return stays in the buffer, to mark the line as a progress bar.
+        if not current.endswith(b"\r"):
+            current = b"\r" + current
+        self._partial = bytearray(current)
+
+    def _add_prefixes(self, block: bytes) -> bytes:
+        """Put the prefix before each line of `block`, which ends with a line feed."""
+        if b"\r" in block:
+            block = b"".join(_keep_last_state(line) + b"\n" for line in block[:-1].split(b"\n"))
+        prefix = self._make_prefix()
+        return prefix + block[:-1].replace(b"\n", b"\n" + prefix) + b"\n"
+
+
+class OutputTail:
+    """The last bytes of a stream, from which the report of a failure quotes."""
+
+    def __init__(self) -> None:
+        self._chunks: deque[bytes] = deque()
+        self._size = 0
+
+    def feed(self, data: bytes) -> None:
+        """Take more bytes, and drop the oldest chunks that are no longer needed."""
+        self._chunks.append(data[-_TAIL_BYTES:])
+        self._size += len(self._chunks[-1])
+        while self._size - len(self._chunks[0]) >= _TAIL_BYTES:
+            self._size -= len(self._chunks.popleft())
+
+    def list_lines(self, count: int = 50) -> list[str]:
+        """Return the last `count` lines, oldest first. Undecodable bytes become escapes."""
+        raw_lines = b"".join(self._chunks).rstrip().split(b"\n")
+        lines = [_keep_last_state(line) for line in raw_lines]
+        lines = [line for line in lines if line and not line.startswith(_C_STACK_PREFIXES)]
+        return [line.decode(errors="backslashreplace") for line in lines[-count:]]
+
+
+def _keep_last_state(line: bytes) -> bytes:
+    """Return what a terminal would finally show of a line that has carriage returns."""
+    states = [state for state in line.split(b"\r") if state.strip()]
+    return states[-1] if states else b""

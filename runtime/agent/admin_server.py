@@ -33,7 +33,7 @@ from runtime.plan.planning import list_actors
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.jobdir import locate_admin_socket
-from runtime.processes.ports import Reservations
+from runtime.processes.ports import PortReservations
 
 _ANSWER_S = 2.0
 
@@ -54,7 +54,7 @@ class Views(aio.Service):
         self._supervisor, self._voters = supervisor, voters
         self._control = control
         self._server: asyncio.Server | None = None
-        self._ports = Reservations()
+        self._ports = PortReservations()
         for method in (
             self._processes,
             self._status,

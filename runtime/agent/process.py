@@ -62,7 +62,7 @@ _LINK_HEAD_START_S = 3.0
 _KINDS: dict[StreamName, FrameKind] = {"stdout": FrameKind.STDOUT, "stderr": FrameKind.STDERR}
 
 
-def main(patience_s: int = 0, first: zygote.Started | None = None) -> None:
+def main(patience_s: int = 0, first: zygote.StartedZygote | None = None) -> None:
     """Run an agent until its job has ended; the process ends with 0 in any case but its own failure.
 
     `patience_s`: it waits so many seconds for its job (0: for ever). `first`: a zygote that was started before
@@ -99,13 +99,13 @@ class _Agent:
         """The launcher says each second that it is there, and its silence means that it is gone."""
         self._silence_s = 30.0
 
-    async def run(self, patience_s: int, first: zygote.Started | None) -> None:
+    async def run(self, patience_s: int, first: zygote.StartedZygote | None) -> None:
         self._loop = asyncio.get_running_loop()
         if (
             first is not None and not spawn.explain_unsupported_system()
         ):  # else the greeting says why
             self._starter.adopt(first)
-            self._guard = first.guard
+            self._guard = first.cleanup_plan_fd
         channel = self._channel = await Channel.open(os.dup(0), os.dup(1))
         _free_standard_streams()
         configure_logging(LogSpec(), self._log)
@@ -169,7 +169,7 @@ class _Agent:
                 if not await outputs.drain(_LAST_OUTPUT_S):
                     logger.warning("output of the workers is still held open by somebody else")
                 await outputs.flush(_LAST_FILES_S)
-                return await self._last_words(assignment, end, outputs.missing)
+                return await self._last_words(assignment, end, outputs.first_loss)
         except ConfigError as error:  # of the logs or the sockets: nothing has been started
             return {"event": "refused", "text": str(error)}
         finally:
@@ -215,7 +215,7 @@ class _Agent:
         """Tell the guard what to do if this agent dies."""
         if self._guard is None:
             return
-        will = reaper.Will(assignment.job_dir)
+        will = reaper.CleanupPlan(assignment.job_dir)
         # A launcher that has started all hosts, and stays, reports the end of an agent itself.
         is_unwatched = assignment.detached or assignment.node_rank < 0 or assignment.endpoint
         if self._tie is not None and is_unwatched:
@@ -224,9 +224,9 @@ class _Agent:
                 sender = death_notice.Sender(
                     notice, assignment.address, assignment.security, assignment.port_range
                 )
-                will = will._replace(report=sender.send)
+                will = will._replace(report_death=sender.send)
         with suppress(OSError):  # Memory has run out. The heartbeats still tell of a death.
-            reaper.leave_will(self._guard, will)
+            reaper.store_cleanup_plan(self._guard, will)
 
     async def _told_control(self, assignment: Assignment) -> PeerAddress | None:
         """Where the control plane is, from the launcher. None when that ends the job first."""

@@ -135,7 +135,7 @@ class Starting:
                 env=make_worker_env(envs[name], assignment.env, start),
                 workdir=role.workdir or assignment.workdir,
                 error_file=error_file,
-                preload=(*zygote.WARM, *(role.preload or ())),
+                preload=(*zygote.WORKER_MODULES, *(role.preload or ())),
                 init_process_group=role.sets_up_process_group,
                 node_check=role.checks_node,
                 arena=self.arena.claim_slot() if self.arena else None,
@@ -159,7 +159,7 @@ class Starting:
             with suppress(OSError):
                 await run_on_disk(_remove_error_files, prepared)
             if forked:
-                await starter.prepare([worker.order for worker in workers])
+                await starter.prepare([worker.spec for worker in workers])
         except BaseException:
             close_streams(workers)
             raise

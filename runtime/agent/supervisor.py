@@ -170,7 +170,7 @@ class Supervisor(aio.Service):
         for (other, _), capture in reversed(self._tails.copy().items()):
             if other == name and capture not in living:
                 await capture.wait(_LOOK_S * 5)
-                return list(capture.last_lines())
+                return list(capture.list_last_lines())
         return []
 
     def warned(self, number: signal.Signals) -> None:
@@ -439,7 +439,7 @@ class Supervisor(aio.Service):
             capture = failure and self._tails.get((failure["name"], failure["incarnation"]))
             if capture:
                 await capture.wait(_LAST_OUTPUT_S)
-                failure.update(log_dir=capture.folder or "", last_lines=capture.last_lines())
+                failure.update(log_dir=capture.folder or "", last_lines=capture.list_last_lines())
         if not self.ended.done():
             self.ended.set_result(end)
 

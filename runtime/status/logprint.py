@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from runtime.processes.output import LineFormatter
+from runtime.processes.lines import LineFormatter
 from runtime.status.logfiles import LogPiece
 
 _UNFINISHED_INTERVAL_S = 1.0
@@ -68,7 +68,7 @@ class LogPrinter:
         while True:
             await asyncio.sleep(_UNFINISHED_INTERVAL_S)
             for key, log in self._logs.items():
-                self._print(key, log.attempt, log.lines.unfinished())
+                self._print(key, log.attempt, log.lines.take_unfinished())
 
     def end(self) -> bool:
         """Print the lines that are still unfinished. Return whether there was any output at all."""

@@ -56,7 +56,7 @@ class Group:
             self.workers.append(NewWorker(order, stdout, stderr))
 
     def preloading(self, *modules: str) -> Group:
-        self.workers = [w._replace(order=w.order._replace(preload=modules)) for w in self.workers]
+        self.workers = [w._replace(spec=w.spec._replace(preload=modules)) for w in self.workers]
         return self
 
     def watch(self, pids: list[int]) -> list[ChildWatcher]:
@@ -95,7 +95,7 @@ async def test_workers_are_our_children_with_all_that_was_ordered(
     for rank, fact in enumerate(facts):
         assert (fact["ppid"], fact["sid"]) == (os.getpid(), fact["pid"])
         assert (fact["cwd"], fact["stdin"], fact["fds"]) == (str(tmp_path), "/dev/null", [])
-        assert fact["env"] == group.workers[rank].order.env
+        assert fact["env"] == group.workers[rank].spec.env
         assert fact["sigterm"] == str(int(signal.SIG_DFL))
         assert fact["oom"] >= 500
     assert len({fact["numpy"] for fact in facts}) == len({fact["random"] for fact in facts}) == 3
@@ -119,7 +119,7 @@ async def test_a_zygote_serves_again_and_again_with_what_it_has_imported(
 async def test_a_zygote_that_was_started_before_is_used_if_it_fits(
     starter: Starter, tmp_path: Path
 ) -> None:
-    started = zygote.start({**zygote.first_env(), "PYTHONPATH": ROOT})
+    started = zygote.start({**zygote.guess_worker_env(), "PYTHONPATH": ROOT})
     os.environ["PYTHONPATH"], before = ROOT, os.environ.get("PYTHONPATH")
     try:
         starter.adopt(started)
@@ -186,7 +186,7 @@ async def test_cancelled_preparations_leave_a_starter_that_works(
     group = Group(tmp_path, 1, "describe", PYTHONPATH=f"{ROOT}:{tmp_path}").preloading("slow")
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.2):
-            await starter.prepare([worker.order for worker in group.workers])
+            await starter.prepare([worker.spec for worker in group.workers])
     pids = await starter.fork(group.workers)
     group.watch(pids)
     await group.ends(pids)

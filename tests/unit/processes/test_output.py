@@ -12,12 +12,8 @@ from hypothesis import strategies as st
 from runtime.errors import ConfigError
 from runtime.launcher.flags import StreamSelection, select_console_streams
 from runtime.processes.disks import make_log_folder
-from runtime.processes.output import (
-    LONGEST_LINE,
-    LineFormatter,
-    OutputSettings,
-    OutputTail,
-)
+from runtime.processes.lines import LONGEST_LINE, LineFormatter, OutputTail
+from runtime.processes.output import OutputSettings
 
 
 def lines() -> LineFormatter:
@@ -53,10 +49,10 @@ def test_of_a_finished_progress_bar_the_last_state_is_shown() -> None:
 def test_a_running_bar_is_shown_at_its_last_state_once(text: bytes) -> None:
     tested = lines()
     assert tested.feed(text) == b""
-    assert tested.unfinished() == b"[a 0]  20%\n"
-    assert tested.unfinished() == b""
+    assert tested.take_unfinished() == b"[a 0]  20%\n"
+    assert tested.take_unfinished() == b""
     tested.feed(b"\r 30%")
-    assert tested.unfinished() == b"[a 0]  30%\n"
+    assert tested.take_unfinished() == b"[a 0]  30%\n"
 
 
 def test_a_bar_that_never_ends_does_not_grow() -> None:
@@ -75,19 +71,19 @@ def test_a_bar_without_newline_ends_with_its_last_state() -> None:
 def test_a_prompt_is_shown_when_it_has_not_grown_and_only_once() -> None:
     tested = lines()
     tested.feed(b"load")
-    assert tested.unfinished() == b""
+    assert tested.take_unfinished() == b""
     tested.feed(b"ing")
-    assert tested.unfinished() == b""
-    assert tested.unfinished() == b"[a 0] loading\n"
-    assert tested.unfinished() == b""
+    assert tested.take_unfinished() == b""
+    assert tested.take_unfinished() == b"[a 0] loading\n"
+    assert tested.take_unfinished() == b""
     assert tested.end() == b""
 
 
 def test_a_prompt_that_goes_on_is_shown_whole() -> None:
     tested = lines()
     tested.feed(b"loading")
-    tested.unfinished()
-    tested.unfinished()
+    tested.take_unfinished()
+    tested.take_unfinished()
     assert tested.feed(b" done\n") == b"[a 0] loading done\n"
 
 
@@ -114,27 +110,27 @@ def test_a_tail_leaves_out_the_c_stack_of_a_crash() -> None:
         b'  File "t.py", line 4\n\nCurrent thread\'s C stack trace (most recent call first):\n'
     )
     tail.feed(b'  Binary file "/lib/libc.so.6", at +0x3c050 [0x7fce8607d050]\n' * 32)
-    assert tail.lines(3) == ['  File "t.py", line 4']
+    assert tail.list_lines(3) == ['  File "t.py", line 4']
 
 
 def test_a_tail_keeps_the_last_lines_and_little_memory() -> None:
     tail = OutputTail()
     for number in range(100_000):
         tail.feed(b"line %d\n" % number)
-    assert tail.lines(3) == ["line 99997", "line 99998", "line 99999"]
+    assert tail.list_lines(3) == ["line 99997", "line 99998", "line 99999"]
     assert tail._size < 200_000
 
 
 def test_a_tail_shows_undecodable_bytes_as_escapes_and_a_bar_at_its_last_state() -> None:
     tail = OutputTail()
     tail.feed(b"caf\xe9\n 10%\r 20%\n\n")
-    assert tail.lines() == ["caf\\xe9", " 20%"]
+    assert tail.list_lines() == ["caf\\xe9", " 20%"]
 
 
 def test_a_tail_keeps_lines_that_end_with_a_carriage_return() -> None:
     tail = OutputTail()
     tail.feed(b"first\r\n 10%\r 20%\r\nlast\r\n")
-    assert tail.lines() == ["first", " 20%", "last"]
+    assert tail.list_lines() == ["first", " 20%", "last"]
 
 
 BOTH: frozenset[str] = frozenset(("stdout", "stderr"))

@@ -2,7 +2,7 @@
 
     for users        `manager`; `dcp` is its writer and reader for torch; `commands` is the command
                      line, whose `export` writes `safetensors_files`
-    both kinds       `shelf` lists and reads them, and `retention` decides which steps stay
+    both kinds       `catalog` lists and reads them, and `retention` decides which steps stay
     bytes            `series` writes and reads them, through `compress`
     saving a state   `snapshot` lays it out, and `lone_shards` checks what one rank saves alone.
                      `handing` copies it into shared `memory`, if there is `room`. The process

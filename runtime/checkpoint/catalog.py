@@ -1,14 +1,18 @@
-"""Both kinds of checkpoint on one path, bytes (`series.py`) and states (`manifests.py`), as one list of steps. Blocking."""
+"""Present both kinds of checkpoint on one path as one list of steps. All calls block.
+
+A step is saved as bytes (`series.py`), as a state (`manifests.py`), or as both.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from runtime.checkpoint import manifests
-from runtime.checkpoint.layout import PARTS, name_manifest
+from runtime.checkpoint.layout import PARTS_FOLDER_NAME, name_manifest
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError
@@ -18,37 +22,70 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_OF_OTHERS = (".pt", ".pth", ".pth.tar", ".bin", ".safetensors")
+_FOREIGN_SUFFIXES = (".pt", ".pth", ".pth.tar", ".bin", ".safetensors")
+"""The endings of checkpoint files that other libraries write."""
 
 
 class Catalog:
-    """Raises `FileNotFoundError` only for a step that is not there; all that a store says is a `CheckpointError`."""
+    """Lists, reads, verifies and deletes the checkpoints on one path.
+
+    The methods raise `FileNotFoundError` only for a missing step. Every failure of the store
+    becomes a `CheckpointError`.
+    """
 
     def __init__(self, series: Series, path: str) -> None:
-        self.series, self.path = series, path
+        self.series = series
+        self.path = path
 
     @contextmanager
-    def store(self, verb: str) -> Iterator[Store]:
+    def use_store(self, action: str) -> Iterator[Store]:
+        """Yield the store, and turn its errors into a `CheckpointError` that names `action`."""
         try:
-            yield self.series.store()
+            yield self.series.open_store()
         except OSError as error:
             if isinstance(error, FileNotFoundError) and error.errno is None:
-                raise  # ours
-            raise CheckpointError(
-                f"cannot {verb} in {self.path}: {error.strerror or error}"
-            ) from error
+                raise  # It reports a missing step, and does not come from the store.
+            reason = error.strerror or error
+            raise CheckpointError(f"cannot {action} in {self.path}: {reason}") from error
 
-    def states(self) -> list[int]:
-        with self.store("list checkpoints") as store:
+    def list_steps(self) -> list[int]:
+        """Return the steps of both kinds, in ascending order."""
+        return sorted({*self.series.list_steps(), *self.list_state_steps()})
+
+    def list_state_steps(self) -> list[int]:
+        """Return the steps that were saved as states, in ascending order."""
+        with self.use_store("list checkpoints") as store:
             return manifests.list_steps(store)
 
-    def other_folders(self) -> list[str]:
-        """Those that may hold the series that the user meant."""
-        with self.store("list checkpoints") as store:
-            return [name for name in store.list_folders() if not PARTS.fullmatch(name)]
+    def list_other_folders(self) -> list[str]:
+        """Return the subfolders that may hold the series which the user meant."""
+        with self.use_store("list checkpoints") as store:
+            return [name for name in store.list_folders() if not PARTS_FOLDER_NAME.fullmatch(name)]
 
-    def steps(self) -> list[int]:
-        return sorted({*self.series.steps(), *self.states()})
+    def verify(self, step: int) -> bool:
+        """Check all files of a step. Return False if it has bytes without a digest to check."""
+        is_state = step in self.list_state_steps()
+        if is_state:
+            self._verify_state(step)
+        with suppress(FileNotFoundError):
+            return self.series.verify(step)
+        if not is_state:
+            raise self._make_missing_error(step)
+        return True
+
+    def delete(self, step: int) -> None:
+        """Remove a step, of whichever kinds it was saved as."""
+        is_state = step in self.list_state_steps()
+        if is_state:
+            with self.use_store(f"delete step {step}") as store:
+                manifests.delete(store, step)
+        with suppress(FileNotFoundError):
+            self.series.delete(step)
+            return
+        if not is_state:
+            raise self._make_missing_error(step)
+
+    # Bytes
 
     def load(self, step: int | None) -> bytes:
         """Return the bytes of a step, or with None those of the newest that is whole."""
@@ -57,15 +94,16 @@ class Catalog:
         with suppress(FileNotFoundError):
             if step is not None:
                 return self.series.fetch(step)
-            return _newest(self.series.steps(), self.series.fetch)
-        raise self._missing(step, self.states(), "a state, by save(): read it with restore()")
+            return _read_newest(self.series.list_steps(), self.series.fetch)
+        advice = "a state, by save(): read it with restore()"
+        raise self._explain_missing(step, self.list_state_steps(), advice)
 
     def _warn_of_later_steps(self) -> None:
         """Warn a program that takes step 0 for "the latest", and would train from the start again.
 
         An error alone would not do, since programs take `FileNotFoundError` for their first run.
         """
-        newest = max(self.series.steps(), default=0)
+        newest = max(self.series.list_steps(), default=0)
         if newest > 0:
             log.warning(
                 "load(step=0) asks for step 0, but %s has steps up to %d: "
@@ -74,116 +112,129 @@ class Catalog:
                 newest,
             )
 
+    # States
+
     def restore(self, target: Any, step: int | None, rank: int, world: int) -> Any:
-        from runtime.checkpoint.restoring import StateRestorer  # and numpy
-
-        def read(step: int) -> Any:
-            with self.store(f"restore step {step}") as store:
-                try:
-                    return StateRestorer(store, self.manifest(step), rank, world).into(target)
-                except CheckpointCorrupt as error:
-                    if step not in manifests.list_steps(store):
-                        raise CheckpointError(
-                            f"step {step} was deleted from {store.path} while it was read; try again, or raise keep_last_n",
-                            step,
-                        ) from None
-                    if world > 1:
-                        error.add_note(
-                            f"`peer-runtime ckpt rm {store.path} {step}` lets all ranks go on from the step before"
-                        )
-                    raise
-
+        """Restore a step into `target` as rank `rank` of `world`. None means the newest step."""
+        restore_step = partial(self._restore_step, target, rank, world)
         if step is not None:
-            return read(step)
+            return restore_step(step)
         # Only a rank that is alone may fall back: the others might not see the damage.
-        if world == 1 and (states := self.states()):
-            return _newest(states, read)
-        return read(self.newest_state())
+        if world == 1:
+            steps = self.list_state_steps()
+            if steps:
+                return _read_newest(steps, restore_step)
+        return restore_step(self.find_newest_state())
 
-    def newest_state(self) -> int:
-        if not (states := self.states()):
-            self._tell_what_is_there()
-            raise self._no_state(None)
-        return states[-1]
+    def find_newest_state(self) -> int:
+        """Return the highest step that was saved as a state."""
+        steps = self.list_state_steps()
+        if not steps:
+            self._report_other_contents()
+            raise self._explain_missing_state(None)
+        return steps[-1]
 
-    def _tell_what_is_there(self) -> None:
-        """Programs take `FileNotFoundError` for their first run, and would train from the beginning without a word."""
-        with self.store("list checkpoints") as store:
-            names = store.list_files()
-        if ".metadata" in names:
-            raise CheckpointError(
-                f"{self.path} has torch's own format: read it with torch.distributed.checkpoint.load, and save it again"
-            )
-        if PARTS.fullmatch(self.path.rpartition("/")[2]):
-            raise CheckpointError(
-                f"{self.path} is a part of one step: give the folder above it, and choose with step="
-            )
-        if foreign := [name for name in names if name.endswith(_OF_OTHERS)]:
-            log.warning(
-                "%s has no state, and restore() does not read files such as %s: load one yourself, and save() it",
-                self.path,
-                max(foreign),
-            )
-        if below := ", ".join(self.other_folders()[:4]):
-            log.warning("%s has no state, but the folders %s; name= chooses one", self.path, below)
-
-    def manifest(self, step: int) -> dict[str, Any]:
-        with self.store(f"read step {step}") as store, suppress(FileNotFoundError):
+    def read_manifest(self, step: int) -> dict[str, Any]:
+        """Read and check the manifest of a state."""
+        with self.use_store(f"read step {step}") as store, suppress(FileNotFoundError):
             return manifests.read(store, step)
-        raise self._no_state(step)
+        raise self._explain_missing_state(step)
 
-    def verify(self, step: int) -> bool:
-        """False only for bytes that have no digest: a state always has its own."""
+    def _restore_step(self, target: Any, rank: int, world: int, step: int) -> Any:
+        from runtime.checkpoint.restoring import StateRestorer  # This imports numpy.
 
-        def of_state(store: Store) -> None:
-            saved = SavedStep(store, self.manifest(step))
+        with self.use_store(f"restore step {step}") as store:
+            try:
+                return StateRestorer(store, self.read_manifest(step), rank, world).restore(target)
+            except CheckpointCorrupt as error:
+                if step not in manifests.list_steps(store):
+                    raise CheckpointError(
+                        f"step {step} was deleted from {store.path} while it was read; "
+                        "try again, or raise keep_last_n",
+                        step,
+                    ) from None
+                if world > 1:
+                    error.add_note(
+                        f"`peer-runtime ckpt rm {store.path} {step}` "
+                        "lets all ranks go on from the step before"
+                    )
+                raise
+
+    def _verify_state(self, step: int) -> None:
+        """Raise `CheckpointCorrupt` unless a state's bytes are intact and its tensors whole."""
+        with self.use_store(f"verify step {step}") as store:
+            saved = SavedStep(store, self.read_manifest(step))
             saved.blobs.verify()
             fault = saved.find_fault()
             if fault is not None:
                 message = f"step {step} in {store.path} cannot be restored: {fault}"
                 raise CheckpointCorrupt(message, step, name_manifest(step))
 
-        return self._both(step, "verify", of_state, self.series.verify) is not False
+    def _report_other_contents(self) -> None:
+        """Raise or warn if a path without states has something else that the user may have meant.
 
-    def delete(self, step: int) -> None:
-        self._both(step, "delete", lambda store: manifests.delete(store, step), self.series.delete)
+        Programs take `FileNotFoundError` for their first run, and would silently train anew.
+        """
+        with self.use_store("list checkpoints") as store:
+            names = store.list_files()
+        if ".metadata" in names:
+            raise CheckpointError(
+                f"{self.path} has torch's own format: "
+                "read it with torch.distributed.checkpoint.load, and save it again"
+            )
+        if PARTS_FOLDER_NAME.fullmatch(self.path.rpartition("/")[2]):
+            raise CheckpointError(
+                f"{self.path} is a part of one step: "
+                "give the folder above it, and choose with step="
+            )
 
-    def _both(
-        self, step: int, verb: str, of_state: Callable[[Store], None], of_bytes: Callable[[int], T]
-    ) -> T | None:
-        """A step may be there as a state, as bytes, or as both. Gives what `of_bytes` gave, if any."""
-        if is_state := step in self.states():
-            with self.store(f"{verb} step {step}") as store:
-                of_state(store)
-        with suppress(FileNotFoundError):
-            return of_bytes(step)
-        if not is_state:
-            raise self._missing(step, [], "")
-        return None
+        foreign_files = [name for name in names if name.endswith(_FOREIGN_SUFFIXES)]
+        if foreign_files:
+            log.warning(
+                "%s has no state, and restore() does not read files such as %s: "
+                "load one yourself, and save() it",
+                self.path,
+                max(foreign_files),
+            )
+        folders = ", ".join(self.list_other_folders()[:4])
+        if folders:
+            log.warning(
+                "%s has no state, but the folders %s; name= chooses one", self.path, folders
+            )
 
-    def _no_state(self, step: int | None) -> Exception:
-        return self._missing(step, self.series.steps(), "bytes: read it with load()")
+    # Errors for missing steps
 
-    def _missing(self, step: int | None, others: list[int], kind: str) -> Exception:
-        """`others`: the steps of the other `kind`."""
-        meant = max(others, default=None) if step is None else step
-        if meant in others:
-            return CheckpointError(f"step {meant} in {self.path} was saved as {kind}", meant)
+    def _explain_missing_state(self, step: int | None) -> Exception:
+        return self._explain_missing(step, self.series.list_steps(), "bytes: read it with load()")
+
+    def _explain_missing(self, step: int | None, other_steps: list[int], advice: str) -> Exception:
+        """Make the error for a step that was not saved as the kind that is asked for.
+
+        `other_steps` are those of the other kind, and `advice` says how to read one of them.
+        """
+        meant_step = max(other_steps, default=None) if step is None else step
+        if meant_step in other_steps:
+            message = f"step {meant_step} in {self.path} was saved as {advice}"
+            return CheckpointError(message, meant_step)
         if step is None:
             return FileNotFoundError(f"there is no checkpoint in {self.path}")
-        steps = self.steps()
-        newest = f"the newest is step {steps[-1]}" if steps else "there is no checkpoint at all"
-        return FileNotFoundError(f"no checkpoint of step {step} in {self.path}: {newest}")
+        return self._make_missing_error(step)
+
+    def _make_missing_error(self, step: int) -> FileNotFoundError:
+        steps = self.list_steps()
+        hint = f"the newest is step {steps[-1]}" if steps else "there is no checkpoint at all"
+        return FileNotFoundError(f"no checkpoint of step {step} in {self.path}: {hint}")
 
 
-def _newest(steps: list[int], read: Callable[[int], T]) -> T:
-    failure: CheckpointError | None = None
+def _read_newest(steps: list[int], read: Callable[[int], T]) -> T:
+    """Read the newest step that is not damaged. If all are, raise the error of the newest."""
+    first_failure: CheckpointError | None = None
     for step in reversed(steps):
         try:
             return read(step)
         except FileNotFoundError:
-            continue  # another process has deleted it since it was listed
+            continue  # Another process has deleted it since it was listed.
         except CheckpointCorrupt as error:
             log.warning("step %d is passed over: %s", step, error)
-            failure = failure or error
-    raise failure or FileNotFoundError("there is no checkpoint any more")
+            first_failure = first_failure or error
+    raise first_failure or FileNotFoundError("there is no checkpoint any more")

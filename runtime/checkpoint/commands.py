@@ -1,4 +1,7 @@
-"""`peer-runtime ckpt ls|verify|export|rm`. Only the export of a state imports torch."""
+"""Run the commands `peer-runtime ckpt ls`, `verify`, `export` and `rm`.
+
+Only the export of a state imports torch.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from runtime import config
 from runtime.checkpoint import layout, manifests
@@ -18,120 +21,153 @@ from runtime.checkpoint.output import replace_atomically
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError, MisuseError
 from runtime.storage.paths import open_store, resolve_address
+from runtime.storage.store import Store
 
 _MAX_SHARD_BYTES = 5 * 10**9
+"""The default of `--max-shard-size`."""
+
+
+class _StepSummary(NamedTuple):
+    """One row of `ckpt ls`. The names of the fields are the keys of its JSON."""
+
+    step: int
+    kind: str
+    """One of "state", "bytes" and "damaged"."""
+    ranks: int
+    size: int
+    metadata: dict[str, Any]
+    saved: float
+    """The time of the commit, in seconds since 1970."""
 
 
 def run(arguments: Namespace) -> int:
-    """Gives the exit code. Raises `RuntimeFault`."""
-    address = resolve_address(
-        arguments.path, None, config.read_config().storage, None, arguments.endpoint_url
-    )
-    shelf = Catalog(Series(open_store(address)), address.path)
-    if not shelf.steps() and not getattr(arguments, "json", False):
-        below = ", ".join(shelf.other_folders()[:8])
-        hint = f"; it has the folders {below}" if below else ""
+    """Run the command that `arguments.verb` names, and return the exit code."""
+    settings = config.read_config().storage
+    address = resolve_address(arguments.path, None, settings, None, arguments.endpoint_url)
+    catalog = Catalog(Series(open_store(address)), address.path)
+    if not catalog.list_steps() and not getattr(arguments, "json", False):
+        folders = ", ".join(catalog.list_other_folders()[:8])
+        hint = f"; it has the folders {folders}" if folders else ""
         raise CheckpointError(f"there is no checkpoint in {address.path}{hint}")
+
+    commands = {
+        "ls": _list_steps,
+        "verify": _verify_steps,
+        "export": _export_step,
+        "rm": _remove_steps,
+    }
     try:
-        return {"ls": _ls, "verify": _verify, "export": _export, "rm": _rm}[arguments.verb](
-            shelf, arguments
-        )
+        return commands[arguments.verb](catalog, arguments)
     except FileNotFoundError as error:
         raise CheckpointError(str(error)) from None
 
 
-def _ls(shelf: Catalog, arguments: Namespace) -> int:
-    rows = sorted(_listed(shelf), key=lambda row: row["step"])
+def _list_steps(catalog: Catalog, arguments: Namespace) -> int:
+    """Print one row for each step, as a table or as JSON."""
+    with catalog.use_store("list checkpoints") as store:
+        rows = [*_summarize_states(store, catalog.list_state_steps()), *_summarize_bytes(store)]
+    rows.sort(key=lambda row: row.step)
+
     if arguments.json:
-        _say(json.dumps(json.loads(json.dumps(rows), parse_constant=str)))  # NaN is no JSON
+        # Metadata may hold NaN or infinity, which JSON lacks. They become strings.
+        lenient_json = json.dumps([row._asdict() for row in rows])
+        _print_line(json.dumps(json.loads(lenient_json, parse_constant=str)))
         return 0
-    _say(f"{'step':>8}  {'kind':7}  ranks  {'MiB':>10}  {'saved':19}  metadata")
+
+    _print_line(f"{'step':>8}  {'kind':7}  ranks  {'MiB':>10}  {'saved':19}  metadata")
     for row in rows:
-        when = datetime.fromtimestamp(int(row["saved"]))
-        metadata = json.dumps(row["metadata"], ensure_ascii=False) if row["metadata"] else ""
-        _say(
-            f"{row['step']:8}  {row['kind']:7}  {row['ranks']:5}  {row['size'] / 2**20:10,.2f}  {when}  {metadata:.100}".rstrip()
-        )
+        saved = datetime.fromtimestamp(int(row.saved))
+        metadata = json.dumps(row.metadata, ensure_ascii=False) if row.metadata else ""
+        mib = row.size / 2**20
+        line = f"{row.step:8}  {row.kind:7}  {row.ranks:5}  {mib:10,.2f}  {saved}  {metadata:.100}"
+        _print_line(line.rstrip())
     return 0
 
 
-def _listed(shelf: Catalog) -> Iterator[dict[str, Any]]:
-    with shelf.store("list checkpoints") as store:
-        for step in shelf.states():
-            row = {"step": step, "kind": "damaged", "ranks": 0, "size": 0, "metadata": {}}
-            with suppress(FileNotFoundError):  # it has expired just now
-                with suppress(CheckpointCorrupt):
-                    found = manifests.read(store, step)
-                    size = manifests.compute_part_sizes(found).total()
-                    row |= {
-                        "kind": "state",
-                        "ranks": len(found["ranks"]),
-                        "size": size,
-                        "metadata": found["metadata"],
-                    }
-                yield row | {"saved": store.stat(layout.name_manifest(step)).modified_s}
-        names: dict[int, list[str]] = {}
-        for piece in filter(None, map(layout.parse_file_name, store.list_files())):
-            names.setdefault(piece.step, []).append(piece.name)
-        for step, files in names.items():
-            with suppress(FileNotFoundError):
-                sizes, times = zip(*map(store.stat, files), strict=True)
-                yield {
-                    "step": step,
-                    "kind": "bytes",
-                    "ranks": len(files),
-                    "size": sum(sizes),
-                    "metadata": {},
-                    "saved": max(times),
-                }
+def _summarize_states(store: Store, steps: list[int]) -> Iterator[_StepSummary]:
+    for step in steps:
+        with suppress(FileNotFoundError):  # The step has expired just now.
+            yield _summarize_state(store, step)
 
 
-def _verify(shelf: Catalog, arguments: Namespace) -> int:
-    code = 0
-    for step in arguments.steps or shelf.steps():
+def _summarize_state(store: Store, step: int) -> _StepSummary:
+    saved = store.stat(layout.name_manifest(step)).modified_s
+    try:
+        manifest = manifests.read(store, step)
+    except CheckpointCorrupt:
+        return _StepSummary(step, "damaged", ranks=0, size=0, metadata={}, saved=saved)
+    size = manifests.compute_part_sizes(manifest).total()
+    return _StepSummary(step, "state", len(manifest["ranks"]), size, manifest["metadata"], saved)
+
+
+def _summarize_bytes(store: Store) -> Iterator[_StepSummary]:
+    names_by_step: dict[int, list[str]] = {}
+    for name in store.list_files():
+        file = layout.parse_file_name(name)
+        if file is not None:
+            names_by_step.setdefault(file.step, []).append(name)
+
+    for step, names in names_by_step.items():
+        with suppress(FileNotFoundError):  # The step has expired just now.
+            stats = [store.stat(name) for name in names]
+            size = sum(stat.size for stat in stats)
+            saved = max(stat.modified_s for stat in stats)
+            yield _StepSummary(step, "bytes", len(names), size, metadata={}, saved=saved)
+
+
+def _verify_steps(catalog: Catalog, arguments: Namespace) -> int:
+    """Check the given steps, or all. Return 1 if any is damaged."""
+    exit_code = 0
+    for step in arguments.steps or catalog.list_steps():
         try:
-            _say(f"step {step}: {'ok' if shelf.verify(step) else 'has no digest to compare with'}")
+            has_digests = catalog.verify(step)
         except CheckpointCorrupt as error:
-            _say(str(error))
-            code = 1
-    return code
+            _print_line(str(error))
+            exit_code = 1
+        else:
+            verdict = "ok" if has_digests else "has no digest to compare with"
+            _print_line(f"step {step}: {verdict}")
+    return exit_code
 
 
-def _rm(shelf: Catalog, arguments: Namespace) -> int:
-    if unknown := set(arguments.steps) - set(shelf.steps()):
+def _remove_steps(catalog: Catalog, arguments: Namespace) -> int:
+    """Remove the given steps, but only if all of them exist."""
+    unknown = set(arguments.steps) - set(catalog.list_steps())
+    if unknown:
         raise CheckpointError(
-            f"no checkpoint of step {min(unknown)} in {shelf.path}; nothing is removed"
+            f"no checkpoint of step {min(unknown)} in {catalog.path}; nothing is removed"
         )
     for step in dict.fromkeys(arguments.steps):
-        shelf.delete(step)
-        _say(f"step {step} is removed")
+        catalog.delete(step)
+        _print_line(f"step {step} is removed")
     return 0
 
 
-def _export(shelf: Catalog, arguments: Namespace) -> int:
-    step = shelf.steps()[-1] if arguments.step is None else arguments.step
+def _export_step(catalog: Catalog, arguments: Namespace) -> int:
+    """Write the given step, or the newest, to a local file or folder."""
+    step = catalog.list_steps()[-1] if arguments.step is None else arguments.step
     out = arguments.out
     if "://" in out:
         raise MisuseError(f"{out}: export writes a local file")
     if arguments.max_shard_size is not None and not _is_folder(out):
         raise MisuseError(f"--max-shard-size is for a folder: end its name with a slash, {out}/")
     try:
-        if step in shelf.states():
-            _export_state(shelf, step, arguments)
+        if step in catalog.list_state_steps():
+            _export_state(catalog, step, arguments)
         else:
-            _export_bytes(shelf, step, arguments)
+            _export_bytes(catalog, step, arguments)
     except OSError as error:
         if error.errno is None:
             raise  # There is no such step.
         raise CheckpointError(f"cannot write {out}: {error.strerror}") from None
-    _say(f"step {step} is in {out}")
+    _print_line(f"step {step} is in {out}")
     return 0
 
 
-def _export_state(shelf: Catalog, step: int, arguments: Namespace) -> None:
+def _export_state(catalog: Catalog, step: int, arguments: Namespace) -> None:
     from runtime.checkpoint.export import Export  # This imports torch.
 
-    export = Export(shelf, step, arguments.key, arguments.dtype)
+    export = Export(catalog, step, arguments.key, arguments.dtype)
     if _is_folder(arguments.out):
         export.write_folder(arguments.out, arguments.max_shard_size or _MAX_SHARD_BYTES)
     elif _is_safetensors(arguments.out):
@@ -140,15 +176,15 @@ def _export_state(shelf: Catalog, step: int, arguments: Namespace) -> None:
         export.write_torch_file(arguments.out)
 
 
-def _export_bytes(shelf: Catalog, step: int, arguments: Namespace) -> None:
+def _export_bytes(catalog: Catalog, step: int, arguments: Namespace) -> None:
     out = arguments.out
     wants_tensors = arguments.key or arguments.dtype or _is_safetensors(out) or _is_folder(out)
-    if wants_tensors and step in shelf.series.steps():
+    if wants_tensors and step in catalog.series.list_steps():
         raise MisuseError(
             f"step {step} was saved as bytes, which are exported as they are: "
             "no --key, no .safetensors, no --dtype, no folder"
         )
-    data = shelf.load(step)
+    data = catalog.load(step)
     with replace_atomically(out) as file:
         file.write(data)
 
@@ -161,6 +197,6 @@ def _is_safetensors(out: str) -> bool:
     return out.lower().endswith(".safetensors")
 
 
-def _say(line: str) -> None:
+def _print_line(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()

@@ -1,7 +1,7 @@
-"""Compression of checkpoints: bytes to pieces on the way out, whole files on the way in.
+"""Compress and decompress checkpoints of bytes.
 
-gzip is Python's own; zstd and lz4 need their packages, which are imported when they are first asked
-for. The same bytes always give the same pieces, so equal checkpoints stay equal when compressed.
+gzip comes with Python. The packages for zstd and lz4 are imported when they are first needed.
+Equal bytes give equal output, so ranks that save the same bytes still share one file.
 """
 
 from __future__ import annotations
@@ -15,61 +15,61 @@ from runtime.errors import ConfigError
 from runtime.storage.store import WRITE_BYTES
 
 _PACKAGES = {"zstd": ("zstandard", "zstandard"), "lz4": ("lz4.frame", "lz4")}
-_GZIP = 16 + zlib.MAX_WBITS
-_FAST = 1
+"""The module to import and the package to install, for each compression that needs one."""
+_GZIP_WBITS = 16 + zlib.MAX_WBITS
+_FASTEST_LEVEL = 1
 """Weights hardly compress: the quickest level loses little and keeps up with a disk best."""
 
 
-def check(compression: str | None) -> None:
-    """`ConfigError` unless this compression exists and its package is installed."""
-    allowed = [None, "gzip", *_PACKAGES]
-    if compression not in allowed:
+def check_available(compression: str | None) -> None:
+    """Raise `ConfigError` unless this compression exists and its package is installed."""
+    if compression not in (None, "gzip", *_PACKAGES):
         raise ConfigError(f"compression={compression!r}: allowed are 'none', 'gzip', 'zstd', 'lz4'")
     if compression in _PACKAGES:
-        _module(compression)
+        _import_codec(compression)
 
 
 def compress(data: memoryview, compression: str | None) -> Iterator[bytes | memoryview]:
-    """What is to be written for `data`, in order."""
+    """Yield the stored form of `data` in parts, so that writing can begin at once."""
     parts = (data[i : i + WRITE_BYTES] for i in range(0, len(data), WRITE_BYTES))
     if compression is None:
         yield from parts
         return
-    squeeze: Any
+    compressor: Any
     if compression == "gzip":
-        squeeze = zlib.compressobj(_FAST, wbits=_GZIP)
+        compressor = zlib.compressobj(_FASTEST_LEVEL, wbits=_GZIP_WBITS)
     elif compression == "zstd":
-        squeeze = _module("zstd").ZstdCompressor(level=_FAST).compressobj()
+        compressor = _import_codec("zstd").ZstdCompressor(level=_FASTEST_LEVEL).compressobj()
     else:
-        squeeze = _module("lz4").LZ4FrameCompressor()
-        yield squeeze.begin()
+        compressor = _import_codec("lz4").LZ4FrameCompressor()
+        yield compressor.begin()
     for part in parts:
-        yield squeeze.compress(part)
-    yield squeeze.flush()
+        yield compressor.compress(part)
+    yield compressor.flush()
 
 
 def decompress(stored: bytes, compression: str | None) -> bytes:
-    """The bytes that were saved. `ValueError` (with its cause) when `stored` cannot be expanded."""
+    """Return the bytes that were saved. Raise `ValueError` if `stored` cannot be decompressed."""
     if compression is None:
         return stored
     try:
         if compression == "lz4":
-            whole: bytes = _module("lz4").decompress(stored)
-            return whole
-        stream: Any = zlib.decompressobj(wbits=_GZIP)
+            data: bytes = _import_codec("lz4").decompress(stored)
+            return data
+        stream: Any = zlib.decompressobj(wbits=_GZIP_WBITS)
         if compression == "zstd":
-            stream = _module("zstd").ZstdDecompressor().decompressobj()
-        whole = stream.decompress(stored)
+            stream = _import_codec("zstd").ZstdDecompressor().decompressobj()
+        data = stream.decompress(stored)
         if not stream.eof:
             raise ValueError("the end is missing")
-        return whole
+        return data
     except ConfigError:
         raise
-    except Exception as error:  # each package has errors of its own for the same thing
+    except Exception as error:  # Each package has its own classes of errors.
         raise ValueError(f"not {compression} data: {error}") from error
 
 
-def _module(compression: str) -> Any:
+def _import_codec(compression: str) -> Any:
     module, package = _PACKAGES[compression]
     try:
         return importlib.import_module(module)

@@ -172,10 +172,14 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
 class DcpReader(_NoCheckpointId, StorageReader):
     """See `CheckpointManager.dcp_reader`. To torch each tensor is one chunk, of which any box can be read."""
 
-    def __init__(self, shelf: Catalog, step: int, rank: int, world: int) -> None:
-        self._shelf, self._manifest, self._who = shelf, shelf.manifest(step), (rank, world)
+    def __init__(self, catalog: Catalog, step: int, rank: int, world: int) -> None:
+        self._catalog, self._manifest, self._who = (
+            catalog,
+            catalog.read_manifest(step),
+            (rank, world),
+        )
         self._nodes: dict[str, tuple[Path, Path, Any]] = {}
-        with shelf.store(f"read step {step}") as store:
+        with catalog.use_store(f"read step {step}") as store:
             for found in _flat(StateRestorer(store, self._manifest, *self._who).tree, (), ()):
                 self._nodes[".".join(map(str, found[0]))] = found
 
@@ -211,7 +215,7 @@ class DcpReader(_NoCheckpointId, StorageReader):
         tensors, values = [], []
         # torch takes a tuple as one value, with all tensors in it. Its planner has the present one.
         present = LiveValue(getattr(planner, "state_dict", None))
-        with self._shelf.store(f"read step {self._manifest['step']}") as store:
+        with self._catalog.use_store(f"read step {self._manifest['step']}") as store:
             restoring = StateRestorer(store, self._manifest, *self._who)
             for item in plan.items:
                 _, path, node = self._nodes[item.storage_index.fqn]

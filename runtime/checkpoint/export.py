@@ -45,12 +45,12 @@ class Selection(NamedTuple):
 class Export:
     """One step, or one entry of it, which can be written in three forms."""
 
-    def __init__(self, shelf: Catalog, step: int, key: str | None, dtype: str | None) -> None:
-        self._shelf = shelf
+    def __init__(self, catalog: Catalog, step: int, key: str | None, dtype: str | None) -> None:
+        self._catalog = catalog
         self._verb = f"export step {step}"
-        self._manifest = shelf.manifest(step)
+        self._manifest = catalog.read_manifest(step)
         self._dtype: torch.dtype | None = getattr(torch, dtype) if dtype else None
-        with shelf.store(self._verb) as store:
+        with catalog.use_store(self._verb) as store:
             self._step = SavedStep(store, self._manifest)
             self._selection = _find_key(self._step, key) if key else Selection(0, ())
             found = self._step.list_tensors(self._selection.path)
@@ -76,7 +76,7 @@ class Export:
                 "export that to FOLDER/adapter_model.safetensors; or merge the adapter before "
                 "you save"
             )
-        with self._shelf.store(self._verb):
+        with self._catalog.use_store(self._verb):
             named = _drop_tied(self._step, named)
         tensors = self._plan_reads(named)
         safetensors_files.write_folder(tensors, folder, max_shard_bytes)
@@ -170,7 +170,7 @@ class Export:
         return planned
 
     def _read(self, tensor: SavedTensor) -> Any:
-        with self._shelf.store(self._verb):
+        with self._catalog.use_store(self._verb):
             return read_whole(self._step, tensor)
 
     def _read_converted(self, tensor: SavedTensor) -> torch.Tensor:
@@ -198,7 +198,7 @@ class Export:
     def _read_own_value(self) -> Any:
         """Read the selected value as the first rank that has it saved it."""
         rank, path, _ = self._selection
-        with self._shelf.store(self._verb) as store:
+        with self._catalog.use_store(self._verb) as store:
             reader = StateRestorer(store, self._manifest, rank, len(self._step.ranks))
             node = reader.tree
             for key in path:

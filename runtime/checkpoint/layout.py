@@ -1,21 +1,18 @@
-"""The names of checkpoint files, and the text of the digest files beside them.
+"""Name the files of checkpoints, and format the digest files beside them.
 
-One save of one rank is one file that holds exactly the bytes (`docs/checkpoint-format.md`):
+A checkpoint of bytes is one file for each rank (`docs/checkpoint-format.md`):
 
-    checkpoint-<step>.ckpt             rank 0
-    checkpoint-<step>.rank<k>.ckpt     rank k, where its bytes are not rank 0's
-    ….ckpt.gz  ….ckpt.zst  ….ckpt.lz4  compressed
-    <file>.sha256                      its digest, as `sha256sum` writes and checks it
-    .role                              the role that saves here
-    role=<role>/                       checkpoints of another role of its job
+    checkpoint-<step>.ckpt             the bytes of rank 0
+    checkpoint-<step>.rank<k>.ckpt     the bytes of rank k, if they differ from rank 0's
+    ….ckpt.gz  ….ckpt.zst  ….ckpt.lz4  the same, compressed
+    <file>.sha256                      the digest of a file, as `sha256sum` writes and checks it
 
-One save of a state is a folder and its manifest:
+A checkpoint of a state is a folder of parts and a manifest:
 
     checkpoint-<step>.<token>.parts/rank<k>.bin
     checkpoint-<step>.manifest.json
 
-Only what these rules give is ours; every other name in the folder belongs to somebody else. How the
-files are written, and in which order, is decided by `series.py` and `store.py`.
+`role_folders.py` adds `.role` and `role=<role>/`. All other names belong to the user.
 """
 
 from __future__ import annotations
@@ -24,14 +21,13 @@ import re
 from typing import NamedTuple
 
 DIGEST_SUFFIX = ".sha256"
-SUFFIX_OF = {None: "", "gzip": ".gz", "zstd": ".zst", "lz4": ".lz4"}
-"""What a compression adds to a file's name."""
+_SUFFIX_BY_COMPRESSION = {None: "", "gzip": ".gz", "zstd": ".zst", "lz4": ".lz4"}
 
-MANIFEST = re.compile(r"checkpoint-(0|[1-9][0-9]*)\.manifest\.json")
-PARTS = re.compile(r"checkpoint-(0|[1-9][0-9]*)\.[0-9a-f]{12}\.parts")
+MANIFEST_NAME = re.compile(r"checkpoint-(0|[1-9][0-9]*)\.manifest\.json")
+PARTS_FOLDER_NAME = re.compile(r"checkpoint-(0|[1-9][0-9]*)\.[0-9a-f]{12}\.parts")
 
-_COMPRESSION_OF = {suffix: kind for kind, suffix in SUFFIX_OF.items()}
-_NAME = re.compile(
+_COMPRESSION_BY_SUFFIX = {suffix: kind for kind, suffix in _SUFFIX_BY_COMPRESSION.items()}
+_FILE_NAME = re.compile(
     r"checkpoint-(?P<step>0|[1-9][0-9]*)(?:\.rank(?P<rank>[1-9][0-9]*))?\.ckpt"
     r"(?P<suffix>|\.gz|\.zst|\.lz4)"
 )
@@ -40,7 +36,7 @@ _GENERATION_LINE = re.compile(rb"^# generation ([0-9]+)$", re.MULTILINE)
 
 
 class CheckpointFile(NamedTuple):
-    """One checkpoint file: whose bytes of which step, and how they are stored."""
+    """The file with one rank's bytes of one step."""
 
     step: int
     rank: int = 0
@@ -49,7 +45,7 @@ class CheckpointFile(NamedTuple):
     @property
     def name(self) -> str:
         rank = f".rank{self.rank}" if self.rank else ""
-        return f"checkpoint-{self.step}{rank}.ckpt{SUFFIX_OF[self.compression]}"
+        return f"checkpoint-{self.step}{rank}.ckpt{_SUFFIX_BY_COMPRESSION[self.compression]}"
 
     @property
     def digest_name(self) -> str:
@@ -57,19 +53,19 @@ class CheckpointFile(NamedTuple):
 
 
 def parse_file_name(name: str) -> CheckpointFile | None:
-    """The piece that a file of this name holds; None for names that are not ours."""
-    found = _NAME.fullmatch(name)
-    if found is None:
+    """Return the checkpoint file of this name, or None if the name is not that of one."""
+    match = _FILE_NAME.fullmatch(name)
+    if match is None:
         return None
     return CheckpointFile(
-        step=int(found["step"]),
-        rank=int(found["rank"] or 0),
-        compression=_COMPRESSION_OF[found["suffix"]],
+        step=int(match["step"]),
+        rank=int(match["rank"] or 0),
+        compression=_COMPRESSION_BY_SUFFIX[match["suffix"]],
     )
 
 
 def format_digest_file(name: str, digests: tuple[str, ...], generation: int = 0) -> bytes:
-    """Return the content of a digest file. While a file is replaced, either of two digests is right.
+    """Return the content of a digest file. It lists two digests while its file is being replaced.
 
     The generation (`retention.py`) is a comment for `sha256sum`, and is left out while it is 0.
     """
@@ -81,24 +77,30 @@ def format_digest_file(name: str, digests: tuple[str, ...], generation: int = 0)
 
 def read_generation(text: bytes) -> int | None:
     """Return the generation that a digest file records, if any."""
-    found = _GENERATION_LINE.search(text)
-    return int(found[1]) if found else None
+    match = _GENERATION_LINE.search(text)
+    return int(match[1]) if match else None
 
 
 def read_digests(name: str, text: bytes) -> tuple[str, ...]:
-    """The digests that a digest file allows for the file `name`; none if its text is not of ours."""
-    lines = text.decode("utf-8", "replace").splitlines()
-    found = [_DIGEST_LINE.fullmatch(line) for line in lines]
-    return tuple(line["digest"] for line in found if line is not None and line["name"] == name)
+    """Return the digests that the text of a digest file allows for the file `name`."""
+    digests = []
+    for line in text.decode("utf-8", "replace").splitlines():
+        match = _DIGEST_LINE.fullmatch(line)
+        if match is not None and match["name"] == name:
+            digests.append(match["digest"])
+    return tuple(digests)
 
 
 def name_manifest(step: int) -> str:
+    """Return the name of the manifest of a step."""
     return f"checkpoint-{step}.manifest.json"
 
 
 def name_parts_folder(step: int, token: str) -> str:
+    """Return the name of the folder of one save. `token` tells it from other saves of the step."""
     return f"checkpoint-{step}.{token}.parts"
 
 
 def name_part(rank: int) -> str:
+    """Return the name of the file that one rank writes in a folder of parts."""
     return f"rank{rank}.bin"

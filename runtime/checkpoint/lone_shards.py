@@ -36,14 +36,14 @@ _RANK_IN_PATH = re.compile(
 """Finds numbers that may be a rank. It passes over those in /mnt/disk0, seed0 or qwen-0.5b."""
 
 
-def refuse_or_warn(shelf: Catalog, sharded: Path) -> None:
+def refuse_or_warn(catalog: Catalog, sharded: Path) -> None:
     """Warn if the path seems to be this rank's own, and else raise `MisuseError`.
 
     `sharded` is the place in the state of a tensor of which the rank has only a part.
     """
     problem = f"{format_path(sharded)} is sharded, and this rank has only a part of it"
     remedy = "Call save() on all ranks of the job, on one path and without alone=True"
-    if not _is_own_path(shelf):
+    if not _is_own_path(catalog):
         raise MisuseError(
             f"{problem}, so the whole could never be restored. {remedy}. If each rank does save "
             "its own part, give it a new path with its number, such as checkpoints/rank0"
@@ -52,16 +52,16 @@ def refuse_or_warn(shelf: Catalog, sharded: Path) -> None:
         "%s. The steps in %s can be restored only by this rank on the same layout, and only if "
         "each other rank saves its part too; verify and export refuse them. %s",
         problem,
-        shelf.path,
+        catalog.path,
         remedy,
     )
 
 
-def _is_own_path(shelf: Catalog) -> bool:
+def _is_own_path(catalog: Catalog) -> bool:
     """Tell whether the path has only lone shards, or has nothing yet and names this rank."""
     has_lone_shards = False
-    steps = shelf.states()
-    with shelf.store("read checkpoints") as store:
+    steps = catalog.list_state_steps()
+    with catalog.use_store("read checkpoints") as store:
         for step in reversed(steps):
             # A step that is gone or damaged tells nothing.
             with suppress(FileNotFoundError, CheckpointCorrupt):
@@ -70,7 +70,7 @@ def _is_own_path(shelf: Catalog) -> bool:
                     return False  # The new steps would hide this one, and push it out.
                 has_lone_shards = True
 
-    numbers_in_path = {int(digits) for digits in _RANK_IN_PATH.findall(shelf.path)}
+    numbers_in_path = {int(digits) for digits in _RANK_IN_PATH.findall(catalog.path)}
     return has_lone_shards or not numbers_in_path.isdisjoint(_list_own_numbers())
 
 

@@ -97,7 +97,7 @@ class CheckpointManager:
         self._keep = None if keep is None else check_int("keep_last_n", keep, 1)
         compression = settings.checkpoint.compression if compression is None else compression
         compression = None if compression == "none" else compression
-        compress.check(compression)
+        compress.check_available(compression)
         if not isinstance(storage_path, StorageBackend):
             storage_path = StorageBackend(
                 resolve_address(storage_path, backend, settings.storage, region, endpoint_url)
@@ -111,11 +111,11 @@ class CheckpointManager:
             rank=config.own_rank() if self._rank is None else self._rank,
             compression=compression,
             keep_last_n=self._keep,
-            writer=config.own_role(),
+            roles=config.own_role(),
         )
-        self._shelf = Catalog(self._series, self._path)
+        self._catalog = Catalog(self._series, self._path)
         self._handing = Stager.of(self._path)  # its shared memory lasts while a manager holds it
-        self._lane = SerialExecutor(f"checkpoints in {self._path}")
+        self._executor = SerialExecutor(f"checkpoints in {self._path}")
         self._counted = CheckpointStatistics()
         self._saves_lone_shards = False
 
@@ -141,7 +141,7 @@ class CheckpointManager:
         is_alone = alone or identify_saver().world == 1
         if is_alone and snapshot.first_part is not None and not self._saves_lone_shards:
             self._wait_for_states()
-            lone_shards.refuse_or_warn(self._shelf, snapshot.first_part)
+            lone_shards.refuse_or_warn(self._catalog, snapshot.first_part)
             self._saves_lone_shards = True
 
         settings = {
@@ -168,7 +168,7 @@ class CheckpointManager:
                 f"restore() takes a state, not the path {state}: CheckpointManager(folder) says where, and step= which"
             )
         self._wait_for_states()
-        state = self._shelf.restore(state, _step_or_none(step), *self._rank_and_world())
+        state = self._catalog.restore(state, _step_or_none(step), *self._rank_and_world())
         self._count(loads=1)
         return state
 
@@ -185,8 +185,8 @@ class CheckpointManager:
 
         self._wait_for_states()
         return DcpReader(
-            self._shelf,
-            self._shelf.newest_state() if step is None else check_int("step", step, 0),
+            self._catalog,
+            self._catalog.find_newest_state() if step is None else check_int("step", step, 0),
             *self._rank_and_world(),
         )
 
@@ -243,34 +243,36 @@ class CheckpointManager:
 
     async def delete(self, step: int) -> None:
         """Remove `step`. Of bytes, a rank other than 0 removes its own file only."""
-        await self._run(self._shelf.delete, check_int("step", step, 0))
+        await self._run(self._catalog.delete, check_int("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
-        self._run_sync("delete", self._shelf.delete, check_int("step", step, 0))
+        self._run_sync("delete", self._catalog.delete, check_int("step", step, 0))
 
     async def verify(self, step: int) -> bool:
         """Read all files of `step` and compare them with their digests: True when they agree (else
         `CheckpointCorrupt`), False when one was put there by hand and has none."""
-        return await self._run(self._shelf.verify, check_int("step", step, 0))
+        return await self._run(self._catalog.verify, check_int("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
-        return self._run_sync("verify", self._shelf.verify, check_int("step", step, 0))
+        return self._run_sync("verify", self._catalog.verify, check_int("step", step, 0))
 
     async def wait(self, timeout: float | None = None) -> None:
         """Return when all saves so far are durable. Raises what went wrong with any in the background, once;
         `Timeout` after `timeout` seconds."""
-        await self._until(self._lane.submit(_nothing), timeout, "saves to be written")
+        await self._until(self._executor.submit(_nothing), timeout, "saves to be written")
         self._raise_failures()
 
     def wait_sync(self, timeout: float | None = None) -> None:
         self._refuse_on_loop("wait")
-        if not wait_for_all([self._lane.submit(_nothing)], timeout):
+        if not wait_for_all([self._executor.submit(_nothing)], timeout):
             raise self._timeout(timeout)
         self._raise_failures()
 
     def statistics(self) -> CheckpointStatistics:
         """Counts of saves, failures, loads and bytes, and the time of the last save."""
-        return replace(self._counted, in_flight=len(background_saves.find_unfinished(self._lane)))
+        return replace(
+            self._counted, in_flight=len(background_saves.find_unfinished(self._executor))
+        )
 
     # Saving, in the thread
 
@@ -279,8 +281,8 @@ class CheckpointManager:
         return len(data), partial(_commit, self._series, step, data)
 
     def _submit(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
-        written = self._lane.submit(self._save, step, size, write)
-        background_saves.remember(self._lane, step, written)
+        written = self._executor.submit(self._save, step, size, write)
+        background_saves.remember(self._executor, step, written)
         return written
 
     def _in_background(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
@@ -289,7 +291,7 @@ class CheckpointManager:
         return written
 
     def _first_of_too_many(self) -> SafeFuture[None] | None:
-        unfinished = background_saves.find_unfinished(self._lane)
+        unfinished = background_saves.find_unfinished(self._executor)
         return next(iter(unfinished)) if len(unfinished) >= _IN_FLIGHT else None
 
     def _save(self, step: int, size: int, write: _Write) -> None:
@@ -304,7 +306,7 @@ class CheckpointManager:
         self._counted = replace(self._counted, last_step=step, last_save_s=took)
 
     def _raise_failures(self) -> None:
-        failures = background_saves.take_failures(self._lane)
+        failures = background_saves.take_failures(self._executor)
         if not failures:
             return
         for other in failures[1:]:
@@ -314,13 +316,13 @@ class CheckpointManager:
     # Loading
 
     def _load(self, step: int | None) -> bytes:
-        data = self._shelf.load(step)
+        data = self._catalog.load(step)
         self._count(loads=1)
         return data
 
     def _steps(self) -> list[int]:
         wait_for_earlier_saves(self._path)
-        return self._shelf.steps()
+        return self._catalog.list_steps()
 
     def _wait_for_states(self) -> None:
         """Until this process's last `save` is over, and those that dead trainers have left."""
@@ -334,13 +336,13 @@ class CheckpointManager:
     # From any thread, with or without a loop
 
     async def _run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        return await asyncio.wrap_future(self._lane.submit(function, *args, **kwargs))
+        return await asyncio.wrap_future(self._executor.submit(function, *args, **kwargs))
 
     def _run_sync(
         self, twin: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         self._refuse_on_loop(twin)
-        return self._lane.submit(function, *args, **kwargs).result()
+        return self._executor.submit(function, *args, **kwargs).result()
 
     async def _until(self, future: SafeFuture[None], timeout: float | None, what: str) -> None:
         """Wait until `future` is done, well or not; a caller that gives up does not cancel it."""
@@ -355,7 +357,7 @@ class CheckpointManager:
         raise self._timeout(timeout)
 
     def _timeout(self, timeout: float | None) -> Timeout:
-        steps = map(str, background_saves.find_unfinished(self._lane).values())
+        steps = map(str, background_saves.find_unfinished(self._executor).values())
         return Timeout(
             f"after {timeout:g} s, step {', '.join(steps) or '?'} is still being written to {self._path}",
             waited_s=timeout or 0.0,

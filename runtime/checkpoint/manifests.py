@@ -1,8 +1,8 @@
-"""The saved states in one store: which steps there are, how one is committed, what is deleted.
+"""List, commit and delete the saved states in one store.
 
 The parts of a save lie in a folder with a name of its own. The manifest is written after them and
 removed before them, and without it the step does not exist. So the store's lock is not needed, as
-long as one job at a time saves here. All calls block, and raise `OSError` for what the store says.
+long as one job at a time saves here. All calls block, and raise `OSError` if the store fails.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ from typing import Any
 from runtime.base.serial import map_on_threads
 from runtime.checkpoint import retention
 from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
-from runtime.checkpoint.layout import MANIFEST, PARTS, name_manifest, name_part
+from runtime.checkpoint.layout import MANIFEST_NAME, PARTS_FOLDER_NAME, name_manifest, name_part
 from runtime.checkpoint.saved import SavedStep
 from runtime.errors import CheckpointCorrupt, CheckpointError
 from runtime.storage.store import Store, map_small_reads
 
 log = logging.getLogger(__name__)
 
-_WRAPPING = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
+_FILE_TEMPLATE = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
+"""A manifest's file: JSON whose second line is the manifest, and whose first has its checksum."""
 _GENERATION = re.compile(rb'\n\{"format": \d+, "generation": (\d+),')
 _HEAD_BYTES = 256
 """The generation lies within so many bytes. A whole manifest of many ranks has megabytes."""
@@ -35,24 +36,29 @@ _REQUESTS_AT_ONCE = 16
 
 
 def list_steps(store: Store) -> list[int]:
-    return sorted(
-        int(found[1]) for name in store.list_files() if (found := MANIFEST.fullmatch(name))
-    )
+    """Return the steps that have a manifest, in ascending order."""
+    matches = map(MANIFEST_NAME.fullmatch, store.list_files())
+    return sorted(int(match[1]) for match in matches if match)
 
 
 def read(store: Store, step: int) -> dict[str, Any]:
-    """Raises `FileNotFoundError`, `CheckpointCorrupt`, and `CheckpointError` for a later format."""
+    """Read and check the manifest of a step.
+
+    Raise `FileNotFoundError` if there is none, `CheckpointCorrupt` if it is damaged, and
+    `CheckpointError` if a later version of this package has written it.
+    """
     name = name_manifest(step)
     stored = store.read(name)
-    body = stored.partition(b"\n")[2].partition(b"\n")[0]
-    if stored != _wrapped(body):
+    _, _, after_checksum = stored.partition(b"\n")
+    body, _, _ = after_checksum.partition(b"\n")
+    if stored != _wrap_with_checksum(body):
         raise CheckpointCorrupt(f"step {step}: {store.path}/{name} is damaged", step, name)
     manifest: dict[str, Any] = json.loads(body)
     if manifest["format"] not in CHECKSUMS:
         raise CheckpointError(
             f"{store.path}/{name} has format {manifest['format']}: upgrade peer-runtime", step, name
         )
-    if manifest["step"] != step or not PARTS.fullmatch(manifest["folder"]):
+    if manifest["step"] != step or not PARTS_FOLDER_NAME.fullmatch(manifest["folder"]):
         raise CheckpointCorrupt(
             f"{store.path}/{name} is that of step {manifest['step']}: give it its name back",
             step,
@@ -62,10 +68,12 @@ def read(store: Store, step: int) -> dict[str, Any]:
 
 
 def compute_part_sizes(manifest: Mapping[str, Any]) -> Counter[str]:
+    """Return the size that each part must have, by the name of its file."""
     sizes = Counter[str]()
     for extents in manifest["blobs"].values():
-        for rank, at, length in extents:
-            sizes[name_part(rank)] = max(sizes[name_part(rank)], at + length)
+        for rank, offset, length in extents:
+            name = name_part(rank)
+            sizes[name] = max(sizes[name], offset + length)
     return sizes
 
 
@@ -81,7 +89,8 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
     manifest = {"format": FORMAT, "generation": generation, **manifest}
     # The state of a single rank was checked before it was copied (`lone_shards.py`).
     if len(manifest["ranks"]) > 1:
-        _check_parts(store, manifest)  # Or a part on another disk would be called damaged.
+        # This comes first, or a part on another host's disk would be reported as damaged.
+        _check_parts(store, manifest)
         fault = SavedStep(store, manifest).find_fault()
         if fault is not None:
             raise CheckpointError(fault, step)
@@ -98,10 +107,10 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
     expired: list[int] = []
     if keep_last_n is not None:
         with warn_if_cleanup_fails(store):
-            is_good = cache(lambda known: known == step or _is_good(store, known))
+            is_good = cache(lambda other: other == step or _is_restorable(store, other))
             expired = retention.choose_expired(step, generations, keep_last_n, is_good)
-            for known in expired:
-                store.remove(name_manifest(known))
+            for expired_step in expired:
+                store.remove(name_manifest(expired_step))
     remove_orphaned_parts(store, lambda other: other in (step, *expired))
     return len(expired)
 
@@ -109,7 +118,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
 def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
     """Write a manifest, unless its parts are gone."""
     name = name_manifest(manifest["step"])
-    text = _wrapped(json.dumps(manifest).encode())
+    text = _wrap_with_checksum(json.dumps(manifest).encode())
     # A writer may freeze here, and wake when its successor has cleared its parts away and saved
     # the step anew. What was staged among the parts is gone then too, and replaces nothing.
     staging = store.open_subfolder(manifest["folder"]) if store.is_file_system else store
@@ -121,7 +130,7 @@ def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
         # Without the lock, another job may have cleared the parts away just now.
         _check_parts(store, manifest)
     except CheckpointError:
-        if not _is_unnamed(store, manifest["step"], manifest["folder"]):
+        if not _is_orphaned(store, manifest["step"], manifest["folder"]):
             store.remove(name)
         raise
 
@@ -144,9 +153,9 @@ def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
 
 
 def _read_generations(store: Store) -> dict[int, int | None]:
-    committed = list_steps(store)
-    found = map_small_reads(store, partial(_read_generation, store), committed)
-    return dict(zip(committed, found, strict=True))
+    steps = list_steps(store)
+    generations = map_small_reads(store, partial(_read_generation, store), steps)
+    return dict(zip(steps, generations, strict=True))
 
 
 def _read_generation(store: Store, step: int) -> int | None:
@@ -154,11 +163,11 @@ def _read_generation(store: Store, step: int) -> int | None:
         head = store.read(name_manifest(step), 0, _HEAD_BYTES)
     except OSError:
         return None  # An old manifest that cannot be read must not fail a new save.
-    found = _GENERATION.search(head)
-    return int(found[1]) if found else None
+    match = _GENERATION.search(head)
+    return int(match[1]) if match else None
 
 
-def _is_good(store: Store, step: int) -> bool:
+def _is_restorable(store: Store, step: int) -> bool:
     """Tell whether a step may count for `keep_last_n`. Its tensors' bytes are not read."""
     try:
         manifest = read(store, step)
@@ -171,33 +180,45 @@ def _is_good(store: Store, step: int) -> bool:
 
 
 def delete(store: Store, step: int) -> None:
+    """Remove a step: first its manifest, and then its parts."""
     store.remove(name_manifest(step))
     remove_orphaned_parts(store, lambda other: other == step)
 
 
 def remove_orphaned_parts(store: Store, is_over: Callable[[int], bool]) -> None:
-    """Remove the parts that no manifest names, of the steps whose saving `is_over`."""
+    """Remove the folders of parts that no manifest names.
+
+    `is_over` tells whether nobody is saving a step any more. The parts of other steps stay.
+    """
     with warn_if_cleanup_fails(store):
         with store.lock():
-            folders = {
-                name: int(found[1])
-                for name in store.list_folders()
-                if (found := PARTS.fullmatch(name))
-            }
-            counts, committed = Counter(folders.values()), set(list_steps(store))
-            # The only folder of a committed step is the one that its manifest names.
-            doubtful = (
-                name for name, step in folders.items() if counts[step] > 1 or step not in committed
-            )
-            for name in doubtful:
-                if is_over(folders[name]) and _is_unnamed(store, folders[name], name):
-                    store.sync()  # or a power loss could bring the manifest back
-                    store.open_subfolder(name).remove_all()
-        store.sweep(lambda name: bool(MANIFEST.fullmatch(name)))
+            for folder, step in _list_suspect_folders(store):
+                if is_over(step) and _is_orphaned(store, step, folder):
+                    # Without this, a power loss could bring back a manifest without its parts.
+                    store.sync()
+                    store.open_subfolder(folder).remove_all()
+        store.sweep(lambda name: bool(MANIFEST_NAME.fullmatch(name)))
 
 
-def _is_unnamed(store: Store, step: int, folder: str) -> bool:
-    """The manifest itself is asked: a network file system's listing may be out of date."""
+def _list_suspect_folders(store: Store) -> list[tuple[str, int]]:
+    """Return the folders of parts that may be orphaned, each with its step."""
+    matches = map(PARTS_FOLDER_NAME.fullmatch, store.list_folders())
+    step_by_folder = {match[0]: int(match[1]) for match in matches if match}
+    folder_counts = Counter(step_by_folder.values())
+    committed_steps = set(list_steps(store))
+    # The only folder of a committed step is the one that its manifest names.
+    return [
+        (folder, step)
+        for folder, step in step_by_folder.items()
+        if folder_counts[step] > 1 or step not in committed_steps
+    ]
+
+
+def _is_orphaned(store: Store, step: int, folder: str) -> bool:
+    """Tell whether a folder of parts is certainly not the one that the step's manifest names.
+
+    This reads the manifest itself, since a network file system's listing may be out of date.
+    """
     try:
         return bool(read(store, step)["folder"] != folder)
     except FileNotFoundError:
@@ -208,12 +229,12 @@ def _is_unnamed(store: Store, step: int, folder: str) -> bool:
 
 @contextmanager
 def warn_if_cleanup_fails(store: Store) -> Iterator[None]:
-    """What fails in here fails no save."""
+    """Log a failure of the block instead of raising it, since cleaning up must not fail a save."""
     try:
         yield
     except (OSError, CheckpointError) as error:
         log.warning("%s: cannot clear away what is not needed: %s", store.path, error)
 
 
-def _wrapped(body: bytes) -> bytes:
-    return _WRAPPING % (sha256(body).hexdigest().encode(), body)
+def _wrap_with_checksum(body: bytes) -> bytes:
+    return _FILE_TEMPLATE % (sha256(body).hexdigest().encode(), body)

@@ -68,7 +68,7 @@ class StateRestorer:
         self._postponed: list[Callable[[], None]] = []
         """Plans the optimizers, once all other tensors are known."""
 
-    def into(self, target: Any) -> Any:
+    def restore(self, target: Any) -> Any:
         """Do `CheckpointManager.restore`."""
         if self._world != len(self._step.ranks):
             self._go_to_own_stage(target)

@@ -18,7 +18,9 @@ def choose_generation(step: int, generations: Generations) -> int:
     """Return the lowest generation that puts a new save of `step` after all that exist."""
     if not generations:
         return 0
-    last_generation, last_step = max(_position(known, generations) for known in generations)
+    last_generation, last_step = max(
+        _get_save_order(existing, generations) for existing in generations
+    )
     if step < last_step:
         return last_generation + 1
     return last_generation
@@ -40,7 +42,9 @@ def choose_expired(
     def take_good(steps: Iterable[int], count: int) -> list[int]:
         return list(islice(filter(is_good, steps), count))
 
-    newest_first = sorted(generations, key=lambda step: _position(step, generations), reverse=True)
+    newest_first = sorted(
+        generations, key=lambda step: _get_save_order(step, generations), reverse=True
+    )
     counted = take_good(newest_first, keep_last_n)
     if len(counted) < keep_last_n:
         return []
@@ -59,5 +63,6 @@ def choose_expired(
     return sorted(set(older) - spared)
 
 
-def _position(step: int, generations: Generations) -> tuple[int, int]:
+def _get_save_order(step: int, generations: Generations) -> tuple[int, int]:
+    """Return a key that sorts steps in the order in which they were saved."""
     return generations[step] or 0, step

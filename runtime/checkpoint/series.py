@@ -1,20 +1,19 @@
-"""The checkpoints of bytes in one store: what is written in which order, what counts, what is deleted.
+"""Save, load and expire the checkpoints of bytes in one store. All calls block.
 
-A commit: first the digest file, then the checkpoint's own name. So a
-checkpoint that can be seen is whole and has its digest; a digest without a checkpoint is a leftover.
-Where a step is saved again, its digest file allows both contents until the new one has its place.
-A file without a digest was put there by hand: it loads, and it is never deleted but by `delete`.
+A commit writes the digest file first, and then gives the checkpoint its name. So a checkpoint that
+can be seen is whole and has its digest, and a digest without a checkpoint is a leftover. While a
+step is saved again, its digest file allows both the old and the new content. A file without a
+digest was put there by a user: it can be loaded, and only `delete` removes it.
 
-Ranks do not wait for each other. Each writes and expires its own files; a rank whose bytes are rank 0's
-has no file of its own, whichever of the two came first. So ranks need no lock; that of the
-store only orders processes that save as the same rank. All calls block.
+Ranks do not wait for each other. Each writes and expires its own files. A rank whose bytes equal
+rank 0's has no file of its own, whichever of the two came first. So ranks need no lock, and the
+store's lock only orders processes that save as the same rank.
 """
 
 from __future__ import annotations
 
 import hashlib
-import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
@@ -29,26 +28,26 @@ from runtime.checkpoint.layout import (
     read_generation,
 )
 from runtime.checkpoint.manifests import warn_if_cleanup_fails
-from runtime.checkpoint.role_folders import open_role_folder
+from runtime.checkpoint.role_folders import Roles, open_role_folder
 from runtime.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from runtime.storage.store import StagedFile, Store, is_old, map_small_reads, put
 
-log = logging.getLogger(__name__)
-
 
 class CommitResult(NamedTuple):
-    """What a commit did: bytes stored (0 where rank 0 had the same), steps that it let go."""
+    """What the commit of a checkpoint of bytes did."""
 
     stored_bytes: int
+    """The size of the new file, or 0 if rank 0 had the same bytes."""
     expired: list[int]
+    """The steps that were removed because of `keep_last_n`."""
 
 
 class Series:
-    """The checkpoints `checkpoint-<step>…` of one folder, as one rank sees them.
+    """The checkpoints of bytes in one folder, as one rank sees them.
 
-    `keep_last_n`: how many commits stay; None: all. `writer`: the role that saves, and all of its job, where there
-    are any. Errors: `CheckpointError` with step and file for what the file system says, `CheckpointCorrupt`,
-    `FileNotFoundError` for a step that is not there.
+    `keep_last_n` is the number of commits that stay, or None for all. `roles` is None outside of a
+    job. The methods raise `FileNotFoundError` for a missing step, `CheckpointCorrupt` for damaged
+    bytes, and `CheckpointError` with the step and the file if the storage fails.
     """
 
     def __init__(
@@ -58,330 +57,350 @@ class Series:
         rank: int = 0,
         compression: str | None = None,
         keep_last_n: int | None = None,
-        writer: tuple[str, Sequence[str]] | None = None,
+        roles: Roles | None = None,
     ) -> None:
         self._folder = folder
         self._rank = rank
         self._compression = compression
         self._keep_last_n = keep_last_n
-        self._writer = writer
+        self._roles = roles
 
-    def store(self, *, claim: bool = False) -> Store:
-        """Where this role's checkpoints are."""
-        if (found := open_role_folder(self._folder, self._writer, claim=claim)) is not self._folder:
-            self._folder, self._writer = found, None
-        return found
+    def open_store(self, *, claim: bool = False) -> Store:
+        """Return the folder with this role's checkpoints. See `open_role_folder` for `claim`."""
+        folder = open_role_folder(self._folder, self._roles, claim=claim)
+        if folder is not self._folder:
+            # The role has a subfolder of its own, so there is nothing to look up from now on.
+            self._folder = folder
+            self._roles = None
+        return folder
 
-    def steps(self) -> list[int]:
-        """The steps that `fetch` can load, ascending."""
-        with self._telling("list", None):
-            return sorted({piece.step for piece in self._pieces() if self._is_seen(piece)})
+    def list_steps(self) -> list[int]:
+        """Return the steps that `fetch` can load, in ascending order."""
+        with self._use_store("list", None):
+            return sorted({file.step for file in self._list_files() if self._is_visible(file)})
 
     def commit(self, step: int, data: memoryview) -> CommitResult:
-        """Make `data` the content of `step`. When this returns it is durable; when it raises, the
-        steps before are as they were, and a new step is not there."""
-        piece = CheckpointFile(step, self._rank, self._compression)
-        with self._telling("save", piece):
+        """Make `data` the content of `step`, durably.
+
+        After an error the earlier steps are as they were, and a new step does not exist.
+        """
+        file = CheckpointFile(step, self._rank, self._compression)
+        with self._use_store("save", file):
             self._folder.create()
-            self.store(claim=True)
-            if self._is_rank_zeros(piece, data):
+            self.open_store(claim=True)
+            if self._has_rank_zero_saved(file, data):
                 with self._folder.lock():
-                    self._remove_own(step)
-                    return CommitResult(0, self._tidy(step))
+                    self._remove_own_files(step)
+                    return CommitResult(0, self._clean_up(step))
+
             digest = hashlib.sha256()
-            parts = _hashed(compress(data, self._compression), digest.update)
+            parts = _hash_in_passing(compress(data, self._compression), digest.update)
             generation = self._choose_generation(step)
-            with self._folder.stage(piece.name, parts, len(data)) as staged, self._folder.lock():
-                stored = self._publish(piece, staged, digest.hexdigest(), generation)
-                return CommitResult(stored, self._tidy(step))
+            # The slow write comes before the lock, which is held only for the renames.
+            with self._folder.stage(file.name, parts, len(data)) as staged, self._folder.lock():
+                stored_bytes = self._publish(file, staged, digest.hexdigest(), generation)
+                return CommitResult(stored_bytes, self._clean_up(step))
 
     def fetch(self, step: int) -> bytes:
-        """The bytes of `step`: this rank's own, else rank 0's."""
-        with self._telling("load", CheckpointFile(step, self._rank)):
-            piece = self._newest_piece(step)
-        with self._telling("load", piece):
+        """Return the bytes of `step`: this rank's own if it has any, and otherwise rank 0's."""
+        with self._use_store("load", CheckpointFile(step, self._rank)):
+            file = self._choose_file(step)
+        with self._use_store("load", file):
             try:
-                stored = self._checked(piece)
-            except FileNotFoundError:  # another process deleted it since it was listed
-                raise self._missing(step) from None
-            return _expanded(piece, stored)
+                stored = self._read_checked(file)
+            except FileNotFoundError:  # Another process has deleted it since it was listed.
+                raise self._make_missing_error(step) from None
+            return _decompress_file(file, stored)
 
     def verify(self, step: int) -> bool:
-        """Read every file of `step`, of all ranks: True when each is what was written, False when
-        one was put there by hand, so that there is nothing to compare it with."""
-        with self._telling("verify", CheckpointFile(step, self._rank)):
-            found = self._pieces_of(step)
-            if not found:
-                raise self._missing(step)
-            for piece in found:
-                _expanded(piece, self._checked(piece))
-            return all(self._digests(piece) for piece in found)
+        """Check the files of all ranks for `step`. Return False if one has no digest to check."""
+        with self._use_store("verify", CheckpointFile(step, self._rank)):
+            files = self._list_step_files(step)
+            if not files:
+                raise self._make_missing_error(step)
+            for file in files:
+                _decompress_file(file, self._read_checked(file))
+            return all(self._read_digests(file) for file in files)
 
     def delete(self, step: int) -> None:
-        """Remove `step`: rank 0 for all ranks, another rank its own file."""
-        with self._telling("delete", CheckpointFile(step, self._rank)):
-            if not self._pieces_of(step):
-                raise self._missing(step)
+        """Remove `step`. Rank 0 removes the files of all ranks, and another rank only its own."""
+        with self._use_store("delete", CheckpointFile(step, self._rank)):
+            if not self._list_step_files(step):
+                raise self._make_missing_error(step)
             with self._folder.lock():
-                for piece in self._pieces_of(step):
-                    if self._rank in (0, piece.rank):
-                        self._remove(piece)
+                for file in self._list_step_files(step):
+                    if self._rank in (0, file.rank):
+                        self._remove(file)
                 self._folder.sync()
 
-    # What is there
+    # Reading the folder
 
-    def _pieces(self) -> list[CheckpointFile]:
-        return [
-            piece
-            for name in self._folder.list_files()
-            if (piece := parse_file_name(name)) is not None
-        ]
+    def _list_files(self) -> list[CheckpointFile]:
+        parsed = map(parse_file_name, self._folder.list_files())
+        return [file for file in parsed if file is not None]
 
-    def _pieces_of(self, step: int) -> list[CheckpointFile]:
-        return [piece for piece in self._pieces() if piece.step == step]
+    def _list_step_files(self, step: int) -> list[CheckpointFile]:
+        return [file for file in self._list_files() if file.step == step]
 
-    def _is_seen(self, piece: CheckpointFile) -> bool:
-        return piece.rank in (0, self._rank)
+    def _is_visible(self, file: CheckpointFile) -> bool:
+        """Tell whether this rank may load a file: its own, or rank 0's."""
+        return file.rank in (0, self._rank)
 
-    def _newest_piece(self, step: int) -> CheckpointFile:
-        """Where a step was saved with several compressions, the last one counts."""
-        found = [piece for piece in self._pieces_of(step) if self._is_seen(piece)]
-        if not found:
-            raise self._missing(step)
-        return max(found, key=lambda piece: (piece.rank, self._committed_at(piece)))
+    def _choose_file(self, step: int) -> CheckpointFile:
+        """Choose the file to load: this rank's before rank 0's, and the last compression saved."""
+        files = [file for file in self._list_step_files(step) if self._is_visible(file)]
+        if not files:
+            raise self._make_missing_error(step)
+        return max(files, key=lambda file: (file.rank, self._read_commit_time(file)))
 
-    def _missing(self, step: int) -> FileNotFoundError:
-        return FileNotFoundError(f"no checkpoint of step {step} in {self._folder.path}")
-
-    def _committed_at(self, piece: CheckpointFile) -> float:
+    def _read_commit_time(self, file: CheckpointFile) -> float:
         try:
-            return self._folder.stat(piece.name).modified_s
+            return self._folder.stat(file.name).modified_s
         except FileNotFoundError:
-            return 0  # deleted by another process since it was listed
+            return 0  # Another process has deleted it since it was listed.
 
-    def _digests(self, piece: CheckpointFile) -> tuple[str, ...]:
-        """The contents that count as right; none for a file that was put there by hand."""
+    def _read_digests(self, file: CheckpointFile) -> tuple[str, ...]:
+        """Return the digests that a file may have. A file that a user put there has none."""
         try:
-            return read_digests(piece.name, self._folder.read(piece.digest_name))
+            return read_digests(file.name, self._folder.read(file.digest_name))
         except FileNotFoundError:
             return ()
 
     def _read_generations(self) -> dict[CheckpointFile, int | None]:
-        """Return the generations of the files that this rank sees, but for those put there by hand."""
+        """Return the generation of each file that this rank may load and that has a digest."""
 
-        def read_digest_file(piece: CheckpointFile) -> bytes:
+        def read_digest_file(file: CheckpointFile) -> bytes:
             try:
-                return self._folder.read(piece.digest_name)
+                return self._folder.read(file.digest_name)
             except OSError:
                 return b""  # An old file that cannot be read must not fail a new save.
 
-        seen = [piece for piece in self._pieces() if self._is_seen(piece)]
-        texts = map_small_reads(self._folder, read_digest_file, seen)
+        files = [file for file in self._list_files() if self._is_visible(file)]
+        texts = map_small_reads(self._folder, read_digest_file, files)
         return {
-            piece: read_generation(text)
-            for piece, text in zip(seen, texts, strict=True)
-            if read_digests(piece.name, text)
+            file: read_generation(text)
+            for file, text in zip(files, texts, strict=True)
+            if read_digests(file.name, text)
         }
 
     def _choose_generation(self, step: int) -> int:
-        """Follow rank 0 into a new generation. That it is some steps ahead begins none."""
-        seen = self._read_generations()
-        own = {piece.step: seen[piece] for piece in seen if piece.rank == self._rank}
-        latest = max((generation or 0 for generation in seen.values()), default=0)
-        return max(latest, retention.choose_generation(step, own))
+        """Choose the generation of a new save (see `retention.py`).
 
-    def _checked(self, piece: CheckpointFile) -> bytes:
-        """The file's bytes, once they agree with its digest."""
-        stored = self._folder.read(piece.name)
-        if self._agrees(piece, stored):
+        A rank follows rank 0 into a new generation. Only its own steps can make it begin one,
+        since rank 0 may simply be some steps ahead.
+        """
+        by_file = self._read_generations()
+        own_by_step = {file.step: by_file[file] for file in by_file if file.rank == self._rank}
+        latest = max((generation or 0 for generation in by_file.values()), default=0)
+        return max(latest, retention.choose_generation(step, own_by_step))
+
+    def _read_checked(self, file: CheckpointFile) -> bytes:
+        """Return the bytes of a file, or raise `CheckpointCorrupt` unless they match its digest."""
+        stored = self._folder.read(file.name)
+        if self._matches_digest(file, stored):
             return stored
-        # Another process may have replaced the file between our two reads: under the lock none can.
+        # Another process may have replaced the file between our two reads. Under the lock none can.
         with self._folder.lock():
-            stored = self._folder.read(piece.name)
-            if self._agrees(piece, stored):
+            stored = self._folder.read(file.name)
+            if self._matches_digest(file, stored):
                 return stored
         raise CheckpointCorrupt(
-            f"step {piece.step}: {self._folder.path}/{piece.name} is damaged: its {len(stored)} bytes "
-            f"are not those that {piece.digest_name} was written for",
-            step=piece.step,
-            piece=piece.name,
+            f"step {file.step}: {self._folder.path}/{file.name} is damaged: "
+            f"its {len(stored)} bytes are not those that {file.digest_name} was written for",
+            step=file.step,
+            piece=file.name,
         )
 
-    def _agrees(self, piece: CheckpointFile, stored: bytes) -> bool:
+    def _matches_digest(self, file: CheckpointFile, stored: bytes) -> bool:
         try:
-            digests = self._folder.read(piece.digest_name).lower()
+            digest_text = self._folder.read(file.digest_name).lower()
         except FileNotFoundError:
             return True
-        return hashlib.sha256(stored).hexdigest().encode() in digests
+        return hashlib.sha256(stored).hexdigest().encode() in digest_text
 
-    # Changing it; the caller holds the folder's lock
+    def _hash_file(self, file: CheckpointFile) -> str:
+        return hashlib.sha256(self._folder.read(file.name)).hexdigest()
 
-    def _publish(
-        self, piece: CheckpointFile, staged: StagedFile, digest: str, generation: int
-    ) -> int:
-        """Return how many bytes were stored: none where rank 0 has committed the same meanwhile."""
-        if self._equals_rank_zero(piece, digest):
-            self._remove_own(piece.step)
-            return 0
-
-        def allow(*digests: str) -> None:
-            put(
-                self._folder,
-                piece.digest_name,
-                [format_digest_file(piece.name, digests, generation)],
-            )
-
-        before = self._content_before(piece)
-        allow(digest, *before)
-        try:
-            self._folder.publish(staged, piece.name)
-        except OSError:
-            if not before:
-                # Perhaps it has its name, but not durably: a save that failed is not to be seen.
-                with suppress(OSError):
-                    self._remove(piece)
-            raise
-        with warn_if_cleanup_fails(self._folder):
-            # If this process was frozen, its successor may have saved the step meanwhile.
-            was_overtaken = digest not in self._digests(piece)
-            if was_overtaken and self._hash(piece) != digest:
-                return staged.size
-            if before or was_overtaken:
-                allow(digest)
-            self._collapse_into(piece, digest)
-        return staged.size
-
-    def _hash(self, piece: CheckpointFile) -> str:
-        return hashlib.sha256(self._folder.read(piece.name)).hexdigest()
-
-    def _content_before(self, piece: CheckpointFile) -> tuple[str, ...]:
-        """Digests of what the name holds now, so that a crash before the rename leaves it valid."""
-        if piece not in self._pieces():
-            return ()
-        known = self._digests(piece)
-        return known or (self._hash(piece),)
-
-    def _collapse_into(self, piece: CheckpointFile, digest: str) -> None:
-        """Remove what `piece` stands for now: the same rank and step in another compression, and, for
-        rank 0, files of other ranks with the same bytes."""
-        for other in self._pieces_of(piece.step):
-            if other == piece or not (known := self._digests(other)):
-                continue
-            if other.rank == piece.rank or (piece.rank == 0 and known == (digest,)):
-                self._remove(other)
-
-    def _is_rank_zeros(self, piece: CheckpointFile, data: memoryview) -> bool:
-        """Whether rank 0 has these bytes already: found out before anything is written."""
-        if piece.rank == 0 or not self._digests(piece._replace(rank=0)):
+    def _has_rank_zero_saved(self, file: CheckpointFile, data: memoryview) -> bool:
+        """Tell whether rank 0 has saved these bytes already, without writing them."""
+        if file.rank == 0 or not self._read_digests(file._replace(rank=0)):
             return False
         digest = hashlib.sha256()
         for part in compress(data, self._compression):
             digest.update(part)
-        return self._equals_rank_zero(piece, digest.hexdigest())
+        return self._equals_rank_zero(file, digest.hexdigest())
 
-    def _equals_rank_zero(self, piece: CheckpointFile, digest: str) -> bool:
-        rank_zero = piece._replace(rank=0)
-        return (
-            piece.rank != 0
-            and rank_zero in self._pieces()
-            and self._digests(rank_zero) == (digest,)
-        )
+    def _equals_rank_zero(self, file: CheckpointFile, digest: str) -> bool:
+        """Tell whether the file of another rank would have the same digest as rank 0's."""
+        if file.rank == 0:
+            return False
+        rank_zero_file = file._replace(rank=0)
+        if rank_zero_file not in self._list_files():
+            return False
+        return self._read_digests(rank_zero_file) == (digest,)
 
-    def _remove_own(self, step: int) -> None:
-        for piece in self._pieces_of(step):
-            if piece.rank == self._rank:
-                self._remove(piece)
+    # Changing the folder. The caller holds its lock.
 
-    def _remove(self, piece: CheckpointFile) -> None:
-        """The checkpoint first: a digest alone is nothing, a checkpoint alone would go unchecked."""
-        self._folder.remove(piece.name)
-        self._folder.remove(piece.digest_name)
+    def _publish(
+        self, file: CheckpointFile, staged: StagedFile, digest: str, generation: int
+    ) -> int:
+        """Publish a staged file with its digest, and return the number of bytes stored."""
+        # Rank 0 may have committed the same bytes while these were written.
+        if self._equals_rank_zero(file, digest):
+            self._remove_own_files(file.step)
+            return 0
 
-    def _tidy(self, step: int) -> list[int]:
-        """After a commit of `step`: expire old steps, clear away leftovers. Failing at that fails no save."""
+        def allow_digests(*digests: str) -> None:
+            text = format_digest_file(file.name, digests, generation)
+            put(self._folder, file.digest_name, [text])
+
+        # The old content stays valid, in case this process dies before the rename.
+        old_digests = self._find_current_digests(file)
+        allow_digests(digest, *old_digests)
+        try:
+            self._folder.publish(staged, file.name)
+        except OSError:
+            if not old_digests:
+                # The file may have its name, though not durably. A failed save must not be seen.
+                with suppress(OSError):
+                    self._remove(file)
+            raise
+
+        with warn_if_cleanup_fails(self._folder):
+            # If this process was frozen, its successor may have saved the step meanwhile.
+            was_overtaken = digest not in self._read_digests(file)
+            if was_overtaken and self._hash_file(file) != digest:
+                return staged.size
+            if old_digests or was_overtaken:
+                allow_digests(digest)
+            self._remove_superseded(file, digest)
+        return staged.size
+
+    def _find_current_digests(self, file: CheckpointFile) -> tuple[str, ...]:
+        """Return the digests of what is stored under a file's name now, if anything is."""
+        if file not in self._list_files():
+            return ()
+        return self._read_digests(file) or (self._hash_file(file),)
+
+    def _remove_superseded(self, file: CheckpointFile, digest: str) -> None:
+        """Remove the files of the same step that a new file makes needless.
+
+        These are the same rank's files in another compression and, for rank 0, the files of other
+        ranks with the same bytes.
+        """
+        for other in self._list_step_files(file.step):
+            if other == file:
+                continue
+            other_digests = self._read_digests(other)
+            if not other_digests:
+                continue  # A user has put it there.
+            is_duplicate = file.rank == 0 and other_digests == (digest,)
+            if other.rank == file.rank or is_duplicate:
+                self._remove(other)
+
+    def _remove_own_files(self, step: int) -> None:
+        for file in self._list_step_files(step):
+            if file.rank == self._rank:
+                self._remove(file)
+
+    def _remove(self, file: CheckpointFile) -> None:
+        # The checkpoint goes first: without its digest it would be loaded unchecked.
+        self._folder.remove(file.name)
+        self._folder.remove(file.digest_name)
+
+    def _clean_up(self, committed_step: int) -> list[int]:
+        """Remove expired steps and leftovers after a commit, and return the expired steps."""
         expired: list[int] = []
         with warn_if_cleanup_fails(self._folder):
-            expired = self._expire(step)
+            expired = self._expire(committed_step)
             names = set(self._folder.list_files())
             for name in names:
-                checkpoint = name.removesuffix(DIGEST_SUFFIX)
-                if checkpoint not in names and parse_file_name(checkpoint):
-                    self._remove_lone_digest(checkpoint, step)
-            self._folder.sweep(self._is_own)
+                checkpoint_name = name.removesuffix(DIGEST_SUFFIX)
+                if checkpoint_name not in names and parse_file_name(checkpoint_name):
+                    self._remove_lone_digest(checkpoint_name, committed_step)
+            self._folder.sweep(self._is_own_name)
         return expired
 
-    def _is_own(self, name: str) -> bool:
-        return (piece := parse_file_name(name)) is not None and piece.rank == self._rank
+    def _is_own_name(self, name: str) -> bool:
+        file = parse_file_name(name)
+        return file is not None and file.rank == self._rank
 
-    def _remove_lone_digest(self, checkpoint: str, committed_step: int) -> None:
+    def _remove_lone_digest(self, checkpoint_name: str, committed_step: int) -> None:
         """Remove a digest, unless another rank may be just about to publish its checkpoint."""
-        digest = checkpoint + DIGEST_SUFFIX
+        digest_name = checkpoint_name + DIGEST_SUFFIX
         with suppress(FileNotFoundError):
-            if self._is_own(checkpoint):
-                self._folder.remove(digest)
+            if self._is_own_name(checkpoint_name):
+                self._folder.remove(digest_name)
                 return
             # The step that was just committed tells the time by the store's own clock.
-            committed = [self._folder.stat(piece.name) for piece in self._pieces_of(committed_step)]
-            now_s = max((found.modified_s for found in committed), default=0.0)
-            if is_old(self._folder.stat(digest).modified_s, now_s):
-                self._folder.remove(digest)
+            committed = self._list_step_files(committed_step)
+            commit_times = [self._folder.stat(file.name).modified_s for file in committed]
+            now_s = max(commit_times, default=0.0)
+            if is_old(self._folder.stat(digest_name).modified_s, now_s):
+                self._folder.remove(digest_name)
 
     def _expire(self, step: int) -> list[int]:
         """Remove this rank's files of the steps that need not stay, and return those steps."""
         if self._keep_last_n is None:
             return []
-        seen = self._read_generations()
+        by_file = self._read_generations()
         # Where rank 0 and this rank both have a step, the later generation counts.
-        oldest_first = sorted(seen, key=lambda piece: seen[piece] or 0)
-        generations = {piece.step: seen[piece] for piece in oldest_first}
-        expired = retention.choose_expired(step, generations, self._keep_last_n)
-        own = [piece for piece in seen if piece.rank == self._rank and piece.step in expired]
-        for piece in own:
-            self._remove(piece)
-        return sorted({piece.step for piece in own})
+        oldest_first = sorted(by_file, key=lambda file: by_file[file] or 0)
+        by_step = {file.step: by_file[file] for file in oldest_first}
+        expired = retention.choose_expired(step, by_step, self._keep_last_n)
+
+        own_files = [file for file in by_file if file.rank == self._rank and file.step in expired]
+        for file in own_files:
+            self._remove(file)
+        return sorted({file.step for file in own_files})
 
     # Errors
 
     @contextmanager
-    def _telling(self, verb: str, piece: CheckpointFile | None) -> Iterator[None]:
-        """In the right folder; what the file system says is an error that names the step and the file."""
+    def _use_store(self, verb: str, file: CheckpointFile | None) -> Iterator[None]:
+        """Go to the role's folder, and turn the store's errors into ones that name the step."""
         try:
-            self.store()
+            self.open_store()
             yield
-        except FileNotFoundError as error:
-            if error.errno is None:
-                raise  # ours: no such step
-            raise self._failure(verb, piece, error) from error
         except OSError as error:
-            raise self._failure(verb, piece, error) from error
+            if isinstance(error, FileNotFoundError) and error.errno is None:
+                raise  # It comes from `_make_missing_error`, not from the store.
+            raise self._make_storage_error(verb, file, error) from error
 
-    def _failure(self, verb: str, piece: CheckpointFile | None, error: OSError) -> CheckpointError:
-        if piece is None:
+    def _make_missing_error(self, step: int) -> FileNotFoundError:
+        return FileNotFoundError(f"no checkpoint of step {step} in {self._folder.path}")
+
+    def _make_storage_error(
+        self, verb: str, file: CheckpointFile | None, error: OSError
+    ) -> CheckpointError:
+        if file is None:
             return CheckpointError(f"cannot {verb} checkpoints in {self._folder.path}: {error}")
         return CheckpointError(
-            f"cannot {verb} step {piece.step} as {self._folder.path}/{piece.name}: "
+            f"cannot {verb} step {file.step} as {self._folder.path}/{file.name}: "
             f"{error.strerror or error}",
-            step=piece.step,
-            piece=piece.name,
+            step=file.step,
+            piece=file.name,
         )
 
 
-def _expanded(piece: CheckpointFile, stored: bytes) -> bytes:
+def _decompress_file(file: CheckpointFile, stored: bytes) -> bytes:
+    """Return the bytes that were saved, or raise `CheckpointCorrupt`."""
     try:
-        return decompress(stored, piece.compression)
+        return decompress(stored, file.compression)
     except ConfigError:
-        raise  # the package is missing: nothing is known about the bytes
+        raise  # The package is missing, so nothing is known about the bytes.
     except ValueError as error:
         raise CheckpointCorrupt(
-            f"step {piece.step}: {piece.name} cannot be expanded: {error}",
-            step=piece.step,
-            piece=piece.name,
+            f"step {file.step}: {file.name} cannot be expanded: {error}",
+            step=file.step,
+            piece=file.name,
         ) from error
 
 
-def _hashed(
+def _hash_in_passing(
     parts: Iterator[bytes | memoryview], update: Callable[[bytes | memoryview], None]
 ) -> Iterator[bytes | memoryview]:
+    """Yield `parts`, and give each to the `update` of a digest first."""
     for part in parts:
         update(part)
         yield part

@@ -88,7 +88,7 @@ def test_a_later_format_is_refused_and_not_passed_over(tmp_path):
     for step in (1, 2):
         save(tmp_path, step, step=step)
     later = manifests.read(FolderStore(tmp_path), 2) | {"format": blobs.FORMAT + 1}
-    text = manifests._wrapped(json.dumps(later).encode())
+    text = manifests._wrap_with_checksum(json.dumps(later).encode())
     (tmp_path / "checkpoint-2.manifest.json").write_bytes(text)
     with pytest.raises(CheckpointError, match="upgrade"):
         CheckpointManager(tmp_path).restore()

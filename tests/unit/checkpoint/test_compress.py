@@ -56,7 +56,7 @@ def test_an_unknown_compression_is_named_with_what_is_allowed() -> None:
     with pytest.raises(
         ConfigError, match="compression='xz': allowed are 'none', 'gzip', 'zstd', 'lz4'"
     ):
-        compress.check("xz")
+        compress.check_available("xz")
 
 
 @pytest.mark.parametrize(("kind", "package"), OPTIONAL.items())
@@ -66,6 +66,6 @@ def test_a_missing_package_is_named(
     monkeypatch.setitem(sys.modules, package, None)
     monkeypatch.setitem(sys.modules, "lz4.frame", None)
     with pytest.raises(ConfigError, match=f"pip install {package}"):
-        compress.check(kind)
+        compress.check_available(kind)
     with pytest.raises(ConfigError, match=f"pip install {package}"):
         compress.decompress(b"x", kind)

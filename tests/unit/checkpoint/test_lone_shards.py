@@ -25,8 +25,8 @@ def own_rank(monkeypatch):
 
 
 def decide(folder):
-    shelf = Catalog(Series(FolderStore(str(folder))), str(folder))
-    lone_shards.refuse_or_warn(shelf, ("w",))
+    catalog = Catalog(Series(FolderStore(str(folder))), str(folder))
+    lone_shards.refuse_or_warn(catalog, ("w",))
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,9 @@ def forget_generation(path, step):
     """Make a manifest one of those that were written before they recorded a generation."""
     manifest = manifests.read(FolderStore(path), step)
     del manifest["generation"]
-    (path / name_manifest(step)).write_bytes(manifests._wrapped(json.dumps(manifest).encode()))
+    (path / name_manifest(step)).write_bytes(
+        manifests._wrap_with_checksum(json.dumps(manifest).encode())
+    )
 
 
 @pytest.mark.parametrize(

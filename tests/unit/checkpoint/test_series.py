@@ -57,8 +57,8 @@ def test_the_last_save_of_each_step_is_what_loads(
     for step, data in saves:
         _save(series, step, data)
     expected = dict(saves)
-    assert series.steps() == sorted(expected)
-    assert {step: series.fetch(step) for step in series.steps()} == expected
+    assert series.list_steps() == sorted(expected)
+    assert {step: series.fetch(step) for step in series.list_steps()} == expected
     assert all(series.verify(step) for step in expected)
 
 
@@ -99,7 +99,7 @@ def test_the_second_role_of_a_job_that_saves_has_a_folder_of_its_own(
     roles = ["actor", "critic", "judge"]
 
     def series(role: str, rank: int = 0, roles: Sequence[str] = roles) -> Series:
-        return _series(tmp_path, writer=(role, roles), rank=rank)
+        return _series(tmp_path, roles=(role, roles), rank=rank)
 
     (tmp_path / "critic").mkdir()  # somebody else's
     waits = series("critic", rank=1)
@@ -114,18 +114,18 @@ def test_the_second_role_of_a_job_that_saves_has_a_folder_of_its_own(
         assert series(role).fetch(1) == role.encode()
         _save(series(role), 1, role.encode())
     _save(series("judge"), 2, b"judge")  # its first time, in a later job
-    assert series("actor").steps() == [1]
+    assert series("actor").list_steps() == [1]
     assert _names(tmp_path) == [
         ".role", "checkpoint-1.ckpt", "critic", "role=critic", "role=judge"
     ]  # fmt: skip
 
 
 def test_a_renamed_role_goes_on_with_its_checkpoints(tmp_path: Path) -> None:
-    _save(_series(tmp_path, writer=("train", ["train"])), 1, b"1")
-    renamed = _series(tmp_path, writer=("policy", ["policy", "judge"]))
+    _save(_series(tmp_path, roles=("train", ["train"])), 1, b"1")
+    renamed = _series(tmp_path, roles=("policy", ["policy", "judge"]))
     assert renamed.fetch(1) == b"1"
     _save(renamed, 2, b"2")
-    assert _series(tmp_path).steps() == [1, 2]
+    assert _series(tmp_path).list_steps() == [1, 2]
 
 
 # By hand
@@ -134,7 +134,7 @@ def test_a_renamed_role_goes_on_with_its_checkpoints(tmp_path: Path) -> None:
 def test_a_file_put_there_by_hand_loads_but_cannot_be_verified(tmp_path: Path) -> None:
     (tmp_path / "checkpoint-4.ckpt").write_bytes(b"by hand")
     series = _series(tmp_path)
-    assert series.steps() == [4]
+    assert series.list_steps() == [4]
     assert series.fetch(4) == b"by hand"
     assert series.verify(4) is False
 
@@ -156,7 +156,7 @@ def test_a_file_put_there_by_hand_may_be_replaced_and_deleted(tmp_path: Path) ->
     assert series.verify(1) is True
     (tmp_path / "checkpoint-2.ckpt").write_bytes(b"by hand")
     series.delete(2)
-    assert series.steps() == [1]
+    assert series.list_steps() == [1]
 
 
 # Ranks
@@ -220,8 +220,8 @@ def test_a_rank_sees_its_own_steps_and_rank_zeros_only(tmp_path: Path) -> None:
     _save(_series(tmp_path), 1, b"0")
     _save(_series(tmp_path, rank=1), 2, b"1")
     _save(_series(tmp_path, rank=2), 3, b"2")
-    assert _series(tmp_path).steps() == [1]
-    assert _series(tmp_path, rank=1).steps() == [1, 2]
+    assert _series(tmp_path).list_steps() == [1]
+    assert _series(tmp_path, rank=1).list_steps() == [1, 2]
 
 
 def test_a_rank_deletes_only_its_own_file(tmp_path: Path) -> None:
@@ -237,7 +237,7 @@ def test_a_rank_deletes_only_its_own_file(tmp_path: Path) -> None:
 def test_the_last_commits_stay(tmp_path: Path) -> None:
     series = _series(tmp_path, keep_last_n=3)
     expired = [series.commit(step, memoryview(b"x")).expired for step in range(6)]
-    assert series.steps() == [3, 4, 5]
+    assert series.list_steps() == [3, 4, 5]
     assert expired == [[], [], [], [0], [1], [2]]
 
 
@@ -247,7 +247,7 @@ def test_the_last_commits_count_even_where_an_older_run_had_gone_further(tmp_pat
     series = _series(tmp_path, keep_last_n=2)
     for step in (10, 20, 30):
         _save(series, step, b"new")
-    assert series.steps() == [20, 30, 100]  # the newest step there is always stays
+    assert series.list_steps() == [20, 30, 100]  # the newest step there is always stays
 
 
 def test_ranks_expire_their_own_files_so_that_a_slow_one_loses_nothing(tmp_path: Path) -> None:
@@ -268,7 +268,7 @@ def test_what_cannot_be_expired_is_logged_and_the_save_is_good(
     with caplog.at_level(logging.WARNING):
         _save(_series(tmp_path, files, keep_last_n=1), 2, b"y")
     assert "cannot clear away" in caplog.text
-    assert _series(tmp_path).steps() == [1, 2]
+    assert _series(tmp_path).list_steps() == [1, 2]
 
 
 # Damage
@@ -366,7 +366,7 @@ def test_a_save_that_fails_is_not_seen_and_costs_nothing(
     assert raised.value.step == 2
     assert f"{tmp_path}/checkpoint-2.ckpt" in str(raised.value)
     assert sorted(set(os.listdir(tmp_path)) - {"checkpoint-2.ckpt.sha256"}) == before
-    assert _series(tmp_path).steps() == [1]
+    assert _series(tmp_path).list_steps() == [1]
     assert _series(tmp_path).fetch(1) == b"good"
 
 
@@ -379,7 +379,7 @@ def test_a_save_whose_name_is_not_durable_is_taken_back(tmp_path: Path) -> None:
     _save(_series(tmp_path), 1, b"good")
     with pytest.raises(CheckpointError):
         _save(_series(tmp_path, SecondSyncFails("sync_directory", errno.EIO)), 2, b"bad")
-    assert _series(tmp_path).steps() == [1]
+    assert _series(tmp_path).list_steps() == [1]
 
 
 @pytest.mark.parametrize("operation", ["create", "pwrite", "fsync", "rename", "sync_directory"])
@@ -426,7 +426,7 @@ def test_a_process_that_dies_at_any_point_leaves_old_or_new_and_nothing_else(
         except Died:
             died = True
         assert series.fetch(1) == b"previous"
-        found = series.fetch(2) if 2 in series.steps() else None
+        found = series.fetch(2) if 2 in series.list_steps() else None
         assert found in (
             (b"new",) if not died else (b"new", None if replaced == "nothing" else b"old")
         )

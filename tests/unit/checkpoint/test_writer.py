@@ -172,7 +172,7 @@ def test_n_ranks_save_and_m_restore(tmp_path, tiny, n):
                     open_node(reader.tree)[1]["w"][saved]["tensor"],
                     ("w", saved),
                 )
-            assert bits(reader.into({"same": None, "rank": None})) == bits(
+            assert bits(reader.restore({"same": None, "rank": None})) == bits(
                 {"same": whole + 1, "rank": rank * (rank < n)}
             )
             assert all(got.local.equal(wanted.local) for got, wanted in pairs)
@@ -192,7 +192,7 @@ def test_replicas_and_tied_weights_are_stored_once(tmp_path):
 
 def test_every_flipped_byte_is_found(tmp_path, tiny):
     save(tmp_path, {"a": torch.rand(33), "b": 1})
-    shelf = CheckpointManager(tmp_path)._shelf
+    catalog = CheckpointManager(tmp_path)._catalog
     for file in filter(Path.is_file, tmp_path.rglob("*")):
         good = file.read_bytes()
         for bad in [
@@ -204,9 +204,9 @@ def test_every_flipped_byte_is_found(tmp_path, tiny):
         ]:
             file.write_bytes(bad)
             with pytest.raises(CheckpointCorrupt, match=file.name):
-                shelf.restore(None, 1, 0, 1)
+                catalog.restore(None, 1, 0, 1)
         file.write_bytes(good)
-    assert shelf.verify(1)
+    assert catalog.verify(1)
 
 
 def test_only_a_rank_that_is_alone_falls_back(tmp_path, monkeypatch):

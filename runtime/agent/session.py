@@ -170,7 +170,7 @@ class AgentSession(Service):
         for agent, cause in self._dead_agents.items():
             about = self._replica.master.plane.agents.get(agent)
             if about is not None:
-                gone = {"op": "gone", "node": about["node"], "cause": cause}
+                gone = {"op": "gone", "node": about.node, "cause": cause}
                 self.spawn(self.ask("membership", gone), "dead agent")
 
     async def _on_start(self) -> None:

@@ -1,247 +1,293 @@
-"""Barriers that count members by identity, not arrivals: a pure machine.
+"""Hold the actors of a role, or of the whole job, at a named barrier until all have arrived.
 
-A barrier is (scope, name): the scope is a role, or "*" for every actor of the job. It is complete when
-each member of its scope has arrived with its newest incarnation; then all are answered at once and the
-barrier is forgotten, so the same name can be used again by whoever is released first. Arriving twice
-is arriving once, and each of the calls is answered. An arrival ends with its last call: when the caller
-gives up (deadlines are the caller's), or when the process is lost.
+A barrier counts members, not arrivals. It completes when the newest process of each member has
+arrived. Then all are answered at once and the barrier is forgotten, so the first actor that is
+released can use the same name again. Arriving twice counts once, and both requests are answered.
+An arrival ends with its last request: when the caller gives up, or when its process is lost.
 
-A barrier that cannot complete any more, since a member is gone for good, breaks: everybody who waits,
-and everybody who comes later, gets `BarrierBroken` naming who is missing. A member that is being
-restarted is waited for.
-
-Who the members are is told by the machine "actors": {"op": "member", name, role, state, peer, gone, cause}. A member
-in the state "removed" is not waited for any more.
+A barrier breaks when a member is gone for good. Then everybody who waits or comes later gets
+`BarrierBroken`. A member that is being restarted is waited for, and one that is removed is not.
 """
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-from runtime.control.messages import Operation, asked, flag, operation, text
-from runtime.control.state_machine import CallId, Effect, Fail, Message, Reply
+from runtime.base.messages import Payload, decode, encode
+from runtime.control.events import MemberChanged
+from runtime.control.state_machine import (
+    CallId,
+    ControlRequest,
+    Effect,
+    Fail,
+    Reply,
+    StateMachine,
+)
 from runtime.errors import BarrierBroken, MisuseError, join_names
 
 EVERYBODY = "*"
 """The scope that holds every actor of the job."""
+_LIVE_STATES = ("starting", "running")
+"""The states in which a member has a process that can arrive."""
 
 
-@dataclass(slots=True)
-class _Member:
-    """What a barrier must know of an actor."""
+class BarrierPassed(Payload):
+    """The answer to an arrival, once all members have arrived."""
 
-    role: str
-    state: str
-    peer: str
-    gone: bool
-    cause: str
+    generation: int
+    """How many barriers the job has completed, including this one."""
 
 
-_LIVE = ("starting", "running")
+class ArriveAtBarrier(ControlRequest[BarrierPassed], tag="arrive"):
+    """Waits at a barrier until all members of its scope have arrived."""
 
-_Key = tuple[str, str]
-"""Scope and name."""
+    state_machine = "barrier"
+
+    name: str
+    role: str | None = None
+    """The scope: a role, `EVERYBODY`, or None for the caller's own role."""
 
 
-class Barrier:
-    """The machine "barrier". Operations: arrive{name, role?}, and member{…}.
+class _BarrierId(NamedTuple):
+    """Identifies one barrier. Its scope is a role or `EVERYBODY`."""
 
-    `arrive` without a role means the caller's own. It is answered {"generation": n}, where n counts
-    the completed barriers of the job.
+    scope: str
+    name: str
+
+
+_Arrivals = dict[str, list[CallId]]
+"""The waiting requests of each actor that has arrived at one barrier."""
+
+
+class Barrier(StateMachine):
+    """The state machine behind `runtime.barrier`.
+
+    `visitors` is the role of programs that attach and detach. `EVERYBODY` leaves them out.
     """
+
+    accepts = ArriveAtBarrier
+    listens_to = (MemberChanged,)
 
     def __init__(self, visitors: str = "") -> None:
         self._visitors = visitors
-        """The role of programs that come and go: "*" leaves them out."""
-        self._members: dict[str, _Member] = {}
-        self._scopes: dict[str, dict[str, _Member]] = {}
-        self._gone: dict[str, set[str]] = {}
-        """By scope, its members and those gone for good: an arrival need not look at all members."""
-        self._actor_of: dict[str, str] = {}
-        """Peer id to actor, of the newest incarnations only."""
-        self._arrived: dict[_Key, dict[str, list[CallId]]] = {}
-        self._waits: dict[CallId, tuple[_Key, str]] = {}
-        self._completed = 0
-        self._operations: dict[str, Operation] = {"arrive": self._arrive, "member": self._member}
+        self._members: dict[str, MemberChanged] = {}
+        """The latest event about each actor."""
+        self._members_by_scope: dict[str, dict[str, MemberChanged]] = {}
+        self._gone_by_scope: dict[str, set[str]] = {}
+        """The members that are gone for good, so that an arrival need not look at all members."""
+        self._actor_by_peer: dict[str, str] = {}
+        """The actor of each live process."""
+        self._arrivals: dict[_BarrierId, _Arrivals] = {}
+        self._waiting: dict[CallId, tuple[_BarrierId, str]] = {}
+        """The barrier and the actor of each waiting request."""
+        self._completed_count = 0
 
-    # -- the machine --------------------------------------------------------------------------
+    def handle(self, request: ArriveAtBarrier, call: CallId, now: float) -> list[Effect]:
+        """Record an arrival, and release everybody if it is the last."""
+        actor = self._actor_by_peer.get(call.client)
+        if actor is None:
+            raise MisuseError(
+                f"{call.client} cannot arrive at barrier {request.name!r}: "
+                "it is no running actor of the job"
+            )
+        scope = self._members[actor].role if request.role is None else request.role
+        barrier = _BarrierId(scope, request.name)
+        self._check_is_member(actor, barrier)
+        error = self._build_error_if_broken(barrier)
+        if error is not None:
+            return [Fail(call, error)]
+        self._add_arrival(barrier, actor, call)
+        return self._release_if_complete(barrier)
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        return operation("barrier", self._operations, message)(message, call, now)
-
-    def tick(self, now: float) -> list[Effect]:
+    def handle_event(self, event: MemberChanged, now: float) -> list[Effect]:
+        """Update a member, and complete or break the barriers that its change decides."""
+        previous = self._members.get(event.name)
+        if previous is not None and previous.peer:
+            has_ended = previous.peer != event.peer or event.state not in _LIVE_STATES
+            if has_ended:
+                # The arrivals of an earlier process do not count for the next one.
+                self._actor_by_peer.pop(previous.peer, None)
+                self.handle_loss(previous.peer, "ended", now)
+        if event.state == "removed":
+            return self._remove_member(event)
+        self._record_member(event)
+        if event.gone:
+            return self._break_barriers_of(event.role)
         return []
 
-    def get_deadline(self) -> float | None:
-        return None
-
     def cancel(self, call: CallId, now: float) -> list[Effect]:
+        """Withdraw the arrival of a caller that has given up."""
         self._withdraw(call)
         return []
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        for call in [call for call in self._waits if call.client == peer]:
+        """Withdraw the arrivals of a lost process."""
+        calls = [call for call in self._waiting if call.client == peer]
+        for call in calls:
             self._withdraw(call)
         return []
 
     def explain_wait(self, call: CallId) -> str | None:
-        if call not in self._waits:
+        """Name the members that a caller waits for."""
+        if call not in self._waiting:
             return None
-        key, _ = self._waits[call]
-        names, arrived = self._expected(key[0]), self._arrived[key]
-        missing = [_described(n, member) for n, member in names.items() if n not in arrived]
+        barrier, _ = self._waiting[call]
+        members = self._get_members(barrier.scope)
+        arrivals = self._arrivals[barrier]
+        missing = [
+            _describe_member(member) for name, member in members.items() if name not in arrivals
+        ]
         return (
-            f"{_called(key)}: {len(arrived)} of {len(names)} have arrived, "
+            f"{_describe_barrier(barrier)}: {len(arrivals)} of {len(members)} have arrived, "
             f"waiting for {join_names(missing)}"
         )
 
     def dump(self) -> dict[str, Any]:
+        """Return the members and the arrivals as plain data."""
         return {
-            "members": {name: asdict(member) for name, member in self._members.items()},
-            "arrived": [
-                [
-                    *key,
-                    [[name, [list(call) for call in calls]] for name, calls in there.items()],
-                ]
-                for key, there in self._arrived.items()
-            ],
-            "completed": self._completed,
+            "members": encode(list(self._members.values())),
+            "arrived": encode(list(self._arrivals.items())),
+            "completed": self._completed_count,
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        self._members, self._scopes, self._gone, self._actor_of = {}, {}, {}, {}
-        for name, item in state["members"].items():
-            self._note(name, _Member(**item))
-        self._arrived, self._waits = {}, {}
-        for scope, barrier, there in state["arrived"]:
-            for actor, calls in there:
+        """Replace the members and the arrivals by those that `dump` has returned."""
+        self._members = {}
+        self._members_by_scope = {}
+        self._gone_by_scope = {}
+        self._actor_by_peer = {}
+        for member in decode(state["members"], list[MemberChanged]):
+            self._record_member(member)
+
+        self._arrivals = {}
+        self._waiting = {}
+        for barrier, arrivals in decode(state["arrived"], list[tuple[_BarrierId, _Arrivals]]):
+            for actor, calls in arrivals.items():
                 for call in calls:
-                    self._enter((scope, barrier), actor, CallId(*call))
-        self._completed = state["completed"]
+                    self._add_arrival(barrier, actor, call)
+        self._completed_count = state["completed"]
 
-    # -- arrivals -----------------------------------------------------------------------------
+    # -- arrivals ---------------------------------------------------------------------------------
 
-    def _arrive(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call, name = asked(message, call), text(message, "name")
-        actor = self._actor_of.get(call.client)
-        if actor is None:
-            raise MisuseError(
-                f"{call.client} cannot arrive at barrier {name!r}: it is no running actor of the job"
-            )
-        role = text(message, "role", self._members[actor].role)
-        names = self._expected(role)
-        if not names:
+    def _check_is_member(self, actor: str, barrier: _BarrierId) -> None:
+        """Raise `MisuseError` unless the barrier's scope exists and includes the actor."""
+        members = self._get_members(barrier.scope)
+        if not members:
             roles = sorted({member.role for member in self._members.values()})
             raise MisuseError(
-                f"barrier {name!r}: no role {role!r}; the job has {join_names(roles)}"
+                f"barrier {barrier.name!r}: no role {barrier.scope!r}; the job has {join_names(roles)}"
             )
-        if actor not in names:
+        if actor not in members:
             raise MisuseError(
-                f"{actor} cannot arrive at barrier {name!r} of role {role!r}: it is no member of it; "
-                f"members are {join_names(list(names))}"
+                f"{actor} cannot arrive at barrier {barrier.name!r} of role {barrier.scope!r}: "
+                f"it is no member of it; members are {join_names(list(members))}"
             )
-        broken = self._broken((role, name))
-        if broken is not None:
-            return [Fail(call, broken)]
-        self._enter((role, name), actor, call)
-        return self._maybe_complete((role, name))
 
-    def _enter(self, key: _Key, actor: str, call: CallId) -> None:
-        calls = self._arrived.setdefault(key, {}).setdefault(actor, [])
+    def _add_arrival(self, barrier: _BarrierId, actor: str, call: CallId) -> None:
+        calls = self._arrivals.setdefault(barrier, {}).setdefault(actor, [])
         if call not in calls:
             calls.append(call)
-        self._waits[call] = (key, actor)
+        self._waiting[call] = (barrier, actor)
 
     def _withdraw(self, call: CallId) -> None:
-        if call not in self._waits:
+        """Forget a waiting request, and with the actor's last one its arrival."""
+        if call not in self._waiting:
             return
-        key, actor = self._waits.pop(call)
-        arrived = self._arrived[key]
-        arrived[actor].remove(call)
-        if not arrived[actor]:
-            del arrived[actor]
-        if not arrived:
-            del self._arrived[key]
+        barrier, actor = self._waiting.pop(call)
+        arrivals = self._arrivals[barrier]
+        arrivals[actor].remove(call)
+        if not arrivals[actor]:
+            del arrivals[actor]
+        if not arrivals:
+            del self._arrivals[barrier]
 
-    # -- ends ---------------------------------------------------------------------------------
+    # -- completing and breaking ------------------------------------------------------------------
 
-    def _maybe_complete(self, key: _Key) -> list[Effect]:
-        """Release everybody if everybody is there."""
-        if len(self._arrived[key]) < len(self._expected(key[0])):
+    def _release_if_complete(self, barrier: _BarrierId) -> list[Effect]:
+        if len(self._arrivals[barrier]) < len(self._get_members(barrier.scope)):
             return []
-        self._completed += 1
-        return [Reply(call, {"generation": self._completed}) for call in self._forget(key)]
+        self._completed_count += 1
+        passed = BarrierPassed(self._completed_count)
+        return [Reply(call, passed) for call in self._forget_barrier(barrier)]
 
-    def _forget(self, key: _Key) -> list[CallId]:
-        calls = [call for calls in self._arrived.pop(key).values() for call in calls]
-        for call in calls:
-            del self._waits[call]
-        return calls
-
-    def _broken(self, key: _Key) -> BarrierBroken | None:
-        """The error of a barrier that cannot complete any more."""
-        if not self._gone[key[0]]:
-            return None
-        gone = [name for name, member in self._expected(key[0]).items() if member.gone]
-        causes = [f"{name} ({self._members[name].cause or 'ended'})" for name in gone]
-        return BarrierBroken(
-            f"{_called(key)} cannot complete: gone for good: {join_names(causes)}",
-            name=key[1],
-            missing=gone,
-        )
-
-    # -- members ------------------------------------------------------------------------------
-
-    def _expected(self, scope: str) -> dict[str, _Member]:
-        return self._scopes.get(scope, {})
-
-    def _note(self, name: str, member: _Member) -> None:
-        self._members[name] = member
-        if member.state in _LIVE:
-            self._actor_of[member.peer] = name
-        for scope in [member.role] if member.role == self._visitors else [member.role, EVERYBODY]:
-            self._scopes.setdefault(scope, {})[name] = member
-            self._gone.setdefault(scope, set()).discard(name)
-            if member.gone:
-                self._gone[scope].add(name)
-
-    def _member(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        name, role = text(message, "name"), text(message, "role")
-        state, peer = text(message, "state"), text(message, "peer", "")
-        new = _Member(role, state, peer, flag(message, "gone"), text(message, "cause", ""))
-        old = self._members.get(name)
-        if old is not None and old.peer and (old.peer != peer or state not in _LIVE):
-            self._actor_of.pop(old.peer, None)
-            self.handle_loss(
-                old.peer, "ended", now
-            )  # What an older incarnation arrived at is void.
-        if state == "removed":
-            return self._remove(name, role)
-        self._note(name, new)
-        if not new.gone:
-            return []
+    def _break_barriers_of(self, role: str) -> list[Effect]:
+        """Fail the requests at the barriers that miss a member of `role` for good."""
         effects: list[Effect] = []
-        for key in [key for key in self._arrived if key[0] in (role, EVERYBODY)]:
-            if (broken := self._broken(key)) is not None:  # "*" does not miss a visitor
-                effects += [Fail(call, broken) for call in self._forget(key)]
+        affected = [barrier for barrier in self._arrivals if barrier.scope in (role, EVERYBODY)]
+        for barrier in affected:
+            # There is no error if the member is a visitor, which `EVERYBODY` leaves out.
+            error = self._build_error_if_broken(barrier)
+            if error is not None:
+                effects += [Fail(call, error) for call in self._forget_barrier(barrier)]
         return effects
 
-    def _remove(self, name: str, role: str) -> list[Effect]:
-        self._members.pop(name, None)
-        for scope in self._scopes.keys() & {role, EVERYBODY}:
-            self._scopes[scope].pop(name, None)
-            self._gone[scope].discard(name)
-            if not self._scopes[scope]:
-                del self._scopes[scope], self._gone[scope]
-        return [effect for key in list(self._arrived) for effect in self._maybe_complete(key)]
+    def _forget_barrier(self, barrier: _BarrierId) -> list[CallId]:
+        """Forget a barrier, and return the requests that waited at it."""
+        calls: list[CallId] = []
+        for calls_of_actor in self._arrivals.pop(barrier).values():
+            calls += calls_of_actor
+        for call in calls:
+            del self._waiting[call]
+        return calls
+
+    def _build_error_if_broken(self, barrier: _BarrierId) -> BarrierBroken | None:
+        """Return the error of a barrier that can no longer complete, or else None."""
+        if not self._gone_by_scope[barrier.scope]:
+            return None
+        gone = [member for member in self._get_members(barrier.scope).values() if member.gone]
+        causes = [f"{member.name} ({member.cause or 'ended'})" for member in gone]
+        return BarrierBroken(
+            f"{_describe_barrier(barrier)} cannot complete: gone for good: {join_names(causes)}",
+            name=barrier.name,
+            missing=[member.name for member in gone],
+        )
+
+    # -- members ----------------------------------------------------------------------------------
+
+    def _get_members(self, scope: str) -> dict[str, MemberChanged]:
+        return self._members_by_scope.get(scope, {})
+
+    def _record_member(self, member: MemberChanged) -> None:
+        """Enter a member's new state in all tables."""
+        self._members[member.name] = member
+        if member.state in _LIVE_STATES:
+            self._actor_by_peer[member.peer] = member.name
+        scopes = [member.role]
+        if member.role != self._visitors:
+            scopes.append(EVERYBODY)
+        for scope in scopes:
+            self._members_by_scope.setdefault(scope, {})[member.name] = member
+            gone = self._gone_by_scope.setdefault(scope, set())
+            if member.gone:
+                gone.add(member.name)
+            else:
+                gone.discard(member.name)
+
+    def _remove_member(self, member: MemberChanged) -> list[Effect]:
+        """Forget a member, and release the barriers that waited only for it."""
+        self._members.pop(member.name, None)
+        for scope in self._members_by_scope.keys() & {member.role, EVERYBODY}:
+            self._members_by_scope[scope].pop(member.name, None)
+            self._gone_by_scope[scope].discard(member.name)
+            if not self._members_by_scope[scope]:
+                del self._members_by_scope[scope]
+                del self._gone_by_scope[scope]
+
+        effects: list[Effect] = []
+        for barrier in list(self._arrivals):
+            effects += self._release_if_complete(barrier)
+        return effects
 
 
-def _described(name: str, member: _Member) -> str:
-    """A script counts as starting until it joins, though it may have run for long."""
-    return name if member.state == "starting" else f"{name} ({member.state})"
+def _describe_member(member: MemberChanged) -> str:
+    """Name a member and its state."""
+    # A script counts as starting until it joins, though it may have run for long.
+    if member.state == "starting":
+        return member.name
+    return f"{member.name} ({member.state})"
 
 
-def _called(key: _Key) -> str:
-    scope, name = key
-    return f"barrier {name!r} of " + ("the whole job" if scope == EVERYBODY else f"role {scope!r}")
+def _describe_barrier(barrier: _BarrierId) -> str:
+    if barrier.scope == EVERYBODY:
+        return f"barrier {barrier.name!r} of the whole job"
+    return f"barrier {barrier.name!r} of role {barrier.scope!r}"

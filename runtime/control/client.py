@@ -12,12 +12,14 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, overload
 
 from runtime.base.aio import Backoff, Service
+from runtime.base.messages import decode_answer, encode
 from runtime.calls.directory import PeerAddress
+from runtime.control.messages import Command, Envelope
 from runtime.control.requester import Requester
-from runtime.control.state_machine import Message
+from runtime.control.state_machine import ControlRequest, Message, encode_request
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.job import ActorInfo, build_actor_infos
 
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
     from runtime.calls.endpoint import Endpoint
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _FATE_S = 2.0
 _LEAVE_S = 2.0
@@ -44,6 +48,15 @@ class Member(NamedTuple):
     metadata: dict[str, Any]
     step: int | None = None
     epoch: int | None = None
+
+
+class Ask(Protocol):
+    """A function that sends a request to the control plane, as `ControlClient.ask` does."""
+
+    async def __call__(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> T:
+        """Send the request and return its answer."""
 
 
 class ControlClient(Service):
@@ -80,17 +93,28 @@ class ControlClient(Service):
         self.view = 0
         self._watching: asyncio.Task[None] | None = None
 
-    async def ask(self, machine: str, message: Message, timeout: float | None = None) -> Any:
-        """Ask a machine of the control plane. Raises its error; `Timeout` after `timeout` seconds
-        (None: no limit), saying what was awaited; `PeerLostError` when the plane is out of reach.
-        Cancelling withdraws the question."""
-        return await self._asker.ask(machine, message, timeout)
+    @overload
+    async def ask(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> T: ...
+    @overload
+    async def ask(self, name: str, message: Message, /, timeout: float | None = None) -> Any: ...
+    async def ask(self, request: Any, *rest: Any, timeout: Any = None, quiet: bool = False) -> Any:
+        """Send a request to its state machine, and return the answer."""
+        if isinstance(request, str):  # TRANSITION
+            message, *rest_list = rest
+            timeout = rest_list[0] if rest_list else timeout
+            envelope = Envelope(request, dict(message))
+            return await self._asker.ask(envelope, timeout, quiet="quiet" in message)
+        envelope = Envelope(request.state_machine, encode_request(request))
+        answer = await self._asker.ask(envelope, rest[0] if rest else timeout, quiet=quiet)
+        return decode_answer(request, answer)
 
     def switch_master(self, view: int, master: PeerAddress) -> bool:
         """Ask the master of that view from now on; False if that is no news."""
         if is_news := view > self.view:
             self.view, self._control = view, master
-            self._asker.moved()
+            self._asker.resend_all()
         return is_news
 
     async def follow_master(self, home: PeerAddress) -> None:
@@ -140,7 +164,7 @@ class ControlClient(Service):
         """Of the agent that holds the control plane."""
         return self._control
 
-    def master(self) -> Member:
+    def describe_master(self) -> Member:
         """The agent that holds the control plane."""
         name = self._control.peer.rpartition(".")[0] or self._control.peer
         return Member(
@@ -222,7 +246,7 @@ class ControlClient(Service):
         while True:
             message = {"op": "news", "since": self._version, "wait": True, "quiet": True}
             try:
-                news = await self._asker.ask("membership", message)
+                news = await self.ask("membership", message)
             except MisuseError as error:
                 # We were given up, though we live: what we know of others stays as it is.
                 logger.error("this process is no part of the job any more: %s", error)
@@ -259,9 +283,9 @@ class ControlClient(Service):
 
     # -- the way to the plane -----------------------------------------------------------------
 
-    def _carry(self, number: int, command: Message) -> asyncio.Future[Any]:
+    def _carry(self, number: int, command: Command) -> asyncio.Future[Any]:
         answer: asyncio.Future[Any] = self._endpoint.call(
-            self._control, "control.ask", (number, dict(command))
+            self._control, "control.ask", (number, encode(command))
         )
         return answer
 

@@ -1,78 +1,116 @@
-"""Names of the job, each owned by one living process: a pure machine.
+"""Keep the job's registered names, each of which one living process owns.
 
-A queue's owner registers its name here; its clients look it up and wait until it is there. A name is
-given back when its owner is lost, and may then be owned by another. What an owner leaves as its last word is still found.
+For example, a queue's owner registers the queue's name with its address, and clients look it up.
+When the owner is lost its names become free, and another process may register them.
 """
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.messages import Operation, asked, flag, operation, text
-from runtime.control.state_machine import CallId, Changed, Effect, Later, Message, Reply, Waitless
+from runtime.base.messages import AnswerT, Payload, decode, encode
+from runtime.control.state_machine import (
+    CallId,
+    Changed,
+    ControlRequest,
+    Effect,
+    Later,
+    Reply,
+    StateMachine,
+)
 from runtime.errors import MisuseError
 
 
-@dataclass(slots=True)
-class _Name:
+class NameRecord(Payload):
+    """A name's owner, and the value that it has registered."""
+
     owner: str
+    """The owning process. It is empty if the owner has left a last value and given the name up."""
     value: Any
 
 
-class NameDirectory(Waitless):
-    """The machine "directory".
+class _DirectoryRequest(ControlRequest[AnswerT]):
+    state_machine = "directory"
 
-    Operations: register{name, value, last?} -> {} (a second living owner: `MisuseError`; `last`: from now on nobody owns
-    it, `value` stays until somebody does),
-    lookup{name} -> {"owner", "value"} (waits until the name is there), names{owner?} -> [names] (of all, or of one process).
-    """
 
-    questions = ("lookup", "names")
+class RegisterName(_DirectoryRequest[None], tag="register"):
+    """Makes the caller the owner of a name. It fails if another living process owns the name."""
+
+    name: str
+    value: Any = None
+    last: bool = False
+    """If true, the caller gives the name up, and the value stays until somebody registers it."""
+
+
+class LookUpName(_DirectoryRequest[NameRecord], tag="lookup"):
+    """Asks for the record of a name, and waits until there is one."""
+
+    read_only = True
+
+    name: str
+
+
+class ListNames(_DirectoryRequest[list[str]], tag="names"):
+    """Asks for all names in sorted order, or only for those of one owner."""
+
+    read_only = True
+
+    owner: str = ""
+
+
+DirectoryRequest = RegisterName | LookUpName | ListNames
+
+
+class NameDirectory(StateMachine):
+    """The state machine that maps names to their owners and values."""
+
+    accepts = DirectoryRequest
 
     def __init__(self) -> None:
-        self._names: dict[str, _Name] = {}
-        self._operations: dict[str, Operation] = {
-            "register": self._register,
-            "lookup": self._lookup,
-            "names": self._list,
-        }
+        self._records: dict[str, NameRecord] = {}
 
-    # -- the machine --------------------------------------------------------------------------
-
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        return operation("directory", self._operations, message)(message, call, now)
+    def handle(self, request: DirectoryRequest, call: CallId, now: float) -> list[Effect]:
+        """Register, look up or list names."""
+        match request:
+            case RegisterName():
+                return self._register(request, call)
+            case LookUpName(name):
+                if name in self._records:
+                    return [Reply(call, self._records[name])]
+                return [Later(_name_topic(name), f"waiting for somebody to own the name {name!r}")]
+            case ListNames(owner):
+                names = [
+                    name
+                    for name, record in self._records.items()
+                    if not owner or record.owner == owner
+                ]
+                return [Reply(call, sorted(names))]
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        self._names = {name: item for name, item in self._names.items() if item.owner != peer}
+        """Free the names of a lost process."""
+        self._records = {
+            name: record for name, record in self._records.items() if record.owner != peer
+        }
         return []
 
     def dump(self) -> dict[str, Any]:
-        return {
-            "names": {name: asdict(item) for name, item in self._names.items()},
-        }
+        """Return all records as plain data."""
+        return {"names": encode(self._records)}
 
     def load(self, state: dict[str, Any]) -> None:
-        self._names = {name: _Name(**item) for name, item in state["names"].items()}
+        """Replace all records by those that `dump` has returned."""
+        self._records = decode(state["names"], dict[str, NameRecord])
 
-    # -- operations ---------------------------------------------------------------------------
+    def _register(self, request: RegisterName, call: CallId) -> list[Effect]:
+        name = request.name
+        existing = self._records.get(name)
+        if existing is not None and existing.owner not in ("", call.client):
+            raise MisuseError(f"the name {name!r} is owned by {existing.owner}, which is alive")
+        owner = "" if request.last else call.client
+        self._records[name] = NameRecord(owner, request.value)
+        return [Reply(call, None), Changed(_name_topic(name))]
 
-    def _register(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call, name = asked(message, call), text(message, "name")
-        taken = self._names.get(name)
-        if taken is not None and taken.owner not in ("", call.client):
-            raise MisuseError(f"the name {name!r} is owned by {taken.owner}, which is alive")
-        owner = "" if flag(message, "last", False) else call.client
-        self._names[name] = _Name(owner, message.get("value"))
-        return [Reply(call, {}), Changed(f"name {name}")]
 
-    def _lookup(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call, name = asked(message, call), text(message, "name")
-        if name in self._names:
-            return [Reply(call, asdict(self._names[name]))]
-        return [Later(f"name {name}", f"waiting for somebody to own the name {name!r}")]
-
-    def _list(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        owner = text(message, "owner", "")
-        found = sorted(name for name, item in self._names.items() if owner in ("", item.owner))
-        return [Reply(asked(message, call), found)]
+def _name_topic(name: str) -> str:
+    """Return the topic for which the look-ups of a name wait."""
+    return f"name {name}"

@@ -1,157 +1,204 @@
-"""Small facts by key, with versions, conditions, expiry and watching: a pure machine.
+"""Keep small values by key, with versions, conditions, expiry and watching.
 
-Versions come from one counter of the whole store, so a version is never used twice, not even for a key
-that was deleted in between: a condition on a version cannot be met by accident. Version 0 means "there
-is no such key". A key put with `ttl_s` expires that many seconds after the last put.
-
-A watch is a long poll: it is answered when the key's version differs from the one the caller has seen
-(`since`). A caller that is slow sees the newest state, not each one in between.
+All versions come from one counter, so none is used twice, not even for a key that was deleted in
+between. A condition on a version therefore cannot be met by accident. Version 0 means that the key
+does not exist.
 """
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
 from typing import Any
 
-from runtime.control.messages import Operation, asked, operation, seconds, text, whole
-from runtime.control.state_machine import CallId, Changed, Effect, Later, Message, Reply
+from runtime.base.messages import AnswerT, Payload, decode, encode, get_tag
+from runtime.control.state_machine import (
+    CallId,
+    Changed,
+    ControlRequest,
+    Effect,
+    Later,
+    Reply,
+    StateMachine,
+)
 from runtime.errors import MisuseError, VersionConflict
 
+# -- messages -------------------------------------------------------------------------------------
 
-@dataclass(slots=True)
-class _Entry:
+
+class StoredValue(Payload):
+    """The value of a key. For a key that does not exist, the value is None and the version 0."""
+
+    value: Any
+    version: int
+    lease: float | None
+    """The seconds until the key expires, or None for never."""
+
+
+class PutAnswer(Payload):
+    """The version that a key has after a put."""
+
+    version: int
+
+
+class DeleteAnswer(Payload):
+    """Says whether the deleted key existed."""
+
+    deleted: bool
+
+
+class _KeyRequest(ControlRequest[AnswerT]):
+    state_machine = "kv"
+
+    key: str
+
+
+class GetKey(_KeyRequest[StoredValue], tag="get"):
+    """Asks for the value of a key."""
+
+    read_only = True
+
+
+class WatchKey(_KeyRequest[StoredValue], tag="watch"):
+    """Asks for the value of a key as soon as its version differs from `since`."""
+
+    read_only = True
+
+    since: int = 0
+
+
+class PutKey(_KeyRequest[PutAnswer], tag="put"):
+    """Sets a key to a value, which must be plain data."""
+
+    value: Any = None
+    if_version: int | None = None
+    """If set, the key must have this version."""
+    ttl_s: float | None = None
+    """If set, the key expires after so many seconds."""
+
+
+class DeleteKey(_KeyRequest[DeleteAnswer], tag="delete"):
+    """Deletes a key."""
+
+    if_version: int | None = None
+    """If set, the key must have this version."""
+
+
+KvRequest = GetKey | WatchKey | PutKey | DeleteKey
+
+
+# -- the state machine ----------------------------------------------------------------------------
+
+
+class _VersionedValue(Payload):
+    """What the store keeps for one key."""
+
     value: Any
     version: int
 
 
-class KvStore:
-    """The machine "kv".
+class KvStore(StateMachine):
+    """The state machine behind `runtime.kv`."""
 
-    Operations: get{key} -> {"value", "version", "lease"} (version 0 when absent; lease:
-    seconds left, or None), put{key, value, if_version?, ttl_s?} -> {"version"}, delete{key,
-    if_version?} -> {"deleted"}, watch{key, since} -> as get. `value`: msgpack types.
-    """
-
-    questions = ("get", "watch")
+    accepts = KvRequest
 
     def __init__(self) -> None:
-        self._entries: dict[str, _Entry] = {}
-        self._expires: dict[str, float] = {}
-        """Apart from the entries, since `deadline` is asked for at every command."""
-        self._version = 0
-        self._operations: dict[str, Operation] = {
-            "get": self._get,
-            "put": self._put,
-            "delete": self._delete,
-            "watch": self._watch,
-        }
+        self._entries: dict[str, _VersionedValue] = {}
+        self._expires_at: dict[str, float] = {}
+        """Kept apart from the entries, because `get_deadline` is called for every command."""
+        self._last_version = 0
 
-    # -- the machine --------------------------------------------------------------------------
-
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        return operation("kv", self._operations, message)(message, call, now)
+    def handle(self, request: KvRequest, call: CallId, now: float) -> list[Effect]:
+        """Get, watch, put or delete a key."""
+        if not request.key:
+            raise MisuseError(f"{get_tag(request)!r} needs a key that is not empty")
+        match request:
+            case GetKey():
+                return [Reply(call, self._read(request.key, now))]
+            case WatchKey():
+                return self._watch(request, call, now)
+            case PutKey():
+                return self._put(request, call, now)
+            case DeleteKey():
+                return self._delete(request, call, now)
 
     def tick(self, now: float) -> list[Effect]:
-        effects: list[Effect] = []
-        for key in [key for key, at in self._expires.items() if at <= now]:
-            del self._entries[key], self._expires[key]
-            effects += _changed(key)
-        return effects
+        """Delete the keys that have expired."""
+        expired = [key for key, expires_at in self._expires_at.items() if expires_at <= now]
+        for key in expired:
+            del self._entries[key]
+            del self._expires_at[key]
+        return [Changed(_name_topic(key)) for key in expired]
 
     def get_deadline(self) -> float | None:
-        return min(self._expires.values(), default=None)
-
-    def cancel(self, call: CallId, now: float) -> list[Effect]:
-        return []
-
-    def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        return []
-
-    def explain_wait(self, call: CallId) -> str | None:
-        return None
+        """Return the time at which the next key expires."""
+        return min(self._expires_at.values(), default=None)
 
     def dump(self) -> dict[str, Any]:
+        """Return all keys as plain data."""
         return {
-            "version": self._version,
-            "entries": {key: asdict(entry) for key, entry in self._entries.items()},
-            "expires": dict(self._expires),
+            "version": self._last_version,
+            "entries": encode(self._entries),
+            "expires": dict(self._expires_at),
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        self._version = state["version"]
-        self._entries = {key: _Entry(**entry) for key, entry in state["entries"].items()}
-        self._expires = dict(state["expires"])
+        """Replace all keys by those that `dump` has returned."""
+        self._last_version = state["version"]
+        self._entries = decode(state["entries"], dict[str, _VersionedValue])
+        self._expires_at = dict(state["expires"])
 
-    # -- operations ---------------------------------------------------------------------------
+    def _watch(self, request: WatchKey, call: CallId, now: float) -> list[Effect]:
+        stored = self._read(request.key, now)
+        if stored.version != request.since:
+            return [Reply(call, stored)]
+        awaited = "change" if request.since else "appear"
+        return [Later(_name_topic(request.key), f"waiting for key {request.key!r} to {awaited}")]
 
-    def _get(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        return [Reply(asked(message, call), self._facts(_key(message), now))]
-
-    def _put(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call, key, ttl_s = asked(message, call), _key(message), seconds(message, "ttl_s")
-        self._check(message, key, now)
-        self._version += 1
-        self._entries[key] = _Entry(message.get("value"), self._version)
-        if ttl_s is None:
-            self._expires.pop(key, None)
-        else:
-            self._expires[key] = now + ttl_s
-        return [Reply(call, {"version": self._version}), *_changed(key)]
-
-    def _delete(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call, key = asked(message, call), _key(message)
-        self._check(message, key, now)
-        if self._live(key, now) is None:
-            return [Reply(call, {"deleted": False})]
-        del self._entries[key]
-        self._expires.pop(key, None)
-        return [Reply(call, {"deleted": True}), *_changed(key)]
-
-    def _watch(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call, key, since = asked(message, call), _key(message), whole(message, "since", 0)
-        if self._version_of(key, now) != since:
-            return [Reply(call, self._facts(key, now))]
-        return [
-            Later(f"key {key}", f"waiting for key {key!r} to {'change' if since else 'appear'}")
-        ]
-
-    # -- parts --------------------------------------------------------------------------------
-
-    def _live(self, key: str, now: float) -> _Entry | None:
-        """The entry of a key. What has expired is gone, even before a tick takes it away."""
-        expired = key in self._expires and self._expires[key] <= now
-        return None if expired else self._entries.get(key)
-
-    def _version_of(self, key: str, now: float) -> int:
-        entry = self._live(key, now)
-        return 0 if entry is None else entry.version
-
-    def _check(self, message: Message, key: str, now: float) -> None:
-        """`if_version`, where given, must be the version that the key has."""
-        if message.get("if_version") is None:
-            return
-        expected, found = whole(message, "if_version"), self._version_of(key, now)
-        if expected != found:
-            has = f"has version {found}" if found else "does not exist"
-            wanted = f"version {expected}" if expected else "that it does not exist"
-            raise VersionConflict(
-                f"key {key!r} {has}; the condition was {wanted}", key, expected, found
+    def _put(self, request: PutKey, call: CallId, now: float) -> list[Effect]:
+        """Store a value under a new version, and set or clear the key's expiry."""
+        key = request.key
+        if request.ttl_s is not None and not request.ttl_s > 0:
+            raise MisuseError(
+                f"'put' needs 'ttl_s' to be a number of seconds above 0, found {request.ttl_s:g}"
             )
+        self._check_version(key, request.if_version, now)
+        self._last_version += 1
+        self._entries[key] = _VersionedValue(request.value, self._last_version)
+        if request.ttl_s is None:
+            self._expires_at.pop(key, None)
+        else:
+            self._expires_at[key] = now + request.ttl_s
+        return [Reply(call, PutAnswer(self._last_version)), Changed(_name_topic(key))]
 
-    def _facts(self, key: str, now: float) -> dict[str, Any]:
-        entry = self._live(key, now)
-        if entry is None:
-            return {"value": None, "version": 0, "lease": None}
-        left = self._expires[key] - now if key in self._expires else None
-        return {"value": entry.value, "version": entry.version, "lease": left}
+    def _delete(self, request: DeleteKey, call: CallId, now: float) -> list[Effect]:
+        key = request.key
+        self._check_version(key, request.if_version, now)
+        if self._read(key, now).version == 0:
+            return [Reply(call, DeleteAnswer(deleted=False))]
+        del self._entries[key]
+        self._expires_at.pop(key, None)
+        return [Reply(call, DeleteAnswer(deleted=True)), Changed(_name_topic(key))]
+
+    def _read(self, key: str, now: float) -> StoredValue:
+        """Return the value of a key. An expired key is absent even before a tick deletes it."""
+        entry = self._entries.get(key)
+        expires_at = self._expires_at.get(key)
+        if entry is None or (expires_at is not None and expires_at <= now):
+            return StoredValue(value=None, version=0, lease=None)
+        lease = None if expires_at is None else expires_at - now
+        return StoredValue(entry.value, entry.version, lease)
+
+    def _check_version(self, key: str, expected: int | None, now: float) -> None:
+        """Raise `VersionConflict` if a version is expected and the key has another."""
+        if expected is None:
+            return
+        actual = self._read(key, now).version
+        if expected != actual:
+            state = f"has version {actual}" if actual else "does not exist"
+            condition = f"version {expected}" if expected else "that it does not exist"
+            text = f"key {key!r} {state}; the condition was {condition}"
+            raise VersionConflict(text, key, expected, actual)
 
 
-def _key(message: Message) -> str:
-    key = text(message, "key")
-    if not key:
-        raise MisuseError(f"{message.get('op')!r} needs a key that is not empty")
-    return key
-
-
-def _changed(key: str) -> list[Effect]:
-    return [Changed(f"key {key}")]
+def _name_topic(key: str) -> str:
+    """Return the topic for which the watchers of a key wait."""
+    return f"key {key}"

@@ -1,211 +1,317 @@
-"""What the master of one view does for replication: copies its entries, holds effects back, and replaces voters. Pure.
+"""Do the master's part of replication: copy log entries, hold effects back, and replace voters.
 
-Effects wait for a *round*: a majority must confirm, after they were decided, that it has all entries and is still in this
-view. That holds for answers to questions, too, so a master that was deposed answers nobody.
+The effects of each decision wait for a *round*. A round is confirmed when a majority has said,
+after the decision, that it has all entries and is still in this view. That also holds for the
+answers to queries, so a master that was deposed answers nobody. The code is pure, and all times
+are log time.
 """
 
 from __future__ import annotations
 
 import pickle
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import NamedTuple
 
+from runtime.control.events import VotersChanged
 from runtime.control.master import Master
-from runtime.control.state_machine import Effect, Emit, Message, Send
+from runtime.control.replica_messages import Append, AppendAck, LogPosition
+from runtime.control.state_machine import Effect, Emit, Send
 
 VOTER_COUNT = 3
-BEATS = 12
-"""So often in the election time, each voter hears from the master."""
-_LONGEST_LOG = 20_000
+"""How many voters a job has, if it has that many agents. A smaller job has one."""
+BEATS_PER_ELECTION = 12
+"""How many heartbeats the master sends to each backup within the election time."""
+_BEATS_PER_ANNOUNCEMENT = 4
+"""One in so many heartbeats also goes to the agents that may not know this master yet."""
+_MAX_LOG_LENGTH = 20_000
+"""A backup that lags by more entries gets a snapshot instead."""
 
 
 @dataclass(slots=True)
 class _Backup:
-    """An agent that gets the entries: a voter, or one that is to become a voter."""
+    """An agent that gets the log entries: a voter, or a *learner* that is to become one."""
 
-    heard: float
-    count: int = -1
-    """How many entries it has; -1 until it has the state of this view."""
-    round: int = 0
-    """The newest that it has confirmed."""
-    awaited: int = 1
-    """The number of the message that it must answer before it gets more; 0 for none."""
+    heard_at: float
+    log_length: int = -1
+    """How many entries it has. It is -1 until the backup has a snapshot of this view."""
+    confirmed_round: int = 0
+    awaited_number: int = 1
+    """The number of the message that it must acknowledge before it gets more, or 0 for none."""
+
+
+class _HeldEffects(NamedTuple):
+    """Effects that wait until their round is confirmed."""
+
+    round: int
+    effects: list[Effect]
+    is_job_over: bool
 
 
 class Leader:
-    """`copy`: this view, and the number of entries so far. `silent`: the last master, and since when. Times are log time."""
+    """The replication state of the master of one view.
+
+    `last_heard` says since when the previous master has been silent.
+    """
 
     def __init__(
         self,
         me: str,
         master: Master,
-        copy: tuple[int, int],
+        position: LogPosition,
         voters: list[str],
         election_s: float | None,
-        silent: tuple[str, float] = ("", 0.0),
+        last_heard: Mapping[str, float] | None = None,
     ) -> None:
-        self._me, self._plane, self._election_s = me, master.plane, election_s
-        (self._view, self._dropped), self.voters = copy, voters
+        self.voters = voters
+        self._me = me
+        self._plane = master.plane
+        self._view = position.view
+        self._election_s = election_s
+
+        self._log_start = position.length
+        """How many entries came before those in `_log`."""
         self._log: list[bytes] = []
-        """The entries after those `_dropped`; an empty one stands for a change of voters."""
-        last, since = silent
-        self._backups = {last: _Backup(since)} if last in voters and last != me else {}
-        self._passed_over: set[str] = set()
-        """Agents that were tried as voters and dropped: others are tried first."""
-        self._untold = set(self._plane.agents) - {me}
+        """The entries that a backup may still need. An empty one stands for a change of voters."""
+        self._backups = {
+            peer: _Backup(heard_at)
+            for peer, heard_at in (last_heard or {}).items()
+            if peer in voters
+        }
+        self._dropped_learners: set[str] = set()
+        """Agents that were tried as voters and dropped. Others are tried before them."""
+        self._uninformed = set(self._plane.agents) - {me}
         """Agents that may not know this master yet."""
-        self._held = deque[tuple[int, list[Effect], bool]]()
-        """Each round with its effects, and whether the job was over by then."""
-        self._round = self._confirmed = 0
-        """The newest round, and the newest that a majority has confirmed."""
-        self._urgent = self._changed = 0
-        """The newest round that cannot wait for a beat, and that of the last change of voters."""
-        self._number = self._beats = 0
-        """How many messages and beats have been sent."""
-        self._beat_at = float("-inf")
-        self._is_over = False
-        """A majority has confirmed the job's end."""
-        self._change(voters)
+
+        self._held: deque[_HeldEffects] = deque()
+        self._round = 0
+        """The newest round."""
+        self._confirmed_round = 0
+        """The newest round that a majority has confirmed."""
+        self._urgent_round = 0
+        """The newest round that cannot wait for the next heartbeat."""
+        self._voter_change_round = 0
+        """The round in which the voters changed last."""
+        self._is_end_confirmed = False
+        """True once a majority has confirmed the end of the job."""
+
+        self._messages_sent = 0
+        self._heartbeats_sent = 0
+        self._next_heartbeat_at = float("-inf")
+        self._change_voters(voters)
 
     @property
-    def copy(self) -> tuple[int, int]:
-        return self._view, self._dropped + len(self._log)
+    def position(self) -> LogPosition:
+        """Return the position of the master's own copy."""
+        return LogPosition(self._view, self._log_start + len(self._log))
 
-    def hold(self, effects: list[Effect], now: float, *, urgent: bool) -> list[Effect]:
-        """Take what the master has decided; gives what is to be done now."""
+    def hold(self, effects: list[Effect], now: float, *, is_urgent: bool) -> list[Effect]:
+        """Hold the master's effects until a new round is confirmed. Return what can be done now."""
         if effects:
             self._round += 1
-            self._held.append((self._round, effects, self._plane.is_over))
-            self._urgent = self._round if urgent else self._urgent
-        return self._advance(now) if urgent or len(self.voters) == 1 else []
+            self._held.append(_HeldEffects(self._round, effects, self._plane.is_over))
+            if is_urgent:
+                self._urgent_round = self._round
+        if is_urgent or len(self.voters) == 1:
+            return self._advance(now)
+        return []
 
-    def acknowledged(self, ack: Message, now: float) -> list[Effect]:
-        self._untold.discard(ack["sender"])
-        if (backup := self._backups.get(ack["sender"])) is None:
+    def receive_ack(self, ack: AppendAck, now: float) -> list[Effect]:
+        """Record how far a backup is, and return what can be done now."""
+        self._uninformed.discard(ack.sender)
+        backup = self._backups.get(ack.sender)
+        if backup is None:
             return []
-        backup.heard, backup.round = now, max(backup.round, ack["round"])
-        if ack["copy"][0] == self._view:
-            backup.count = max(backup.count, ack["copy"][1])
-        if ack["number"] >= backup.awaited:
-            backup.awaited = 0
+        backup.heard_at = now
+        backup.confirmed_round = max(backup.confirmed_round, ack.round)
+        if ack.position.view == self._view:
+            backup.log_length = max(backup.log_length, ack.position.length)
+        if ack.append_number >= backup.awaited_number:
+            backup.awaited_number = 0
         return self._advance(now)
 
     def get_deadline(self) -> float | None:
-        return self._beat_at if self._backups or self._untold else None
+        """Return the time of the next heartbeat, or None if there is nobody to send it to."""
+        if self._backups or self._uninformed:
+            return self._next_heartbeat_at
+        return None
 
-    def beat(self, now: float) -> list[Effect]:
-        """A beat carries no entries: what was lost is sent again when the beat is answered."""
-        if self._election_s is None or now < self._beat_at:
+    def send_heartbeats(self, now: float) -> list[Effect]:
+        """Send heartbeats if they are due.
+
+        A heartbeat carries no entries. Entries that were lost are sent again when it is answered.
+        """
+        if self._election_s is None or now < self._next_heartbeat_at:
             return []
-        out = self._advance(now)
-        self._beat_at = now + self._election_s / BEATS
-        self._beats += 1
-        self._untold &= self._plane.agents.keys()
-        others = sorted(self._untold - self._backups.keys()) if self._beats % 4 == 1 else []
-        return out + [self._send(peer, now, {}) for peer in (*self._backups, *others)]
+        effects = self._advance(now)
+        self._next_heartbeat_at = now + self._election_s / BEATS_PER_ELECTION
+        self._heartbeats_sent += 1
+        self._uninformed &= self._plane.agents.keys()
+
+        receivers = list(self._backups)
+        if self._heartbeats_sent % _BEATS_PER_ANNOUNCEMENT == 1:
+            receivers += sorted(self._uninformed - self._backups.keys())
+        return effects + [Send(peer, self._build_append(now)) for peer in receivers]
+
+    # -- rounds and entries -----------------------------------------------------------------------
 
     def _advance(self, now: float) -> list[Effect]:
+        """Release the confirmed effects, change the voters if needed, and update the backups."""
         for voter in self.voters:
             if voter != self._me and voter not in self._backups:
                 self._backups[voter] = _Backup(now)
+        effects = self._release_confirmed()
+
+        # The voters may change again only when the last change is confirmed.
+        if self._confirmed_round >= self._voter_change_round:
+            voters = self._choose_voters(now)
+            if voters != self.voters:
+                self._change_voters(voters)
+                return effects + self._advance(now)
+
+        self._plane.journal = self._log if self._backups else None
+        effects += self._update_backups(now)
+        self._trim_log(now)
+        return effects
+
+    def _release_confirmed(self) -> list[Effect]:
+        """Return the held effects of the rounds that a majority has confirmed."""
         rounds = sorted(
-            self._round if voter == self._me else self._backups[voter].round
+            self._round if voter == self._me else self._backups[voter].confirmed_round
             for voter in self.voters
         )
-        self._confirmed = max(self._confirmed, rounds[(len(rounds) - 1) // 2])
-        out: list[Effect] = []
-        # Once the job's end is confirmed the voters exit, and nothing is left to disagree about.
-        while self._held and (self._held[0][0] <= self._confirmed or self._is_over):
-            _, effects, self._is_over = self._held.popleft()
-            out += effects
-        if self._confirmed >= self._changed and (voters := self._next_voters(now)) != self.voters:
-            self._change(voters)
-            return out + self._advance(now)
-        self._plane.journal = self._log if self._backups else None
-        return out + self._copy_out(now)
+        # A majority has confirmed at least the lower median.
+        self._confirmed_round = max(self._confirmed_round, rounds[(len(rounds) - 1) // 2])
 
-    def _copy_out(self, now: float) -> list[Effect]:
-        count, out = self.copy[1], list[Effect]()
+        effects: list[Effect] = []
+        while self._held:
+            # Once the job's end is confirmed the voters exit, and nothing is left to disagree on.
+            if self._held[0].round > self._confirmed_round and not self._is_end_confirmed:
+                break
+            held = self._held.popleft()
+            self._is_end_confirmed = held.is_job_over
+            effects += held.effects
+        return effects
+
+    def _update_backups(self, now: float) -> list[Effect]:
+        """Send each backup what it lacks, unless it has yet to acknowledge the last message."""
+        log_length = self._log_start + len(self._log)
+        effects: list[Effect] = []
         for peer, backup in self._backups.items():
-            if not backup.awaited and (backup.count < count or backup.round < self._urgent):
-                if backup.count < self._dropped:
-                    out.append(self._send(peer, now, {"state": pickle.dumps(self._plane.dump())}))
-                else:
-                    entries = self._log[backup.count - self._dropped :]
-                    out.append(self._send(peer, now, {"entries": entries}))
-                backup.awaited = self._number
-        needed = min(
-            (backup.count for backup in self._backups.values() if not self._is_silent(backup, now)),
-            default=count,
+            if backup.awaited_number:
+                continue
+            if backup.log_length >= log_length and backup.confirmed_round >= self._urgent_round:
+                continue
+            append = self._build_append(now)
+            if backup.log_length < self._log_start:
+                append.snapshot = pickle.dumps(self._plane.dump())
+            else:
+                append.entries = self._log[backup.log_length - self._log_start :]
+            backup.awaited_number = append.number
+            effects.append(Send(peer, append))
+        return effects
+
+    def _trim_log(self, now: float) -> None:
+        """Drop the entries that every backup has, leaving out the backups that are silent."""
+        log_length = self._log_start + len(self._log)
+        lengths = (
+            backup.log_length
+            for backup in self._backups.values()
+            if not self._is_silent(backup, now)
         )
-        needed = max(needed, self._dropped, count - _LONGEST_LOG)
-        del self._log[: needed - self._dropped]
-        # Without backups no entries are kept. The count still grows, so that no older copy seems to be whole.
-        self._dropped = needed if self._backups else needed + 1
-        return out
+        shortest = min(lengths, default=log_length)
+        new_start = max(shortest, self._log_start, log_length - _MAX_LOG_LENGTH)
+        del self._log[: new_start - self._log_start]
+        self._log_start = new_start
+        if not self._backups:
+            # No entries are recorded now. The length still grows, so no older copy looks complete.
+            self._log_start += 1
 
-    def _send(self, peer: str, now: float, content: dict[str, Any]) -> Send:
-        self._number += 1
-        about = {
-            "view": self._view,
-            "copy": self.copy,
-            "voters": self.voters,
-            "round": self._round,
-            "number": self._number,
-        }
-        return Send(peer, {"op": "append", "now": now, **about, **content})
+    def _build_append(self, now: float) -> Append:
+        """Build the next message, as yet without a snapshot or entries."""
+        self._messages_sent += 1
+        return Append(
+            sender=self._me,
+            view=self._view,
+            position=self.position,
+            voters=self.voters,
+            round=self._round,
+            number=self._messages_sent,
+            log_time=now,
+        )
 
-    def _change(self, voters: list[str]) -> None:
-        """They count at once. Only when they have confirmed that may the list change again."""
-        # One that is removed gets no more: with the newest copy it would neither stand nor vote for another.
+    # -- voters -----------------------------------------------------------------------------------
+
+    def _change_voters(self, voters: list[str]) -> None:
+        """Switch to a new list of voters, whose majority counts from now on."""
+        # A removed voter gets no more entries. With the newest copy it would refuse its vote to
+        # every candidate, and could not be one itself.
         for voter in set(self.voters) - set(voters):
             del self._backups[voter]
         self.voters = voters
         self._log.append(b"")
-        self._round = self._urgent = self._changed = self._round + 1
-        self._held.append(
-            (self._round, [Emit({"kind": "voters", "view": self._view, "voters": voters})], False)
-        )
+        self._round += 1
+        self._urgent_round = self._round
+        self._voter_change_round = self._round
+        changed = Emit(VotersChanged(self._view, voters))
+        self._held.append(_HeldEffects(self._round, [changed], is_job_over=False))
 
-    def _next_voters(self, now: float) -> list[str]:
-        """One more or one fewer, so that majorities before and after overlap; a lone voter may take two."""
-        agents, others = self._plane.agents, [voter for voter in self.voters if voter != self._me]
+    def _choose_voters(self, now: float) -> list[str]:
+        """Return the next list of voters, on the way to `VOTER_COUNT` healthy ones.
+
+        It has one voter more or fewer, so that the majorities before and after overlap. Only a
+        lone voter may add two at once.
+        """
+        agents = self._plane.agents
         if self._election_s is None or self._me not in agents or self._plane.is_over:
             return self.voters
-        bad = [
+        unhealthy = [
             peer
             for peer, backup in self._backups.items()
             if peer not in agents or self._is_silent(backup, now)
         ]
-        good = [voter for voter in others if voter not in bad]
-        lack = max(0, VOTER_COUNT - 1 - len(good)) if len(agents) >= VOTER_COUNT else 0
-        learners = self._learners(lack, bad, now)
-        if len(self.voters) > (VOTER_COUNT if len(agents) >= VOTER_COUNT else 1):
-            leaving = next((voter for voter in others if voter in bad), others[-1])
-            return [voter for voter in self.voters if voter != leaving]
-        if len(learners) < lack or any(self._backups[peer].count < 0 for peer in learners):
-            return self.voters
-        return [*self.voters, *learners[: 1 if others else lack]]
+        other_voters = [voter for voter in self.voters if voter != self._me]
+        healthy_voters = [voter for voter in other_voters if voter not in unhealthy]
+        target_count = VOTER_COUNT if len(agents) >= VOTER_COUNT else 1
+        missing_count = max(0, target_count - 1 - len(healthy_voters))
+        learners = self._choose_learners(missing_count, unhealthy, now)
 
-    def _learners(self, count: int, bad: list[str], now: float) -> list[str]:
-        """So many agents get the state, to become voters: the first that answer."""
+        # With too many voters, remove one, by preference an unhealthy one.
+        if len(self.voters) > target_count:
+            unhealthy_voters = [voter for voter in other_voters if voter in unhealthy]
+            leaving = unhealthy_voters[0] if unhealthy_voters else other_voters[-1]
+            return [voter for voter in self.voters if voter != leaving]
+
+        # Promote learners only when all of them have their snapshots.
+        ready = [peer for peer in learners if self._backups[peer].log_length >= 0]
+        if len(ready) < missing_count:
+            return self.voters
+        promoted = ready[:1] if other_voters else ready
+        return [*self.voters, *promoted]
+
+    def _choose_learners(self, count: int, unhealthy: list[str], now: float) -> list[str]:
+        """Keep or add learners until there are `count` healthy ones, and return them."""
         agents = self._plane.agents
-        learners = [peer for peer in self._backups if peer not in self.voters]
-        kept = [peer for peer in learners if peer not in bad][:count]
-        for peer in learners:
-            if peer not in kept:
+        old_learners = [peer for peer in self._backups if peer not in self.voters]
+        learners = [peer for peer in old_learners if peer not in unhealthy][:count]
+        for peer in old_learners:
+            if peer not in learners:
                 del self._backups[peer]
-                self._passed_over.add(peer)
-        if len(kept) < count:
-            free = [peer for peer in agents if peer != self._me and peer not in self._backups]
-            if self._passed_over.issuperset(free):
-                self._passed_over.clear()
-            free.sort(key=lambda peer: (peer in self._passed_over, agents[peer].get("node", 0)))
-            for peer in free[: count - len(kept)]:
-                self._backups[peer], self._beat_at = _Backup(now), now
-                kept.append(peer)
-        return kept
+                self._dropped_learners.add(peer)
+        if len(learners) == count:
+            return learners
+
+        candidates = [peer for peer in agents if peer != self._me and peer not in self._backups]
+        if self._dropped_learners.issuperset(candidates):
+            self._dropped_learners.clear()
+        candidates.sort(key=lambda peer: (peer in self._dropped_learners, agents[peer].node))
+        for peer in candidates[: count - len(learners)]:
+            self._backups[peer] = _Backup(now)
+            # A learner gets its snapshot when it has answered a heartbeat, so send one now.
+            self._next_heartbeat_at = now
+            learners.append(peer)
+        return learners
 
     def _is_silent(self, backup: _Backup, now: float) -> bool:
-        return now - backup.heard > (self._election_s or 0.0)
+        return now - backup.heard_at > (self._election_s or 0.0)

@@ -1,80 +1,104 @@
-"""The pure machine "locks": one holder for each name, the others in the order of their coming."""
+"""Grant each named lock to one caller at a time, in the order in which they asked."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
-from runtime.control.messages import asked, operation, text
-from runtime.control.state_machine import CallId, Effect, Message, Reply
+from runtime.base.messages import AnswerT, decode, encode
+from runtime.control.state_machine import CallId, ControlRequest, Effect, Reply, StateMachine
 
 
-class Locks:
-    """acquire{name, claim} is answered with a number that rises with each holder; release{name, claim} ends that claim,
-    whether it holds or waits. A process that is lost releases all."""
+class _LockRequest(ControlRequest[AnswerT]):
+    state_machine = "locks"
+
+    name: str
+    claim: str
+    """A random token that pairs a release with its acquisition."""
+
+
+class AcquireLock(_LockRequest[int], tag="acquire"):
+    """Waits for a lock. The answer is a fencing number, which rises with each holder."""
+
+
+class ReleaseLock(_LockRequest[None], tag="release"):
+    """Ends a claim, whether it holds the lock or still waits. An unknown claim is ignored."""
+
+
+LockRequest = AcquireLock | ReleaseLock
+
+
+class _LockClaim(NamedTuple):
+    """One caller that holds a lock or waits for it."""
+
+    call: CallId
+    token: str
+
+
+class Locks(StateMachine):
+    """The state machine behind `runtime.lock`."""
+
+    accepts = LockRequest
 
     def __init__(self) -> None:
-        self._queues: dict[str, list[tuple[CallId, str]]] = {}
-        self._granted = 0
+        self._claims: dict[str, list[_LockClaim]] = {}
+        """The claims on each lock, in order. The first one holds it."""
+        self._grant_count = 0
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call, name, claim = asked(message, call), text(message, "name"), text(message, "claim")
-        if operation("locks", {"acquire": False, "release": True}, message):
-            return [
-                *self._remove(name, lambda other, its: (other.client, its) == (call.client, claim)),
-                Reply(call, None),
-            ]
-        self._queues.setdefault(name, []).append((call, claim))
-        return self._grant(call) if len(self._queues[name]) == 1 else []
+    def handle(self, request: LockRequest, call: CallId, now: float) -> list[Effect]:
+        """Acquire or release a lock."""
+        if isinstance(request, AcquireLock):
+            claims = self._claims.setdefault(request.name, [])
+            claims.append(_LockClaim(call, request.claim))
+            return self._grant(call) if len(claims) == 1 else []
+
+        def is_released(claim: _LockClaim) -> bool:
+            return claim.call.client == call.client and claim.token == request.claim
+
+        return [*self._remove_claims(request.name, is_released), Reply(call, None)]
 
     def cancel(self, call: CallId, now: float) -> list[Effect]:
-        return [
-            effect
-            for name in list(self._queues)
-            for effect in self._remove(name, lambda other, _: other == call)
-        ]
+        """End the claim of a caller that has given up."""
+        return self._remove_claims_everywhere(lambda claim: claim.call == call)
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        return [
-            effect
-            for name in list(self._queues)
-            for effect in self._remove(name, lambda other, _: other.client == peer)
-        ]
-
-    def tick(self, now: float) -> list[Effect]:
-        return []
-
-    def get_deadline(self) -> float | None:
-        return None
+        """End all claims of a lost process."""
+        return self._remove_claims_everywhere(lambda claim: claim.call.client == peer)
 
     def explain_wait(self, call: CallId) -> str | None:
-        for name, queue in self._queues.items():
-            if call in dict(queue):
-                return f"lock {name!r} is held by {queue[0][0].client.rpartition('.')[0]}"
+        """Name the holder of the lock that a caller waits for."""
+        for name, claims in self._claims.items():
+            if any(claim.call == call for claim in claims):
+                actor, _, _incarnation = claims[0].call.client.rpartition(".")
+                return f"lock {name!r} is held by {actor}"
         return None
 
     def dump(self) -> dict[str, Any]:
-        return {
-            "granted": self._granted,
-            "queues": {
-                name: [[*call, claim] for call, claim in queue]
-                for name, queue in self._queues.items()
-            },
-        }
+        """Return all claims as plain data."""
+        return {"grant_count": self._grant_count, "claims": encode(self._claims)}
 
     def load(self, state: dict[str, Any]) -> None:
-        self._granted = state["granted"]
-        self._queues = {
-            name: [(CallId(*call), claim) for *call, claim in queue]
-            for name, queue in state["queues"].items()
-        }
+        """Replace all claims by those that `dump` has returned."""
+        self._grant_count = state["grant_count"]
+        self._claims = decode(state["claims"], dict[str, list[_LockClaim]])
 
-    def _remove(self, name: str, is_meant: Callable[[CallId, str], bool]) -> list[Effect]:
-        before = self._queues.pop(name, [])
-        if left := [one for one in before if not is_meant(*one)]:
-            self._queues[name] = left
-        return self._grant(left[0][0]) if left and left[0] != before[0] else []
+    def _remove_claims_everywhere(self, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
+        effects: list[Effect] = []
+        for name in list(self._claims):
+            effects += self._remove_claims(name, matches)
+        return effects
+
+    def _remove_claims(self, name: str, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
+        """Remove the matching claims on a lock. If one held it, grant it to the next."""
+        claims = self._claims.pop(name, [])
+        remaining = [claim for claim in claims if not matches(claim)]
+        if not remaining:
+            return []
+        self._claims[name] = remaining
+        if remaining[0] == claims[0]:
+            return []
+        return self._grant(remaining[0].call)
 
     def _grant(self, call: CallId) -> list[Effect]:
-        self._granted += 1
-        return [Reply(call, self._granted)]
+        self._grant_count += 1
+        return [Reply(call, self._grant_count)]

@@ -1,7 +1,8 @@
-"""Reading messages, and writing calls and errors down as plain data: what all machines share.
+"""Declare the messages between a client and the master.
 
-A message comes from another process, so each field is checked where it is read, before anything is
-changed: a machine's `handle` is all or nothing.
+A client sends a *command*. Nearly always that is an `Envelope` around a request to one state
+machine. The master answers with an *outcome*. A worker and a standing coordinator use these
+messages to compare their versions, so the form on the wire must not change.
 """
 
 from __future__ import annotations
@@ -9,10 +10,156 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
+import msgspec
+
 from runtime import errors
-from runtime.control.state_machine import CallId, Effect, Message
+from runtime.base import messages
+from runtime.base.messages import AnswerT, Payload, get_tag
+from runtime.control.state_machine import CallId, ControlRequest, Effect, Message
 from runtime.errors import MisuseError, RuntimeFault
 
+# -- commands -------------------------------------------------------------------------------------
+
+
+class _Command(messages.Message, kw_only=True):
+    open: list[int] = msgspec.field(default_factory=list)
+    """The numbers of the client's earlier commands whose answers it still wants.
+
+    The master forgets the answers to all other earlier commands.
+    """
+
+
+class Envelope(_Command, tag="ask"):
+    """A command that carries a request to the state machine of that name."""
+
+    state_machine: str = msgspec.field(name="machine")
+    request: dict[str, Any] = msgspec.field(name="message")
+    """The encoded request. Only its state machine knows how to decode it."""
+
+
+class Withdraw(_Command, tag="withdraw"):
+    """A command that ends the wait of the client's command `id`. The answer is a `WaitReport`."""
+
+    id: int
+
+
+class ExplainWait(_Command, tag="why"):
+    """A command that asks what the client's command `id` waits for. The answer is a `WaitReport`."""
+
+    id: int
+
+
+Command = Envelope | Withdraw | ExplainWait
+
+
+# -- outcomes -------------------------------------------------------------------------------------
+
+
+class ErrorRecord(Payload):
+    """An error as plain data: the name of its class, its arguments, and its public attributes."""
+
+    type: str
+    args: list[Any]
+    state: dict[str, Any]
+
+
+class Answered(Payload, array_like=True, tag="value"):
+    """The outcome of a command that was carried out. `value` is the encoded answer."""
+
+    value: Any
+
+
+class Failed(Payload, array_like=True, tag="error"):
+    """The outcome of a command that was refused."""
+
+    error: ErrorRecord
+
+
+class Withdrawn(Payload, array_like=True, tag="withdrawn"):
+    """The outcome of a command whose caller gave up. It is kept so that the command never runs."""
+
+
+Outcome = Answered | Failed | Withdrawn
+
+
+class WaitReport(Payload):
+    """The answer to `Withdraw` and `ExplainWait`."""
+
+    why: str | None
+    """What the command waits for, in words, or None if it does not wait."""
+    outcome: Outcome | None = msgspec.field(name="answer")
+    """The command's outcome, if the withdrawal came too late."""
+
+
+def encode_error(error: Exception) -> ErrorRecord:
+    """Convert an error to a record that can be kept and sent."""
+    args = [item if isinstance(item, str | int | float) else str(item) for item in error.args]
+    state = {key: value for key, value in vars(error).items() if not key.startswith("_")}
+    return ErrorRecord(type(error).__name__, args, state)
+
+
+def decode_error(record: ErrorRecord) -> RuntimeFault:
+    """Rebuild an error. A class that is not in `runtime.errors` becomes a plain `RuntimeFault`."""
+    error_class = getattr(errors, record.type, None)
+    if not (isinstance(error_class, type) and issubclass(error_class, RuntimeFault)):
+        return RuntimeFault(f"{record.type}: {' '.join(map(str, record.args))}")
+    error = error_class(*record.args)
+    vars(error).update(record.state)
+    return error
+
+
+# -- requests that the master answers itself ------------------------------------------------------
+
+MASTER = "master"
+"""The name under which the master takes requests, as if it were a state machine."""
+
+
+class HeartbeatAnswer(Payload):
+    """The answer to a `Heartbeat`."""
+
+    agents: int
+    """The number of agents that are not lost."""
+
+
+class Heartbeats(Payload):
+    """What the master knows from the heartbeats."""
+
+    quiet_s: dict[str, float]
+    """For each agent, the seconds since its last heartbeat."""
+    steps: dict[str, Any]
+    """For each actor, the progress that it reported last."""
+
+
+class _MasterRequest(ControlRequest[AnswerT]):
+    state_machine = MASTER
+    read_only = True
+
+
+class Heartbeat(_MasterRequest[HeartbeatAnswer], tag="heartbeat"):
+    """Renews the lease of the calling agent, and reports the progress of its actors."""
+
+    steps: dict[str, Any] = msgspec.field(default_factory=dict)
+
+
+class GetHeartbeats(_MasterRequest[Heartbeats], tag="heard"):
+    """Asks how long each agent has been silent, and how far each actor is."""
+
+
+MasterRequest = Heartbeat | GetHeartbeats
+
+_HEARTBEAT_TAG = get_tag(Heartbeat)
+
+
+def is_heartbeat(command: object) -> bool:
+    """Tell whether a command carries a `Heartbeat`, without decoding the request."""
+    return (
+        isinstance(command, Envelope)
+        and command.state_machine == MASTER
+        and command.request.get("op") == _HEARTBEAT_TAG
+    )
+
+
+# TRANSITION: all below goes when the last state machine is typed.
 T = TypeVar("T")
 
 Operation = Callable[[Message, CallId | None, float], list[Effect]]
@@ -77,22 +224,3 @@ def asked(message: Message, call: CallId | None) -> CallId:
     if call is None:
         raise MisuseError(f"{message.get('op')!r} must be asked, not just sent: it has an answer")
     return call
-
-
-def encode_error(error: Exception) -> dict[str, Any]:
-    """One of our errors as plain data: its class's name, its arguments and its attributes."""
-    return {
-        "type": type(error).__name__,
-        "args": [item if isinstance(item, str | int | float) else str(item) for item in error.args],
-        "state": {key: value for key, value in vars(error).items() if not key.startswith("_")},
-    }
-
-
-def decode_error(state: Mapping[str, Any]) -> RuntimeFault:
-    """The error that `encode_error` wrote down. An unknown class becomes a plain `RuntimeFault`."""
-    kind = getattr(errors, state["type"], None)
-    if not (isinstance(kind, type) and issubclass(kind, RuntimeFault)):
-        return RuntimeFault(f"{state['type']}: {' '.join(map(str, state['args']))}")
-    error = kind(*state["args"])
-    vars(error).update(state["state"])
-    return error

@@ -1,72 +1,62 @@
-"""The control plane: machines that it does not know, one log of entries, answers given once.
+"""Combine the state machines into one control plane that a log of entries drives.
 
-Everything that changes the plane is an `LogEntry`: a message, a tick, a caller that gave up, a process
-that was lost. `apply` is the only way in, and what it does depends on nothing but the entries so far; so
-the same entries on another voter give the same state, waiting callers included. `handle`, `tick`, `cancelled`
-and `lost` make one each.
+Everything that changes the plane is a log entry: a command, a tick, a cancellation, or the loss of
+a process. `ControlPlane.apply` is the only way in, and its result depends only on the entries so
+far. So a voter that applies the same entries has the same state, including the waiting requests.
 
-A command carries a `CallId`, (client, number), that stays the same when it is sent again. The plane
-keeps each answer until the client no longer asks for it: every command brings the numbers that are
-still `open` over there, and whatever is lower and not among them is forgotten and never run again.
+Each command runs at most once. Its `CallId` stays the same when the client sends it again, and the
+plane keeps its outcome for as long as the client lists the number as `open`.
 
-What machines emit can concern other machines. These events are handed on in the same entry: "lost"
-(to `lost` of every machine), "member" (as a message to those that listen) and "save" (to "membership").
-A process that was lost is fenced: nothing that it says later is heard.
+An event that one state machine emits reaches its listeners within the same entry. A process that
+was lost is fenced: the plane refuses all its later commands.
 """
 
 from __future__ import annotations
 
 import pickle
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
+import msgspec
+
+from runtime.base.messages import Payload, decode, encode
 from runtime.control.barrier import Barrier
 from runtime.control.commits.state_machine import Commits
 from runtime.control.directory import NameDirectory
+from runtime.control.events import AgentJoined, JobEnded, MayStillRun, ProcessLost, as_event
 from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
 from runtime.control.membership.state_machine import Membership
-from runtime.control.messages import asked, decode_error, encode_error, mapping, text, whole
+from runtime.control.messages import (
+    Answered,
+    Envelope,
+    Failed,
+    Outcome,
+    WaitReport,
+    Withdraw,
+    Withdrawn,
+    decode_error,
+    encode_error,
+)
 from runtime.control.shard_leases.state_machine import ShardLeases
-from runtime.control.state_machine import CallId, Effect, Emit, Fail, Machine, Message, Reply
+from runtime.control.state_machine import (
+    CallId,
+    Effect,
+    Emit,
+    Event,
+    Fail,
+    Reply,
+    StateMachine,
+    decode_request,
+)
 from runtime.errors import MisuseError, join_names
 
-_FENCED_KEPT = 4096
-"""So many processes that have exited are remembered; the oldest are forgotten first."""
-_LISTENERS = ("barrier", "commits")
-"""The machines that are told of each "member" event."""
+_MAX_FENCED = 4096
+"""How many exited processes stay fenced. The oldest is forgotten first."""
 
 
-class LogEntry(NamedTuple):
-    """One thing that happens to the plane, stamped with log time (seconds)."""
-
-    kind: Literal["message", "tick", "cancelled", "lost"]
-    now: float
-    message: Message | None = None
-    call: CallId | None = None
-    peer: str = ""
-    cause: str = ""
-
-
-@dataclass(slots=True)
-class _Client:
-    """What is owed to one client."""
-
-    newest: int = -1
-    open: set[int] = field(default_factory=set)
-    """Of the numbers below `newest`, those that it still wants an answer to."""
-    waiting: dict[int, str] = field(default_factory=dict)
-    """Number of an unanswered command, and the machine that has it."""
-    answers: dict[int, list[Any]] = field(default_factory=dict)
-    """["value", value], ["error", state], or ["withdrawn"], by number."""
-
-    def wants(self, number: int) -> bool:
-        return number >= self.newest or number in self.open
-
-
-def build_state_machines(visitors: str = "") -> dict[str, Machine]:
-    """The machines that every job's control plane has. `visitors`: the role of programs that attach."""
+def build_state_machines(visitors: str = "") -> dict[str, Any]:
+    """Create the state machines of a job. `visitors` is the role of programs that attach to it."""
     return {
         "membership": Membership(visitors),
         "barrier": Barrier(visitors),
@@ -78,253 +68,342 @@ def build_state_machines(visitors: str = "") -> dict[str, Machine]:
     }
 
 
+class CommandEntry(NamedTuple):
+    """The log entry for a client's command."""
+
+    now: float
+    command: Envelope | Withdraw
+    call: CallId
+
+
+class TickEntry(NamedTuple):
+    """The log entry for a deadline that has passed."""
+
+    now: float
+
+
+class CancelEntry(NamedTuple):
+    """The log entry for a caller that has given up."""
+
+    now: float
+    call: CallId
+
+
+class LossEntry(NamedTuple):
+    """The log entry for a process that is gone for good."""
+
+    now: float
+    peer: str
+    cause: str
+
+
+LogEntry = CommandEntry | TickEntry | CancelEntry | LossEntry
+
+
+class _ClientRecord(Payload):
+    """What the plane keeps for one client, so that each of its commands runs at most once."""
+
+    newest: int = -1
+    """The highest number among the client's commands."""
+    open: set[int] = msgspec.field(default_factory=set)
+    """The numbers below `newest` whose answers the client still wants."""
+    waiting: dict[int, str] = msgspec.field(default_factory=dict)
+    """For each unanswered command, the name of the state machine that holds it."""
+    outcomes: dict[int, Outcome] = msgspec.field(default_factory=dict)
+    """The outcome of each command that the client may send again."""
+
+    def wants_answer(self, number: int) -> bool:
+        """Tell whether the client may still wait for the answer to a command."""
+        return number >= self.newest or number in self.open
+
+
 class ControlPlane:
-    """Composes machines and is one itself.
+    """Routes log entries to the state machines, and events from one state machine to the others."""
 
-    Messages: ask{machine, message, open}, withdraw{id, open} -> {"why", "answer"}.
-    `open`: numbers of the client's earlier commands that it has no answer to yet. A
-    withdrawal that comes too late hands over the answer: a wait is either withdrawn or answered.
-    """
-
-    def __init__(self, machines: Mapping[str, Machine]) -> None:
-        self._machines = dict(machines)
-        self._listeners = [name for name in _LISTENERS if name in machines]
-        self._clients: dict[str, _Client] = {}
+    def __init__(self, state_machines: Mapping[str, StateMachine]) -> None:
+        self.state_machines = dict(state_machines)
+        """The state machines by name. Only a log entry may change them."""
+        self.agents: dict[str, AgentJoined] = {}
+        """The agents that are not lost, by name."""
+        self.is_over = False
+        """True once the job has ended."""
+        self.journal: list[bytes] | None = None
+        """If set, each entry is pickled and appended here, for the other voters."""
+        self._clients: dict[str, _ClientRecord] = {}
         self._fenced: dict[str, str] = {}
+        """For each lost process, the cause. The oldest comes first."""
         self._may_still_run: set[str] = set()
         """The agents and workers of lost hosts. They stay fenced for ever."""
-        self._stamp = 0.0
-        self.agents: dict[str, dict[str, Any]] = {}
-        """Those that are not lost, each with the event "agent" that told of it."""
-        self.is_over = False
-        """The job has ended."""
-        self.journal: list[bytes] | None = None
-        """Gets each entry, for the other voters."""
+        self._log_time = 0.0
 
-    @property
-    def machines(self) -> Mapping[str, Machine]:
-        """The machines by name: to be read, never to be changed."""
-        return self._machines
-
-    def refusal(self, call: CallId) -> list[Effect]:
-        """The answer to a process that was lost; nothing for any other."""
-        if (cause := self._fenced.get(call.client)) is None:
-            return []
-        # An agent's id means nothing to the user, who reads this in the last screen of its host.
-        who = "this host" if call.client.startswith("@agent") else call.client
-        return [Fail(call, MisuseError(f"{who} was declared lost ({cause}); it is not heard"))]
+    # -- changing the plane -----------------------------------------------------------------------
 
     def apply(self, entry: LogEntry) -> list[Effect]:
-        """Take the next entry of the log. Log time never goes back."""
+        """Apply the next log entry, and return its effects. The answers in them are encoded."""
         if self.journal is not None:
             self.journal.append(pickle.dumps(entry))
-        self._stamp = now = max(self._stamp, entry.now)
-        if entry.kind == "tick":
-            return self._apply_tick(now)
-        if entry.kind == "lost":
-            return self._apply_lost(entry.peer, entry.cause, now)
-        assert entry.call is not None
-        if entry.kind == "cancelled":
-            return self._apply_cancelled(entry.call, now)
-        assert entry.message is not None
-        return self._apply_message(entry.message, entry.call, now)
+        # Log time never goes back, though a new master has another clock.
+        now = max(self._log_time, entry.now)
+        self._log_time = now
+        match entry:
+            case CommandEntry():
+                return self._apply_command(entry.command, entry.call, now)
+            case TickEntry():
+                return self._apply_tick(now)
+            case CancelEntry():
+                return self._apply_cancel(entry.call, now)
+            case LossEntry():
+                return self._apply_loss(entry.peer, entry.cause, now)
 
-    # -- the machine --------------------------------------------------------------------------
-
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        return self.apply(LogEntry("message", now, message, asked(message, call)))
+    def handle(self, command: Envelope | Withdraw, call: CallId, now: float) -> list[Effect]:
+        """Apply a log entry for a client's command."""
+        return self.apply(CommandEntry(now, command, call))
 
     def tick(self, now: float) -> list[Effect]:
-        return self.apply(LogEntry("tick", now))
+        """Apply a log entry that lets the state machines do what is due."""
+        return self.apply(TickEntry(now))
 
     def cancel(self, call: CallId, now: float) -> list[Effect]:
-        return self.apply(LogEntry("cancelled", now, call=call))
+        """Apply a log entry for a caller that has given up."""
+        return self.apply(CancelEntry(now, call))
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        return self.apply(LogEntry("lost", now, peer=peer, cause=cause))
+        """Apply a log entry for a process that is gone for good."""
+        return self.apply(LossEntry(now, peer, cause))
+
+    # -- reading and copying the plane ------------------------------------------------------------
+
+    def refuse_if_fenced(self, call: CallId) -> list[Effect]:
+        """Return the refusal for a client that was lost, and no effect for any other."""
+        cause = self._fenced.get(call.client)
+        if cause is None:
+            return []
+        # An agent's id means nothing to the user, who reads this in the last screen of its host.
+        caller = "this host" if call.client.startswith("@agent") else call.client
+        return [Fail(call, MisuseError(f"{caller} was declared lost ({cause}); it is not heard"))]
 
     def get_deadline(self) -> float | None:
-        deadlines = (machine.get_deadline() for machine in self._machines.values())
-        return min((due for due in deadlines if due is not None), default=None)
+        """Return the earliest deadline of any state machine."""
+        deadlines = (state_machine.get_deadline() for state_machine in self.state_machines.values())
+        return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
     def explain_wait(self, call: CallId) -> str | None:
+        """Say in words what a command waits for. Return None if it does not wait."""
         client = self._clients.get(call.client)
-        name = client.waiting.get(call.id) if client else None
-        return self._machines[name].explain_wait(call) if name else None
+        if client is None or call.id not in client.waiting:
+            return None
+        return self.state_machines[client.waiting[call.id]].explain_wait(call)
 
     def dump(self) -> dict[str, Any]:
-        clients = {
-            name: [client.newest, sorted(client.open), client.waiting, client.answers]
-            for name, client in self._clients.items()
-        }
+        """Return the whole state as plain data."""
         return {
-            "stamp": self._stamp,
-            "agents": dict(self.agents),
+            "log_time": self._log_time,
+            "agents": encode(self.agents),
             "is_over": self.is_over,
-            "clients": clients,
+            "clients": {name: _dump_client(client) for name, client in self._clients.items()},
             "fenced": dict(self._fenced),
             "may_still_run": sorted(self._may_still_run),
-            "machines": {name: machine.dump() for name, machine in self._machines.items()},
+            "state_machines": {name: each.dump() for name, each in self.state_machines.items()},
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        self._stamp = state["stamp"]
-        self.agents, self.is_over = dict(state["agents"]), state["is_over"]
+        """Replace the state by one that `dump` has returned."""
+        self._log_time = state["log_time"]
+        self.agents = decode(state["agents"], dict[str, AgentJoined])
+        self.is_over = state["is_over"]
+        self._clients = decode(state["clients"], dict[str, _ClientRecord])
         self._fenced = dict(state["fenced"])
         self._may_still_run = set(state["may_still_run"])
-        self._clients = {}
-        for name, (newest, still_open, waiting, answers) in state["clients"].items():
-            kept = {number: list(answer) for number, answer in answers.items()}
-            self._clients[name] = _Client(newest, set(still_open), dict(waiting), kept)
-        for name, machine in self._machines.items():
-            machine.load(state["machines"][name])
+        for name, state_machine in self.state_machines.items():
+            state_machine.load(state["state_machines"][name])
 
-    # -- commands -----------------------------------------------------------------------------
+    # -- commands ---------------------------------------------------------------------------------
 
-    def _apply_message(self, message: Message, call: CallId, now: float) -> list[Effect]:
-        if call.client in self._fenced:
-            return self.refusal(call)
-        client = self._clients.setdefault(call.client, _Client())
-        effects = self._acknowledge(client, message, call, now)
-        if not client.wants(call.id) or call.id in client.waiting:
-            return effects
-        if call.id in client.answers:
-            return effects + _repeated(call, client.answers[call.id])
-        return effects + self._run(message, call, now)
-
-    def _acknowledge(
-        self, client: _Client, message: Message, call: CallId, now: float
+    def _apply_command(
+        self, command: Envelope | Withdraw, call: CallId, now: float
     ) -> list[Effect]:
-        """Forget what the client is through with, which it says with every new command."""
+        """Run a command, unless it has run before or its client no longer wants the answer."""
+        if call.client in self._fenced:
+            return self.refuse_if_fenced(call)
+        client = self._clients.setdefault(call.client, _ClientRecord())
+        effects = self._forget_closed_commands(client, command.open, call, now)
+        if not client.wants_answer(call.id) or call.id in client.waiting:
+            return effects
+        if call.id in client.outcomes:
+            return effects + _repeat_outcome(call, client.outcomes[call.id])
+        return effects + self._run_command(command, call, now)
+
+    def _forget_closed_commands(
+        self, client: _ClientRecord, still_open: list[int], call: CallId, now: float
+    ) -> list[Effect]:
+        """Forget the client's earlier commands, except those that its newest one lists as open."""
         if call.id <= client.newest:
             return []
-        # Never open a number again: this command may be older than one that was sent anew with a
-        # lower number, after an answer had come in between.
-        numbers = [number for number in message.get("open", ()) if isinstance(number, int)]
-        client.open = {number for number in numbers if client.wants(number)}
+        # Never open a number again. This command may have been sent before one with a lower
+        # number that was sent again after an answer had arrived.
+        client.open = {number for number in still_open if client.wants_answer(number)}
         client.newest = call.id
-        client.answers = {n: answer for n, answer in client.answers.items() if client.wants(n)}
+        client.outcomes = {
+            number: outcome
+            for number, outcome in client.outcomes.items()
+            if client.wants_answer(number)
+        }
+
         effects: list[Effect] = []
-        for number in [number for number in client.waiting if not client.wants(number)]:
-            name = client.waiting.pop(number)
-            cancelled = self._machines[name].cancel(CallId(call.client, number), now)
-            effects += self._sift(cancelled, now)
+        abandoned = [number for number in client.waiting if not client.wants_answer(number)]
+        for number in abandoned:
+            state_machine = self.state_machines[client.waiting.pop(number)]
+            effects += self._route(state_machine.cancel(CallId(call.client, number), now), now)
         return effects
 
-    def _run(self, message: Message, call: CallId, now: float) -> list[Effect]:
+    def _run_command(self, command: Envelope | Withdraw, call: CallId, now: float) -> list[Effect]:
+        """Run a command for the first time. An error becomes its outcome."""
+        holder = ""
         try:
-            if message.get("op") == "ask":
-                name = text(message, "machine")
-                if name not in self._machines:
-                    raise MisuseError(
-                        f"no machine {name!r}; there are {join_names(sorted(self._machines))}"
-                    )
-                effects = self._machines[name].handle(mapping(message, "message"), call, now)
+            if isinstance(command, Envelope):
+                holder = command.state_machine
+                state_machine = self._get_state_machine(holder)
+                request = decode_request(state_machine, command.request)
+                effects = state_machine.handle(request, call, now)
             else:
-                name, effects = "", self._withdraw(message, call, now)
-        except Exception as error:  # noqa: BLE001 - a user's odd argument must end nothing but its request
-            name, effects = "", [Fail(call, error)]
-        # Until an effect answers it; `_sift` takes it out again.
-        self._clients[call.client].waiting[call.id] = name
-        return self._sift(effects, now)
+                effects = self._withdraw(CallId(call.client, command.id), call, now)
+        except Exception as error:  # noqa: BLE001 - an odd argument must end only its request
+            effects = [Fail(call, error)]
+        # The command waits until `_route` sees its answer, which may be among these effects.
+        self._clients[call.client].waiting[call.id] = holder
+        return self._route(effects, now)
 
-    def _withdraw(self, message: Message, call: CallId, now: float) -> list[Effect]:
-        if (op := message.get("op")) != "withdraw":
-            raise MisuseError(f"the plane has no operation {op!r}; it has ask, withdraw")
-        about = CallId(call.client, whole(message, "id"))
-        why, answer = self.explain_wait(about), self._clients[call.client].answers.get(about.id)
-        if answer is not None:
-            return [Reply(call, {"why": why, "answer": answer})]
-        withdrawn = self._apply_cancelled(about, now)
-        return [*withdrawn, Reply(call, {"why": why, "answer": None})]
+    def _get_state_machine(self, name: str) -> StateMachine:
+        if name not in self.state_machines:
+            names = join_names(sorted(self.state_machines))
+            raise MisuseError(f"no state machine {name!r}; there are {names}")
+        return self.state_machines[name]
 
-    # -- other entries ------------------------------------------------------------------------
+    def _withdraw(self, target: CallId, call: CallId, now: float) -> list[Effect]:
+        """Cancel the command `target`, or hand over its outcome if it has one already."""
+        why = self.explain_wait(target)
+        outcome = self._clients[call.client].outcomes.get(target.id)
+        effects = self._apply_cancel(target, now) if outcome is None else []
+        return [*effects, Reply(call, WaitReport(why, outcome))]
+
+    # -- other entries ----------------------------------------------------------------------------
 
     def _apply_tick(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
-        for machine in self._machines.values():
-            due = machine.get_deadline()
-            if due is not None and due <= now:
-                effects += self._sift(machine.tick(now), now)
+        for state_machine in self.state_machines.values():
+            deadline = state_machine.get_deadline()
+            if deadline is not None and deadline <= now:
+                effects += self._route(state_machine.tick(now), now)
         return effects
 
-    def _apply_cancelled(self, call: CallId, now: float) -> list[Effect]:
+    def _apply_cancel(self, call: CallId, now: float) -> list[Effect]:
+        """Mark a command as withdrawn, and tell the state machine that holds it."""
         if call.client in self._fenced:
             return []
-        client = self._clients.setdefault(call.client, _Client())
-        if not client.wants(call.id):
+        client = self._clients.setdefault(call.client, _ClientRecord())
+        if not client.wants_answer(call.id):
             return []
-        name = client.waiting.pop(call.id, "")
-        # Also when the command itself has not come yet: then it will find this.
-        client.answers[call.id] = ["withdrawn"]
-        return self._sift(self._machines[name].cancel(call, now), now) if name else []
+        # The cancellation may have overtaken its command. Then the command finds this outcome.
+        client.outcomes[call.id] = Withdrawn()
+        holder = client.waiting.pop(call.id, None)
+        if holder is None:
+            return []
+        return self._route(self.state_machines[holder].cancel(call, now), now)
 
-    def _apply_lost(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def _apply_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
+        """Fence a process, and let every state machine forget it."""
         if peer in self._fenced:
             return []
         self._fenced[peer] = cause
-        if self.agents.pop(peer, None) is not None:
+        if peer in self.agents:
+            del self.agents[peer]
             self._may_still_run.add(peer)
-        if len(self._fenced) > _FENCED_KEPT + len(self._may_still_run):
+        if len(self._fenced) > _MAX_FENCED + len(self._may_still_run):
             oldest = next(other for other in self._fenced if other not in self._may_still_run)
             del self._fenced[oldest]
         self._clients.pop(peer, None)
+
         effects: list[Effect] = []
-        for machine in self._machines.values():
-            effects += self._sift(machine.handle_loss(peer, cause, now), now)
+        for state_machine in self.state_machines.values():
+            effects += self._route(state_machine.handle_loss(peer, cause, now), now)
         return effects
 
-    # -- effects ------------------------------------------------------------------------------
+    # -- effects ----------------------------------------------------------------------------------
 
-    def _sift(self, effects: Iterable[Effect], now: float) -> list[Effect]:
-        """Keep answers, hand events on to the machines they concern; return all that is to be done."""
-        out: list[Effect] = []
+    def _route(self, effects: Iterable[Effect], now: float) -> list[Effect]:
+        """Record the answers and publish the events among `effects`. Return what is left to do."""
+        routed: list[Effect] = []
         for effect in effects:
             match effect:
-                case Reply(call, value):
-                    if self._keep(call, ["value", value]):
-                        out.append(effect)
+                case Reply(call, answer):
+                    routed += self._record_answer(call, answer)
                 case Fail(call, error):
-                    if self._keep(call, ["error", encode_error(error)]):
-                        out.append(effect)
+                    if self._record_outcome(call, Failed(encode_error(error))):
+                        routed.append(effect)
                 case Emit(event):
-                    out.append(effect)
-                    out += self._hand_on(event, now)
+                    routed.append(effect)
+                    routed += self._publish(as_event(event), now)
                 case _:
-                    out.append(effect)
-        return out
+                    routed.append(effect)
+        return routed
 
-    def _keep(self, call: CallId, answer: list[Any]) -> bool:
-        """Note an answer; False when nobody waits for it any more."""
+    def _record_answer(self, call: CallId, answer: object) -> list[Effect]:
+        """Encode and record an answer. Return its reply, if the client still waits for it."""
+        # Encoding copies the answer, so later changes of the state cannot alter it.
+        value = encode(answer)
+        if self._record_outcome(call, Answered(value)):
+            return [Reply(call, value)]
+        return []
+
+    def _record_outcome(self, call: CallId, outcome: Outcome) -> bool:
+        """Keep an outcome for a repeated command. Return False if nobody waits for it any more."""
         client = self._clients.get(call.client)
         if client is None or call.id not in client.waiting:
             return False
         del client.waiting[call.id]
-        client.answers[call.id] = answer
+        client.outcomes[call.id] = outcome
         return True
 
-    def _hand_on(self, event: Message, now: float) -> list[Effect]:
-        self.is_over |= event.get("kind") == "ended"
-        if event.get("kind") == "agent":
-            self.agents[event["peer"]] = dict(event)
-        if event.get("kind") == "may still run":
-            self._may_still_run.add(event["peer"])
-        if event.get("kind") == "lost":
-            return self._apply_lost(str(event["peer"]), str(event["cause"]), now)
+    def _publish(self, event: Event, now: float) -> list[Effect]:
+        """Act on an event, and pass it to the state machines that listen to it."""
+        match event:
+            case JobEnded():
+                self.is_over = True
+            case AgentJoined():
+                self.agents[event.peer] = event
+            case MayStillRun():
+                self._may_still_run.add(event.peer)
+            case ProcessLost():
+                return self._apply_loss(event.peer, event.cause, now)
+
         effects: list[Effect] = []
-        if event.get("kind") == "save" and "membership" in self._machines:
-            effects += self._sift(self._machines["membership"].handle(event, None, now), now)
-        if event.get("kind") == "member":
-            for name in self._listeners:
-                told = self._machines[name].handle({"op": "member", **event}, None, now)
-                effects += self._sift(told, now)
+        for name, state_machine in self.state_machines.items():
+            if not hasattr(state_machine, "accepts"):  # TRANSITION
+                plain = encode(event)
+                if (name, plain["kind"]) in (("commits", "member"), ("membership", "save")):
+                    told = {"op": plain["kind"], **plain}
+                    effects += self._route(state_machine.handle(told, None, now), now)  # type: ignore[arg-type]
+            elif isinstance(event, state_machine.listens_to):
+                effects += self._route(state_machine.handle_event(event, now), now)
         return effects
 
 
-def _repeated(call: CallId, answer: list[Any]) -> list[Effect]:
-    """The first answer, for a command that came again."""
-    if answer[0] == "value":
-        return [Reply(call, answer[1])]
-    if answer[0] == "error":
-        return [Fail(call, decode_error(answer[1]))]
-    return []
+def _dump_client(client: _ClientRecord) -> dict[str, Any]:
+    """Return a client's record as plain data that does not depend on the order of a set."""
+    return {
+        "newest": client.newest,
+        "open": sorted(client.open),
+        "waiting": dict(client.waiting),
+        "outcomes": encode(client.outcomes),
+    }
+
+
+def _repeat_outcome(call: CallId, outcome: Outcome) -> list[Effect]:
+    """Answer a repeated command as it was answered the first time."""
+    match outcome:
+        case Answered(value):
+            return [Reply(call, value)]
+        case Failed(record):
+            return [Fail(call, decode_error(record))]
+        case Withdrawn():
+            return []

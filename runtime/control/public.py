@@ -1,175 +1,197 @@
-"""What users call: `barrier`, `lock`, `kv`, `members`, `master`, each plain and as `…_async`.
+"""Provide the control plane's functions for users: `barrier`, `lock`, `kv`, `members`, `master`.
 
-They find the control client of this process in `peer.context`. The plain ones are for training loops and
-may be called on any thread but the runtime's own loop; the async ones work on any loop.
+Each has a sync and an async variant. The sync ones may be called on any thread except that of the
+runtime's own loop. The async ones work on any loop. `ask_sync` and `ask_async` send any other
+request in the same way.
 """
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
 from runtime.base import futures
+from runtime.calls import peer_loop
 from runtime.calls.context import get_current
+from runtime.control.barrier import ArriveAtBarrier
 from runtime.control.client import ControlClient, Member
-from runtime.control.state_machine import Message
-from runtime.errors import Closed, MisuseError, RuntimeFault
-from runtime.wire.codec import decode, encode
+from runtime.control.kv import DeleteKey, GetKey, PutKey, StoredValue, WatchKey
+from runtime.control.locks import AcquireLock, ReleaseLock
+from runtime.control.state_machine import ControlRequest
+from runtime.errors import MisuseError, RuntimeFault
+from runtime.wire import codec
 
 T = TypeVar("T")
 
-_CLOSED = "the runtime of this process was closed meanwhile"
-_VALUE_LIMIT = 1 << 20
-"""Bytes of one value in `kv`."""
+_MAX_VALUE_BYTES = 1 << 20
+"""The largest encoded value in `kv`."""
 
 
-class KeyEntry(NamedTuple):
-    """A key's value, its version (0: there is no such key), and the seconds until it expires (None:
-    never)."""
-
-    value: Any
-    version: int
-    lease: float | None = None
+# -- reaching the control client from any thread --------------------------------------------------
 
 
-def _client() -> ControlClient:
+def get_client() -> ControlClient:
+    """Return the control client of this process. Raise `MisuseError` outside a job."""
     client: ControlClient | None = get_current().control
     if client is None:
         raise MisuseError("this process has no control plane: it was not started as part of a job")
     return client
 
 
-def run_with_client(work: Callable[[ControlClient], Coroutine[Any, Any, T]], twin: str) -> T:
-    """Run `work` on the node's loop while this thread waits."""
-    loop = get_current().loop
-    if asyncio._get_running_loop() is loop:
-        raise MisuseError(f"this would block the runtime's own loop: use `await {twin}(...)` here")
-    try:
-        return futures.run(work(_client()), loop)
-    except concurrent.futures.CancelledError:
-        raise Closed(_CLOSED) from None
+def run_with_client(work: Callable[[ControlClient], Coroutine[Any, Any, T]], async_name: str) -> T:
+    """Run `work` on the runtime's loop while this thread waits.
+
+    On the loop's own thread raise `MisuseError`, which recommends the function `async_name`.
+    """
+    instead = f"`await {async_name}(...)`"
+    return peer_loop.run_blocking(work(get_client()), get_current().loop, "this", instead)
 
 
 async def run_with_client_async(work: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
-    """Run `work` on the node's loop, from whichever loop this is."""
-    loop = get_current().loop
-    if asyncio.get_running_loop() is loop:
-        return await work(_client())
-    try:
-        return await asyncio.wrap_future(futures.submit(work(_client()), loop))
-    except asyncio.CancelledError:
-        if (task := asyncio.current_task()) is None or task.cancelling():
-            raise
-        raise Closed(_CLOSED) from None
+    """Run `work` on the runtime's loop. The caller may be on any loop."""
+    return await peer_loop.run_async(work(get_client()), get_current().loop)
 
 
-def _arrive(name: str, role: str | None, timeout: float | None) -> Callable[..., Any]:
-    message = {"op": "arrive", "name": name} | ({} if role is None else {"role": role})
-    return lambda client: client.ask("barrier", message, timeout)
+def ask_sync(
+    request: ControlRequest[T],
+    timeout: float | None = None,
+    *,
+    async_name: str = "asyncio.to_thread",
+    quiet: bool = False,
+) -> T:
+    """Send a request and block until it is answered. See `ControlClient.ask`."""
+    return run_with_client(lambda client: client.ask(request, timeout, quiet=quiet), async_name)
+
+
+async def ask_async(
+    request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+) -> T:
+    """Send a request from any loop, and return its answer. See `ControlClient.ask`."""
+    return await run_with_client_async(lambda client: client.ask(request, timeout, quiet=quiet))
+
+
+# -- barriers and locks ---------------------------------------------------------------------------
 
 
 def barrier(name: str, role: str | None = None, timeout: float | None = None) -> None:
     """Wait until every actor of a role has called this with the same name.
 
-    `role`: None is the caller's own role, "*" every actor of the job; a role that the caller is no
-    member of is a `MisuseError`. Members count by identity: arriving twice is once. A name can be used
-    again at once. Raises `Timeout` after `timeout` seconds (None: no limit; the arrival is withdrawn),
-    `BarrierBroken` naming the members that are gone for good; one that is restarted is waited for.
+    `role` is the caller's own role by default, and "*" means every actor of the job. A role that
+    the caller does not belong to is a `MisuseError`. An actor that arrives twice counts once. A
+    name can be used again at once.
+
+    After `timeout` seconds (None: no limit), withdraw the arrival and raise `Timeout`. Raise
+    `BarrierBroken` if members are gone for good. A member that is being restarted is waited for.
     """
-    run_with_client(_arrive(name, role, timeout), "barrier_async")
+    ask_sync(ArriveAtBarrier(name, role), timeout, async_name="barrier_async")
 
 
 async def barrier_async(name: str, role: str | None = None, timeout: float | None = None) -> None:
-    """As `barrier`. Cancelling withdraws the arrival."""
-    await run_with_client_async(_arrive(name, role, timeout))
+    """Wait as `barrier` does, in async code. Cancelling withdraws the arrival."""
+    await ask_async(ArriveAtBarrier(name, role), timeout)
 
 
 @contextmanager
 def lock(name: str, timeout: float | None = None) -> Iterator[int]:
-    """`with lock(name) as number:` is entered by one caller of the job at a time, in the order of their coming.
+    """Let one caller of the job at a time into `with lock(name) as number:`, in order of arrival.
 
-    It is not reentrant. A holder that dies or is cut off loses it; `number` rises with each holder, so storage can refuse an
-    earlier one. A process that exits gives it up while its daemon threads may still run, so join a thread that takes a lock.
-    Raises `Timeout` after `timeout` seconds, naming the holder."""
-    claim = {"name": name, "claim": os.urandom(8).hex()}
+    The lock is not reentrant. A holder that dies or is cut off loses it. `number` rises with each
+    holder, so that storage can refuse an earlier one. A process that exits gives the lock up while
+    its daemon threads may still run, so join a thread that takes a lock.
+
+    After `timeout` seconds raise `Timeout`, which names the holder.
+    """
+    claim = os.urandom(8).hex()
     try:
-        yield run_with_client(
-            lambda client: client.ask("locks", {"op": "acquire", **claim}, timeout), "lock_async"
-        )
-        _release(claim)
-    except BaseException:  # No `finally`: a signal may fall into the release above, too.
-        _release(claim)
+        yield ask_sync(AcquireLock(name, claim), timeout, async_name="lock_async")
+        _release_lock(name, claim)
+    except BaseException:
+        # This is not a `finally`, because a signal may also interrupt the release above.
+        _release_lock(name, claim)
         raise
 
 
 @asynccontextmanager
 async def lock_async(name: str, timeout: float | None = None) -> AsyncIterator[int]:
-    """As `lock`, for `async with`."""
-    claim = {"name": name, "claim": os.urandom(8).hex()}
+    """Hold a lock as `lock` does, with `async with`."""
+    claim = os.urandom(8).hex()
     try:
-        yield await run_with_client_async(
-            lambda client: client.ask("locks", {"op": "acquire", **claim}, timeout)
-        )
+        yield await ask_async(AcquireLock(name, claim), timeout)
     finally:
-        _release(claim)
+        _release_lock(name, claim)
 
 
-def _release(claim: Message) -> None:
-    """Give up the lock or the wait for it. Nobody waits for the answer, and again it is nothing."""
+def _release_lock(name: str, claim: str) -> None:
+    """Give up a lock or the wait for it, without waiting for the answer. A repeat does nothing."""
     with suppress(RuntimeFault):
-        futures.submit(_client().ask("locks", {"op": "release", **claim}), get_current().loop)
+        futures.submit(get_client().ask(ReleaseLock(name, claim)), get_current().loop)
+
+
+# -- members --------------------------------------------------------------------------------------
 
 
 def members(timeout: float | None = None) -> list[Member]:
-    """Every actor of the job, in plan order, running or not."""
+    """Return every actor of the job, running or not, in the order of the plan."""
     return run_with_client(lambda client: client.list_members(timeout), "members_async")
 
 
 async def members_async(timeout: float | None = None) -> list[Member]:
-    """As `members`."""
+    """Return the actors as `members` does, in async code."""
     return await run_with_client_async(lambda client: client.list_members(timeout))
 
 
 def master() -> Member:
-    """The agent that holds the control plane at the moment, as a `Member`. The key in its address is a public one."""
-    return _client().master()
+    """Return the agent that is the master now. The key in its address is a public key."""
+    return get_client().describe_master()
 
 
 async def master_async() -> Member:
-    """As `master`."""
-    return _client().master()
+    """Return the master as `master` does, in async code."""
+    return get_client().describe_master()
+
+
+# -- keys and values ------------------------------------------------------------------------------
+
+
+class KeyEntry(NamedTuple):
+    """A key's value, its version, and the seconds until it expires.
+
+    Version 0 means that there is no such key. A `lease` of None means that it never expires.
+    """
+
+    value: Any
+    version: int
+    lease: float | None = None
 
 
 class KeyValue:
-    """Small facts that the whole job sees, by key: `kv`.
+    """The class of `kv`: small values that the whole job sees, by key.
 
-    Values are anything that can be sent, up to 1 MiB each. Every change of a key gives it a version
-    that no key has had before. All methods raise `Timeout` after `timeout` seconds (None: no limit).
+    A value is anything that can be sent, up to 1 MiB. Every change of a key gives it a version that
+    no key has had before. All methods raise `Timeout` after `timeout` seconds (None: no limit).
     """
 
     def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
-        """The value of a key, `default` where there is none."""
-        entry = _read(run_with_client(_look_up(key, timeout), "kv.get_async"))
+        """Return the value of a key, or `default` if there is no such key."""
+        entry = _decode_entry(ask_sync(GetKey(key), timeout, async_name="kv.get_async"))
         return entry.value if entry.version else default
 
     async def get_async(
         self, key: str, default: Any = None, *, timeout: float | None = None
     ) -> Any:
-        """As `get`."""
+        """Return a value as `get` does, in async code."""
         entry = await self.get_entry_async(key, timeout=timeout)
         return entry.value if entry.version else default
 
     def get_entry(self, key: str, *, timeout: float | None = None) -> KeyEntry:
-        """Value, version and lease of a key; value None and version 0 where there is none."""
-        return _read(run_with_client(_look_up(key, timeout), "kv.get_entry_async"))
+        """Return a key's value, version and lease. A missing key has value None and version 0."""
+        return _decode_entry(ask_sync(GetKey(key), timeout, async_name="kv.get_entry_async"))
 
     async def get_entry_async(self, key: str, *, timeout: float | None = None) -> KeyEntry:
-        """As `get_entry`."""
-        return _read(await run_with_client_async(_look_up(key, timeout)))
+        """Return an entry as `get_entry` does, in async code."""
+        return _decode_entry(await ask_async(GetKey(key), timeout))
 
     def put(
         self,
@@ -182,11 +204,11 @@ class KeyValue:
     ) -> int:
         """Set a key and return its new version.
 
-        `if_version`: only if the key has this version (0: only if there is no such key), else
-        `VersionConflict`. `ttl_s`: the key vanishes that many seconds after its last `put`.
+        With `if_version`, raise `VersionConflict` unless the key has that version. Version 0 means
+        that the key must not exist. With `ttl_s`, the key vanishes so many seconds after this put.
         """
-        message = _put_message(key, value, if_version, ttl_s)
-        return run_with_client(lambda client: _put(client, message, timeout), "kv.put_async")
+        request = PutKey(key, _encode_value(key, value), if_version, ttl_s)
+        return ask_sync(request, timeout, async_name="kv.put_async").version
 
     def put_async(
         self,
@@ -197,86 +219,70 @@ class KeyValue:
         ttl_s: float | None = None,
         timeout: float | None = None,
     ) -> Coroutine[Any, Any, int]:
-        """As `put`. The value is taken now."""
-        message = _put_message(key, value, if_version, ttl_s)
-        return run_with_client_async(lambda client: _put(client, message, timeout))
+        """Set a key as `put` does, in async code. The value is copied now, before it is awaited."""
+        request = PutKey(key, _encode_value(key, value), if_version, ttl_s)
+
+        async def send() -> int:
+            answer = await ask_async(request, timeout)
+            return answer.version
+
+        return send()
 
     def delete(
         self, key: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> bool:
-        """Take a key away; whether there was one. `if_version` as in `put`."""
-        return run_with_client(lambda c: _delete(c, key, if_version, timeout), "kv.delete_async")
+        """Delete a key, and return whether it existed. `if_version` works as in `put`."""
+        return ask_sync(DeleteKey(key, if_version), timeout, async_name="kv.delete_async").deleted
 
     async def delete_async(
         self, key: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> bool:
-        """As `delete`."""
-        return await run_with_client_async(lambda client: _delete(client, key, if_version, timeout))
+        """Delete a key as `delete` does, in async code."""
+        answer = await ask_async(DeleteKey(key, if_version), timeout)
+        return answer.deleted
 
     def watch(self, key: str, *, timeout: float | None = None) -> Iterator[KeyEntry]:
-        """The key's entry now (if there is one), then each time it has changed; version 0: deleted.
+        """Yield a key's entry now, if it exists, and after each change. Version 0 means deleted.
 
         A slow reader sees the newest state, not each one in between. `timeout` bounds each wait.
         """
-        seen = 0
+        seen_version = 0
         while True:
-            wait = _watch_from(key, seen, timeout)
-            entry = _read(run_with_client(wait, "kv.watch_async"))
-            seen = entry.version
-            yield entry
+            stored = ask_sync(WatchKey(key, seen_version), timeout, async_name="kv.watch_async")
+            seen_version = stored.version
+            yield _decode_entry(stored)
 
     async def watch_async(
         self, key: str, *, timeout: float | None = None
     ) -> AsyncIterator[KeyEntry]:
-        """As `watch`."""
-        seen = 0
+        """Yield a key's entries as `watch` does, with `async for`."""
+        seen_version = 0
         while True:
-            entry = _read(await run_with_client_async(_watch_from(key, seen, timeout)))
-            seen = entry.version
-            yield entry
+            stored = await ask_async(WatchKey(key, seen_version), timeout)
+            seen_version = stored.version
+            yield _decode_entry(stored)
 
 
 kv = KeyValue()
 """The job's keys and values."""
 
 
-def _look_up(key: str, timeout: float | None) -> Callable[..., Any]:
-    return lambda client: client.ask("kv", {"op": "get", "key": key}, timeout)
-
-
-async def _put(client: ControlClient, message: Message, timeout: float | None) -> int:
-    return int((await client.ask("kv", message, timeout))["version"])
-
-
-async def _delete(
-    client: ControlClient, key: str, if_version: int | None, timeout: float | None
-) -> bool:
-    message = {"op": "delete", "key": key, "if_version": if_version}
-    return bool((await client.ask("kv", message, timeout))["deleted"])
-
-
-def _watch_from(key: str, seen: int, timeout: float | None) -> Callable[..., Any]:
-    message = {"op": "watch", "key": key, "since": seen}
-    return lambda client: client.ask("kv", message, timeout)
-
-
-def _put_message(
-    key: str, value: Any, if_version: int | None, ttl_s: float | None
-) -> dict[str, Any]:
-    encoded = encode(value)
-    parts = [bytes(encoded.body), *(bytes(part) for part in encoded.buffers)]
+def _encode_value(key: str, value: Any) -> list[bytes]:
+    """Encode a value to bytes, so that the master never has to decode a user's object."""
+    encoded = codec.encode(value)
+    parts = [bytes(part) for part in (encoded.body, *encoded.buffers)]
     size = sum(map(len, parts))
-    if size > _VALUE_LIMIT:
+    if size > _MAX_VALUE_BYTES:
         raise MisuseError(
-            f"the value of key {key!r} has {size} bytes; {_VALUE_LIMIT} are allowed: kv is for small "
-            "facts, larger things go by RPC or into a checkpoint"
+            f"the value of key {key!r} has {size} bytes; {_MAX_VALUE_BYTES} are allowed: "
+            "kv is for small facts, larger things go by RPC or into a checkpoint"
         )
-    return {"op": "put", "key": key, "value": parts, "if_version": if_version, "ttl_s": ttl_s}
+    return parts
 
 
-def _read(facts: dict[str, Any]) -> KeyEntry:
-    """Decode an entry. Not on the runtime's loop, since that may import a large library."""
-    if facts["version"] == 0:
+def _decode_entry(stored: StoredValue) -> KeyEntry:
+    """Decode a stored value. Call this off the runtime's loop: it may import a large library."""
+    if stored.version == 0:
         return KeyEntry(None, 0)
-    body, *buffers = facts["value"]
-    return KeyEntry(decode(body, buffers), facts["version"], facts["lease"])
+    body, *buffers = stored.value
+    return KeyEntry(codec.decode(body, buffers), stored.version, stored.lease)

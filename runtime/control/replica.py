@@ -1,206 +1,291 @@
-"""One agent's part in replicating the control plane, after Viewstamped Replication (Liskov and Cowling, 2012). Pure.
+"""Replicate the control plane among the agents, and elect a new master when the old one is lost.
 
-Each *view* has one master at most, chosen by a majority of the *voters*. It sends them its whole state, then each entry
-(`leader.py`), and nothing that it decides takes effect before a majority has it. Two majorities share a voter; that one
-votes for nobody whose copy is older than its own, and takes nothing from an older view afterwards. So the next master has
-all that took effect. An agent never returns under its old name, so nothing is stored, and no log is repaired.
+The protocol follows Viewstamped Replication (Liskov and Cowling, 2012), and the code is pure. Each
+*view* has at most one master, which a majority of the *voters* has chosen. The master sends them
+its whole state and then each log entry (`leader.py`). Nothing that it decides takes effect before a
+majority has it.
 
-Unlike in the paper, a voter asks for the view instead of getting it by turns, and first asks whether it would get it: a
-voter that was cut off then deposes nobody.
+Any two majorities share a voter. That voter votes for no candidate whose copy is older than its
+own, and afterwards takes nothing from an older view. So the next master has all that took effect.
+An agent never returns under its old name, so nothing is stored on disk and no log is repaired.
+
+Unlike in the paper, a voter campaigns for a view instead of getting it by turns. It first asks
+whether it would win (a *pre-vote*), so that a voter that was cut off deposes nobody.
 """
 
 from __future__ import annotations
 
 import pickle
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import NamedTuple
 
-from runtime.control.leader import BEATS, Leader
+from runtime.control.events import MasterElected
+from runtime.control.leader import BEATS_PER_ELECTION, Leader
 from runtime.control.master import Master
-from runtime.control.state_machine import CallId, Effect, Emit, Message, Send
+from runtime.control.messages import Command, is_heartbeat
+from runtime.control.replica_messages import (
+    Append,
+    AppendAck,
+    LogPosition,
+    ReplicaMessage,
+    RequestVote,
+    Vote,
+)
+from runtime.control.state_machine import CallId, Effect, Emit, Send
 
 ELECTION_S = 3.0
-_DOUBT = 2 / 3
-"""Of the election time: a voter that has heard the master since then votes for nobody else."""
+"""How long the master may be silent before the voters elect another."""
+_LOYALTY = 2 / 3
+"""For this share of the election time after hearing the master, a voter refuses pre-votes."""
+_ROUNDING_S = 1e-6
+"""Added to a deadline, so that it has passed in log time however the conversion rounds."""
+
+
+class _Ballot(NamedTuple):
+    """The election in which this replica is a candidate."""
+
+    view: int
+    is_pre_vote: bool
 
 
 class Replica:
-    """A machine around a `Master`. Messages of other replicas come without a call, with their `sender`; commands are
-    dropped unless this is the master, since clients repeat theirs to the next one.
+    """One agent's copy of the control plane, and its part in elections.
 
-    `election_s`: the silence after which voters elect; None: there are no others. It emits master{view, peer} when it hears of one."""
+    `election_s` is the silence after which voters elect, or None if there are no other agents.
+    The `first` agent of a job starts as its master.
+    """
 
     def __init__(self, me: str, master: Master, election_s: float | None, *, first: bool) -> None:
-        self.me, self.master, self._election_s = me, master, election_s or 0.0
+        self.me = me
+        self.master = master
         self.view = 0
-        self._voted = 0
-        """The newest view for which this agent has given its vote."""
-        self._known = 0, ""
-        """The view and the name of the newest master that is known."""
-        self._copy = -1, 0
-        """The view from which the plane here is, and its number of entries."""
+        self.leader: Leader | None = None
+        """Set while this replica is the master."""
+        if first:
+            self.leader = Leader(me, master, LogPosition(0, 0), [me], election_s)
+
+        self._election_s = election_s or 0.0
+        self._position = LogPosition(-1, 0)
+        """How new this replica's copy of the plane is."""
         self._voters: list[str] = []
-        self._heard = 0.0
-        """When the master was last heard."""
-        self._ask_at = 0.0
-        """When this agent will ask for the next view."""
-        self._ahead = 0.0
+        self._known_master = (0, "")
+        """The view and the name of the newest master that this replica knows."""
+        self._master_heard_at = 0.0
+        self._log_time_offset = 0.0
         """Log time minus this agent's clock."""
-        self._ballot: tuple[int, bool] | None = None
-        """The view that this agent asks for, and whether only on trial."""
+
+        self._voted_view = 0
+        """The newest view in which this replica has given its vote."""
+        self._campaign_at = 0.0
+        """When this replica will campaign for the next view, unless it hears the master first."""
+        self._ballot: _Ballot | None = None
         self._votes: set[str] = set()
-        self.leader = Leader(me, master, (0, 0), [me], election_s) if first else None
 
     @property
     def voters(self) -> list[str]:
-        """As far as this agent knows."""
+        """Return the voters, as far as this replica knows them."""
         return self.leader.voters if self.leader else self._voters
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        if call is not None:  # a heartbeat's answer can wait for the next round
-            return self._decide(
-                lambda at: self.master.handle(message, call, at),
-                now,
-                urgent=not is_heartbeat(message),
-            )
-        if message["view"] > self.view and not message.get("trial"):
-            self._enter(message["view"], now)
-        take = {"append": self._append, "ack": self._ack, "elect": self._elect, "vote": self._vote}
-        return take[message["op"]](message, now)
+    # -- what the runner calls --------------------------------------------------------------------
+
+    def handle(self, command: Command, call: CallId, now: float) -> list[Effect]:
+        """Handle a client's command. Unless this is the master, drop it: the client repeats it."""
+        # The answer to a heartbeat can wait for the next round.
+        is_urgent = not is_heartbeat(command)
+        return self._decide(partial(self.master.handle, command, call), now, is_urgent=is_urgent)
+
+    def receive(self, message: ReplicaMessage, now: float) -> list[Effect]:
+        """Handle a message of another replica."""
+        is_pre_vote = isinstance(message, RequestVote | Vote) and message.is_pre_vote
+        if message.view > self.view and not is_pre_vote:
+            self._enter_view(message.view, now)
+        match message:
+            case Append():
+                return self._receive_append(message, now)
+            case AppendAck():
+                return self._receive_ack(message, now)
+            case RequestVote():
+                return self._receive_vote_request(message, now)
+            case Vote():
+                return self._receive_vote(message, now)
 
     def cancel(self, call: CallId, now: float) -> list[Effect]:
-        return self._decide(lambda at: self.master.cancel(call, at), now)
+        """Tell the master that a caller has given up."""
+        return self._decide(partial(self.master.cancel, call), now)
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        return self._decide(lambda at: self.master.handle_loss(peer, cause, at), now)
+        """Tell the master that a process is gone for good."""
+        return self._decide(partial(self.master.handle_loss, peer, cause), now)
 
     def tick(self, now: float) -> list[Effect]:
+        """Do what is due: as the master its deadlines and heartbeats, else a campaign."""
         if not self.leader:
-            return self._campaign(self.view + 1, now, trial=True)
-        due = self.master.get_deadline()
-        is_due = due is not None and due <= now + self._ahead
-        decided = self._decide(self.master.tick, now) if is_due else []
-        return decided + self.leader.beat(now + self._ahead)
+            return self._campaign(_Ballot(self.view + 1, is_pre_vote=True), now)
+        log_time = now + self._log_time_offset
+        effects: list[Effect] = []
+        deadline = self.master.get_deadline()
+        if deadline is not None and deadline <= log_time:
+            effects += self._decide(self.master.tick, now)
+        return effects + self.leader.send_heartbeats(log_time)
 
     def get_deadline(self) -> float | None:
+        """Return the next time, by this agent's clock, at which `tick` has something to do."""
         if not self.leader:
-            return self._ask_at if self.me in self._voters else None
-        due = (self.master.get_deadline(), self.leader.get_deadline())
-        # A little later, so that it is past in log time, however that is rounded.
-        return min((at - self._ahead + 1e-6 for at in due if at is not None), default=None)
+            return self._campaign_at if self.me in self._voters else None
+        deadlines = (self.master.get_deadline(), self.leader.get_deadline())
+        earliest = min((deadline for deadline in deadlines if deadline is not None), default=None)
+        if earliest is None:
+            return None
+        return earliest - self._log_time_offset + _ROUNDING_S
+
+    # -- replication ------------------------------------------------------------------------------
 
     def _decide(
-        self, work: Callable[[float], list[Effect]], now: float, *, urgent: bool = True
+        self, step: Callable[[float], list[Effect]], now: float, *, is_urgent: bool = True
     ) -> list[Effect]:
+        """Run a step of the master in log time, and hold its effects until a majority confirms."""
         if not self.leader:
             return []
-        at = now + self._ahead
-        return self.leader.hold(work(at), at, urgent=urgent)
+        log_time = now + self._log_time_offset
+        return self.leader.hold(step(log_time), log_time, is_urgent=is_urgent)
 
-    def _enter(self, view: int, now: float) -> None:
-        if self.leader:
-            self._copy, self._voters = self.leader.copy, self.leader.voters
-        self.view, self._ballot = view, None
-        self.leader = self.master.plane.journal = None
-        self._wait(now, self._election_s / 3)
+    def _receive_append(self, append: Append, now: float) -> list[Effect]:
+        """Update the copy from the master's message, and acknowledge the message."""
+        effects = self._learn_master(append.view, append.sender)
+        is_current = append.view == self.view
+        if is_current:
+            self._update_copy(append)
+            self._master_heard_at = now
+            self._log_time_offset = append.log_time - now
+            self._ballot = None
+            self._postpone_campaign(now, self._election_s)
 
-    def _wait(self, now: float, seconds: float) -> None:
-        """Voters ask one after the other, so the first host is preferred."""
-        line = [voter for voter in self._voters if voter != self._known[1] or voter == self.me]
-        place = line.index(self.me) if self.me in line else 0
-        self._ask_at = now + seconds + place * 2 * self._election_s / BEATS
+        # A master of an older view is answered too, so that it learns that it is deposed.
+        is_up_to_date = is_current and self._position >= append.position
+        ack = AppendAck(
+            sender=self.me,
+            view=self.view,
+            append_view=append.view,
+            append_number=append.number,
+            position=self._position,
+            round=append.round if is_up_to_date else 0,
+        )
+        return [*effects, Send(append.sender, ack)]
 
-    def _append(self, message: Message, now: float) -> list[Effect]:
-        """{copy, voters, now}, and what leads there: the `state`, the last `entries`, or nothing."""
-        out = self._hear_of(message["view"], message["sender"])
-        if message["view"] == self.view:
-            (view, count), entries = message["copy"], message.get("entries", ())
-            leaves_no_gap = "state" in message or (view, count - len(entries)) <= self._copy
-            if (view, count) > self._copy and leaves_no_gap:
-                if "state" in message:
-                    self.master.plane.load(pickle.loads(message["state"]))
-                for entry in filter(None, entries[self._copy[1] - count :]):
+    def _update_copy(self, append: Append) -> None:
+        """Load the snapshot or apply the new entries, unless that would leave a gap in the log."""
+        if append.position <= self._position:
+            return
+        if append.snapshot is not None:
+            self.master.plane.load(pickle.loads(append.snapshot))
+        else:
+            start = LogPosition(append.position.view, append.position.length - len(append.entries))
+            if start > self._position:
+                return
+            missing = append.position.length - self._position.length
+            for entry in append.entries[-missing:]:
+                # An empty entry stands for a change of voters.
+                if entry:
                     self.master.plane.apply(pickle.loads(entry))
-                self._copy, self._voters = (view, count), list(message["voters"])
-            self._heard, self._ahead, self._ballot = now, message["now"] - now, None
-            self._wait(now, self._election_s)
-        ack = {
-            "op": "ack",
-            "view": self.view,
-            "of": message["view"],
-            "copy": self._copy,
-            "number": message["number"],
-        }
-        has_it = message["view"] == self.view and self._copy >= tuple(message["copy"])
-        return [*out, Send(message["sender"], ack | {"round": message["round"] if has_it else 0})]
+        self._position = append.position
+        self._voters = list(append.voters)
 
-    def _ack(self, message: Message, now: float) -> list[Effect]:
-        """The answer to the append `number` of the view `of`: the sender's `copy`, and the `round` that it confirms."""
-        if not self.leader or message["of"] != self.view:
+    def _receive_ack(self, ack: AppendAck, now: float) -> list[Effect]:
+        if not self.leader or ack.append_view != self.view:
             return []
-        return self.leader.acknowledged(message, now + self._ahead)
+        return self.leader.receive_ack(ack, now + self._log_time_offset)
 
-    def _hear_of(self, view: int, peer: str) -> list[Effect]:
-        if (view, peer) <= self._known:
+    def _learn_master(self, view: int, peer: str) -> list[Effect]:
+        """Emit `MasterElected` if this master is newer than the one that was known."""
+        if (view, peer) <= self._known_master:
             return []
-        self._known = view, peer
-        return [Emit({"kind": "master", "view": view, "peer": peer})]
+        self._known_master = (view, peer)
+        return [Emit(MasterElected(view, peer))]
 
-    def _campaign(self, view: int, now: float, *, trial: bool) -> list[Effect]:
-        self._ballot, self._votes = (view, trial), set()
-        self._wait(now, self._election_s / 3)
-        request: dict[str, Any] = {"op": "elect", "view": view, "trial": trial, "copy": self._copy}
-        return [
-            *(Send(voter, request) for voter in self._voters if voter != self.me),
-            *self._count(self.me, now),
-        ]
+    # -- elections --------------------------------------------------------------------------------
 
-    def _elect(self, message: Message, now: float) -> list[Effect]:
-        view, trial = message["view"], message["trial"]
-        if view < (self.view + 1 if trial else self.view):  # it is to hear of the newer view
-            refusal = {"op": "vote", "view": self.view, "trial": False, "yes": False}
-            return [Send(message["sender"], refusal)]
-        if self.leader or tuple(message["copy"]) < self._copy:
+    def _enter_view(self, view: int, now: float) -> None:
+        """Move to a newer view. If this replica is the master, it steps down."""
+        if self.leader:
+            self._position = self.leader.position
+            self._voters = self.leader.voters
+        self.view = view
+        self._ballot = None
+        self.leader = None
+        self.master.plane.journal = None
+        self._postpone_campaign(now, self._election_s / 3)
+
+    def _postpone_campaign(self, now: float, seconds: float) -> None:
+        """Set the time of the next campaign. Voters take turns, so the first host is preferred."""
+        _, last_master = self._known_master
+        candidates = [voter for voter in self._voters if voter != last_master or voter == self.me]
+        place = candidates.index(self.me) if self.me in candidates else 0
+        self._campaign_at = now + seconds + place * 2 * self._election_s / BEATS_PER_ELECTION
+
+    def _campaign(self, ballot: _Ballot, now: float) -> list[Effect]:
+        """Ask the other voters for their votes, and count this replica's own."""
+        self._ballot = ballot
+        self._votes = set()
+        self._postpone_campaign(now, self._election_s / 3)
+        request = RequestVote(self.me, ballot.view, ballot.is_pre_vote, self._position)
+        requests = [Send(voter, request) for voter in self._voters if voter != self.me]
+        return [*requests, *self._count_vote(self.me, now)]
+
+    def _receive_vote_request(self, request: RequestVote, now: float) -> list[Effect]:
+        """Grant a vote if the candidate's view and copy are new enough."""
+        # A real request has moved this replica to its view already. A pre-vote has not.
+        lowest_view = self.view + 1 if request.is_pre_vote else self.view
+        if request.view < lowest_view:
+            refusal = Vote(self.me, self.view, is_pre_vote=False, is_granted=False)
+            return [Send(request.sender, refusal)]
+        if self.leader or request.position < self._position:
             return []
-        if trial and now < self._heard + _DOUBT * self._election_s:
-            return []
-        if not trial:
-            if self._voted >= view:
+
+        if request.is_pre_vote:
+            if now < self._master_heard_at + _LOYALTY * self._election_s:
                 return []
-            self._voted = view
-        return [Send(message["sender"], {"op": "vote", "view": view, "trial": trial, "yes": True})]
+        else:
+            if self._voted_view >= request.view:
+                return []
+            self._voted_view = request.view
+        vote = Vote(self.me, request.view, request.is_pre_vote, is_granted=True)
+        return [Send(request.sender, vote)]
 
-    def _vote(self, message: Message, now: float) -> list[Effect]:
-        counts = message["yes"] and self._ballot == (message["view"], message["trial"])
-        return self._count(message["sender"], now) if counts else []
+    def _receive_vote(self, vote: Vote, now: float) -> list[Effect]:
+        if vote.is_granted and self._ballot == _Ballot(vote.view, vote.is_pre_vote):
+            return self._count_vote(vote.sender, now)
+        return []
 
-    def _count(self, voter: str, now: float) -> list[Effect]:
-        assert self._ballot is not None
+    def _count_vote(self, voter: str, now: float) -> list[Effect]:
+        """Count a vote. A majority of pre-votes starts the election, and one of votes wins it."""
+        ballot = self._ballot
+        assert ballot is not None
         self._votes.add(voter)
         if 2 * len(self._votes.intersection(self._voters)) <= len(self._voters):
             return []
-        (view, trial), self._ballot = self._ballot, None
-        if trial:
-            self.view = self._voted = view
-            return self._campaign(view, now, trial=False)
-        return self._take_over(view, now)
+        self._ballot = None
+        if ballot.is_pre_vote:
+            self.view = ballot.view
+            self._voted_view = ballot.view
+            return self._campaign(_Ballot(ballot.view, is_pre_vote=False), now)
+        return self._become_master(ballot.view, now)
 
-    def _take_over(self, view: int, now: float) -> list[Effect]:
-        # Log time leaves out the silence, in which nobody could renew a key or a lease.
-        self._ahead -= min(now - self._heard, self._election_s)
-        at, last = now + self._ahead, self._known[1]
-        since = at - _DOUBT * self._election_s
-        self.master.take_over({last: since} if last != self.me else {}, at)
+    def _become_master(self, view: int, now: float) -> list[Effect]:
+        """Take over as the master of `view`, and tell the other agents."""
+        # Log time leaves out the silence, during which nobody could renew a key or a lease.
+        self._log_time_offset -= min(now - self._master_heard_at, self._election_s)
+        log_time = now + self._log_time_offset
+
+        # The last master gets no fresh lease: a majority has not heard it for some time.
+        _, last_master = self._known_master
+        last_heard: dict[str, float] = {}
+        if last_master != self.me:
+            last_heard[last_master] = log_time - _LOYALTY * self._election_s
+
+        self.master.take_over(last_heard, log_time)
+        position = LogPosition(view, self._position.length)
         self.leader = Leader(
-            self.me,
-            self.master,
-            (view, self._copy[1]),
-            self._voters,
-            self._election_s,
-            (last, since),
+            self.me, self.master, position, self._voters, self._election_s, last_heard
         )
-        return self._hear_of(view, self.me) + self.leader.beat(at)
-
-
-def is_heartbeat(command: Message) -> bool:
-    return command.get("machine") == "master" and command["message"].get("op") == "heartbeat"
+        return self._learn_master(view, self.me) + self.leader.send_heartbeats(log_time)

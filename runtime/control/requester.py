@@ -1,8 +1,9 @@
-"""Asking the control plane: one number a question, until it is answered, withdrawn, or out of time.
+"""Send a client's requests to the master, and see each through to its answer or its withdrawal.
 
-A question keeps its number when it has to be sent again, so that it is run once. When its time is up it
-is withdrawn, and the withdrawal brings either the reason in words or an answer that was just in time:
-nobody is both counted as arrived and told that it timed out, unless the control plane does not answer at all.
+A request keeps its number when it has to be sent again, so the master runs it only once. When its
+time is up it is withdrawn. The withdrawal brings back either what the request waited for or an
+answer that was just in time. So no caller is both counted as arrived at a barrier and told that it
+timed out, unless the master does not answer at all.
 """
 
 from __future__ import annotations
@@ -15,172 +16,198 @@ from random import Random
 from typing import Any
 
 from runtime.base.aio import Backoff
-from runtime.control.messages import decode_error
-from runtime.control.state_machine import Message
+from runtime.base.messages import decode
+from runtime.control.messages import (
+    Answered,
+    Command,
+    Envelope,
+    ExplainWait,
+    Failed,
+    WaitReport,
+    Withdraw,
+    decode_error,
+)
 from runtime.errors import MisuseError, PeerLostError, Timeout
 
 logger = logging.getLogger(__name__)
 
-Carry = Callable[[int, Message], "asyncio.Future[Any]"]
-"""Takes a numbered command to the plane; the future gives ["value", …] or ["error", …]."""
+_WARN_AFTER_S = 10.0
+"""After this long, a request that is not quiet logs what it waits for."""
+_REPORT_TIMEOUT_S = 2.0
+"""How long the master may take to withdraw or explain a request."""
+_MAX_RETRY_DELAY_S = 0.5
+"""The longest pause before a request is sent again to a master that could not be reached."""
+_CANCELLATIONS_KEPT = 64
+"""How many of the latest cancellations are repeated to a new master."""
 
-_SAY_AFTER_S = 10.0
-_WITHDRAW_S = 2.0
+Attempt = asyncio.Future[Any]
+"""One transmission of a command. Its result is the encoded outcome."""
 
 
 class Requester:
-    """Numbers the questions of one client. To be used on one event loop.
+    """Numbers, repeats and withdraws the requests of one client. Use it on one event loop.
 
-    `give_up` is called with the number of a question whose caller was cancelled; it must not wait.
-    `patience`: seconds for which a question is repeated while the control plane cannot be reached.
+    `send_command` transmits a numbered command. `send_cancellation` tells the master that a caller
+    has given up, and must not wait. A request is repeated for `unreachable_timeout` seconds while
+    the master cannot be reached.
     """
 
     def __init__(
         self,
-        carry: Carry,
-        give_up: Callable[[int], None],
+        send_command: Callable[[int, Command], Attempt],
+        send_cancellation: Callable[[int], None],
         random: Random,
-        patience: float = 3.0,
+        unreachable_timeout: float = 3.0,
     ) -> None:
-        self._carry, self._give_up, self._random = carry, give_up, random
-        self._patience = patience
-        self._last = 0
-        self._open: set[int] = set()
-        self._carried: set[asyncio.Future[Any]] = set()
-        self._given_up = deque[int](maxlen=64)
-        """The latest ones, to be told again to a new master."""
-        self._moves = 0
+        self._send_command = send_command
+        self._send_cancellation = send_cancellation
+        self._random = random
+        self._unreachable_timeout = unreachable_timeout
+        self._last_number = 0
+        self._open_numbers: set[int] = set()
+        self._attempts: set[Attempt] = set()
+        self._cancelled_numbers: deque[int] = deque(maxlen=_CANCELLATIONS_KEPT)
+        self._master_changes = 0
 
-    def moved(self) -> None:
-        """There is another master: all that is open is sent again, and so is what may not have reached the last one."""
-        self._moves += 1
-        for future in list(self._carried):
-            future.cancel()
-        for number in self._given_up:
-            self._give_up(number)
+    def resend_all(self) -> None:
+        """Send the open requests and the latest cancellations again, because the master is new."""
+        self._master_changes += 1
+        # The task that waits for a cancelled attempt makes a new one.
+        for attempt in list(self._attempts):
+            attempt.cancel()
+        for number in self._cancelled_numbers:
+            self._send_cancellation(number)
 
-    def _abandon(self, number: int) -> None:
-        self._given_up.append(number)
-        self._give_up(number)
-
-    async def ask(self, machine: str, message: Message, timeout: float | None = None) -> Any:
-        """The machine's answer. Raises its error, or `Timeout` saying in words what was missing, or
-        `PeerLostError` when the control plane cannot be reached for that long.
-
-        `timeout`: seconds, None for no limit. After 10 s it logs once what it waits for, unless the message says `quiet`.
-        Cancelling withdraws the question.
-        """
+    async def ask(self, envelope: Envelope, timeout: float | None, *, quiet: bool) -> Any:
+        """Send a request and return its answer, still encoded. See `ControlClient.ask`."""
         if timeout is not None and not timeout >= 0:
             raise MisuseError(f"timeout={timeout!r}: allowed are seconds from 0 on, or None")
-        number = self._number()
-        command = {"op": "ask", "machine": machine, "message": message}
+        number = self._open_next_number()
         try:
-            return await self._answer(number, command, timeout, "quiet" in message)
+            return await self._wait_for_answer(number, envelope, timeout, quiet)
         except asyncio.CancelledError:
-            self._abandon(number)
+            self._cancel(number)
             raise
         finally:
-            self._open.discard(number)
+            self._open_numbers.discard(number)
 
-    def _number(self) -> int:
-        self._last += 1
-        self._open.add(self._last)
-        return self._last
+    def _open_next_number(self) -> int:
+        self._last_number += 1
+        self._open_numbers.add(self._last_number)
+        return self._last_number
 
-    def _send(self, number: int, command: dict[str, Any]) -> asyncio.Future[Any]:
-        still_open = sorted(other for other in self._open if other < number)
-        self._carried.add(future := self._carry(number, {**command, "open": still_open}))
-        future.add_done_callback(self._carried.discard)
-        return future
+    def _cancel(self, number: int) -> None:
+        self._cancelled_numbers.append(number)
+        self._send_cancellation(number)
 
-    async def _answer(
-        self, number: int, command: dict[str, Any], timeout: float | None, quiet: bool
+    def _send(self, number: int, command: Command) -> Attempt:
+        """Transmit a command once, with the numbers of the earlier ones that are still open."""
+        command.open = sorted(other for other in self._open_numbers if other < number)
+        attempt = self._send_command(number, command)
+        self._attempts.add(attempt)
+        attempt.add_done_callback(self._attempts.discard)
+        return attempt
+
+    async def _wait_for_answer(
+        self, number: int, envelope: Envelope, timeout: float | None, quiet: bool
     ) -> Any:
+        """Send a request, and again whenever the master was not reached, until it is answered."""
         clock = asyncio.get_running_loop().time
         started = clock()
         deadline = None if timeout is None else started + timeout
-        say_at = None if quiet else started + _SAY_AFTER_S
-        backoff = Backoff(self._random, limit=0.5)
-        unreachable_since: dict[
-            int, float
-        ] = {}  # by `_moves`: patience starts anew with each master
-        future = self._send(number, command)
+        warn_at = None if quiet else started + _WARN_AFTER_S
+        backoff = Backoff(self._random, limit=_MAX_RETRY_DELAY_S)
+        # The key is `_master_changes`, because each new master gets the whole timeout.
+        unreachable_since: dict[int, float] = {}
+
+        attempt = self._send(number, envelope)
         try:
             while True:
-                moments = [moment for moment in (deadline, say_at) if moment is not None]
-                wait = max(0.0, min(moments) - clock()) if moments else None
-                await asyncio.wait({future}, timeout=wait)
+                wake_times = [time for time in (deadline, warn_at) if time is not None]
+                wait_s = max(0.0, min(wake_times) - clock()) if wake_times else None
+                await asyncio.wait({attempt}, timeout=wait_s)
                 now = clock()
-                if future.done() and not _unreachable(future):
-                    return _unpack(future.result())
+                if _has_outcome(attempt):
+                    return _read_answer(attempt)
                 if deadline is not None and now >= deadline:
-                    return await self._withdraw(number, future, now - started)
-                if future.done():
-                    if future.cancelled():
+                    return await self._withdraw(number, attempt, now - started)
+
+                if attempt.done():
+                    if attempt.cancelled():
                         unreachable_since.clear()
-                    elif now - unreachable_since.setdefault(self._moves, now) > self._patience:
-                        raise _gone(future)
+                    else:
+                        since = unreachable_since.setdefault(self._master_changes, now)
+                        if now - since > self._unreachable_timeout:
+                            raise _build_master_lost_error(attempt)
                     await backoff.wait()
-                    future = self._send(number, command)
-                elif say_at is not None and now >= say_at:
-                    say_at = None
-                    logger.warning(
-                        "still waiting after %.0f s: %s", now - started, await self._why(number)
-                    )
+                    attempt = self._send(number, envelope)
+                elif warn_at is not None and now >= warn_at:
+                    warn_at = None
+                    reason = await self._explain_wait(number)
+                    logger.warning("still waiting after %.0f s: %s", now - started, reason)
         finally:
-            future.cancel()
+            attempt.cancel()
 
-    async def _withdraw(self, number: int, future: asyncio.Future[Any], waited: float) -> Any:
-        reply = await self._aside({"op": "withdraw", "id": number})
-        if future.done() and not _unreachable(future):
-            return _unpack(future.result())
-        if reply is not None and reply["answer"] is not None:
-            return _unpack(reply["answer"])
-        if reply is None:
-            self._abandon(number)
-            why = "the control plane does not answer; it may have carried this out"
+    async def _withdraw(self, number: int, attempt: Attempt, waited_s: float) -> Any:
+        """Withdraw a request and raise `Timeout`, or return its answer if that came first."""
+        report = await self._request_report(Withdraw(number))
+        if _has_outcome(attempt):
+            return _read_answer(attempt)
+        if report is None:
+            self._cancel(number)
+            reason = "the control plane does not answer; it may have carried this out"
+        elif isinstance(report.outcome, Answered | Failed):
+            return _unwrap(report.outcome)
         else:
-            why = reply["why"] or "the control plane had not got to it"
-        raise Timeout(f"timed out after {waited:.1f} s: {why}", waited_s=waited)
+            reason = report.why or "the control plane had not got to it"
+        raise Timeout(f"timed out after {waited_s:.1f} s: {reason}", waited_s=waited_s)
 
-    async def _why(self, number: int) -> str:
-        reply = await self._aside({"op": "why", "id": number})
-        if reply is None:
+    async def _explain_wait(self, number: int) -> str:
+        """Ask the master what a request waits for."""
+        report = await self._request_report(ExplainWait(number))
+        if report is None:
             return "the control plane does not answer"
-        return reply["why"] or "the answer is on its way"
+        return report.why or "the answer is on its way"
 
-    async def _aside(self, command: dict[str, Any]) -> dict[str, Any] | None:
-        """Ask something about another question; None when there is no answer soon."""
-        number = self._number()
-        future = self._send(number, command)
+    async def _request_report(self, command: Withdraw | ExplainWait) -> WaitReport | None:
+        """Send a command about a pending request. Return None if it is not answered soon."""
+        number = self._open_next_number()
+        attempt = self._send(number, command)
         try:
-            await asyncio.wait({future}, timeout=_WITHDRAW_S)
-            if future.cancelled():  # the master has moved
-                await asyncio.wait({future := self._send(number, command)}, timeout=_WITHDRAW_S)
-            if not future.done() or _unreachable(future):
+            await asyncio.wait({attempt}, timeout=_REPORT_TIMEOUT_S)
+            if attempt.cancelled():
+                # There is a new master.
+                attempt = self._send(number, command)
+                await asyncio.wait({attempt}, timeout=_REPORT_TIMEOUT_S)
+            if not _has_outcome(attempt):
                 return None
-            reply: dict[str, Any] = _unpack(future.result())
-            return reply
+            return decode(_read_answer(attempt), WaitReport)
         finally:
-            future.cancel()
-            self._open.discard(number)
+            attempt.cancel()
+            self._open_numbers.discard(number)
 
 
-def _gone(future: asyncio.Future[Any]) -> PeerLostError:
-    """What is raised when the control plane has been `_unreachable` for too long."""
-    error = future.exception()
+def _has_outcome(attempt: Attempt) -> bool:
+    """Tell whether an attempt has ended in another way than by not reaching the master."""
+    if not attempt.done() or attempt.cancelled():
+        return False
+    return not isinstance(attempt.exception(), PeerLostError)
+
+
+def _read_answer(attempt: Attempt) -> Any:
+    """Return the encoded answer of a finished attempt, or raise its error."""
+    return _unwrap(decode(attempt.result(), Answered | Failed))
+
+
+def _unwrap(outcome: Answered | Failed) -> Any:
+    if isinstance(outcome, Failed):
+        raise decode_error(outcome.error)
+    return outcome.value
+
+
+def _build_master_lost_error(attempt: Attempt) -> PeerLostError:
+    """Build the error for a master that has been out of reach for too long."""
+    error = attempt.exception()
     assert isinstance(error, PeerLostError)
     text = f"the control plane's agent is gone: {error}"
     return PeerLostError(text, error.peer, error.role, error.rank, error.host, error.cause)
-
-
-def _unreachable(future: asyncio.Future[Any]) -> bool:
-    """Whether a finished attempt ended because the control plane was not there."""
-    return future.cancelled() or isinstance(future.exception(), PeerLostError)
-
-
-def _unpack(answer: Any) -> Any:
-    kind, content = answer
-    if kind == "error":
-        raise decode_error(content)
-    return content

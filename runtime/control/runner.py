@@ -1,112 +1,124 @@
-"""Runs one machine: hands it what comes in, wakes it when something is due, passes its effects on.
+"""Run a pure state machine on an event loop: feed it its inputs in order, and tick it on time.
 
-One turn of the driver: is the machine's `deadline()` past? then `tick`. Is something in the inbox? then
-hand over one entry. Neither: wait for the inbox, at most until the deadline. The clock is read in every
-turn: a driver that only waits for the inbox with a timeout never ticks while the inbox is busy.
-
-What effects mean is up to the `perform` callback; what machines decide is up to them.
+In each turn the runner ticks if the deadline has passed, and then runs one step from its inbox. If
+there is neither, it sleeps until a step arrives or the deadline comes. It reads the clock in every
+turn, because a runner that only waited for the inbox with a timeout would never tick while busy.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import Any, Protocol
 
 from runtime.base.aio import Service
-from runtime.control.state_machine import CallId, Effect, Fail, Message, Runnable
+from runtime.control.state_machine import CallId, Effect, Fail
 from runtime.errors import RuntimeFault
 
-logger = logging.getLogger(__name__)
+_TURNS_PER_YIELD = 64
+"""How many turns the runner takes before it lets the loop's other tasks run."""
+_MIN_SLEEP_S = 1e-6
+"""The shortest sleep. Rounding may leave less time than a simulated clock ever advances by."""
 
-_TURNS_PER_PASS = 64
-"""Turns taken before other tasks of the event loop have theirs."""
+RunnerStep = Callable[[float], list[Effect]]
+"""A call into the state machine that lacks only the time."""
 
-_STEP_S = 1e-6
 
-_Entry = Callable[[float], list[Effect]]
-"""Something to hand to the machine, given the time."""
+class Runnable(Protocol):
+    """What a runner needs of a state machine. `Master` and `Replica` provide it."""
+
+    def handle(self, command: Any, call: CallId, now: float, /) -> list[Effect]:
+        """Handle a client's command."""
+
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
+        """Forget a command whose caller has given up."""
+
+    def tick(self, now: float) -> list[Effect]:
+        """Do all that is due at `now`."""
+
+    def get_deadline(self) -> float | None:
+        """Return the next time at which `tick` has something to do, or None for never."""
 
 
 class StateMachineRunner(Service):
-    """The asyncio side of one machine.
+    """The task that runs one state machine.
 
-    `perform` is called on the loop's thread with each effect, in order; it must neither block nor
-    raise. `clock` gives the machine's `now` in seconds (default: the loop's clock) and must advance
-    at the loop's pace.
+    `perform` is called on the loop with each effect, in order. It must neither block nor raise.
+    `clock` returns the time in seconds and must advance at the loop's pace. The default is the
+    loop's clock.
     """
 
     def __init__(
         self,
-        machine: Runnable,
+        state_machine: Runnable,
         perform: Callable[[Effect], None],
         *,
         clock: Callable[[], float] | None = None,
-        name: str = "driver",
+        name: str = "runner",
     ) -> None:
         super().__init__(name)
-        self._machine, self._perform, self._clock = machine, perform, clock
-        self._inbox: deque[_Entry] = deque()
-        self._arrived = asyncio.Event()
+        self.state_machine = state_machine
+        """Others may read it between turns, but only the runner changes it."""
+        self._perform = perform
+        self._clock = clock
+        self._inbox: deque[RunnerStep] = deque()
+        self._step_arrived = asyncio.Event()
 
-    @property
-    def machine(self) -> Runnable:
-        """The machine: to be read between turns, never to be changed."""
-        return self._machine
-
-    def handle(self, message: Message, call: CallId | None = None, *, wake: bool = True) -> None:
-        """Post a message. An error of ours that the machine raises becomes a `Fail` of `call`. Without `wake` it
-        waits for the next turn."""
-        (self._post if wake else self._inbox.append)(partial(self._handle, message, call))
+    def handle(self, command: object, call: CallId, *, wake: bool = True) -> None:
+        """Queue a command. If the state machine raises a `RuntimeFault`, the call fails with it."""
+        self.post(partial(self._handle_command, command, call), wake=wake)
 
     def cancel(self, call: CallId) -> None:
-        """Post that the caller gave up."""
-        self._post(partial(self._machine.cancel, call))
+        """Queue the cancellation of a command."""
+        self.post(partial(self.state_machine.cancel, call))
 
-    def _post(self, entry: _Entry) -> None:
-        self._inbox.append(entry)
-        self._arrived.set()
+    def post(self, step: RunnerStep, *, wake: bool = True) -> None:
+        """Queue a step. Without `wake` it waits until something else starts a turn."""
+        self._inbox.append(step)
+        if wake:
+            self._step_arrived.set()
 
     async def _on_start(self) -> None:
-        self.serve(self._turn_forever(), "turns")
+        self.serve(self._run_turns(), "turns")
 
-    async def _turn_forever(self) -> None:
+    async def _run_turns(self) -> None:
+        """Tick and run steps for as long as the service lives."""
         clock = self._clock or asyncio.get_running_loop().time
-        turns = 0
+        busy_turns = 0
         while True:
             now = clock()
-            due = self._machine.get_deadline()
-            ticks = due is not None and due <= now
-            if ticks:
-                self._perform_all(self._machine.tick(now))
-            if self._inbox:
-                self._perform_all(self._inbox.popleft()(now))
-            elif not ticks:
-                # No less than a step: of a fake clock, rounding may leave less than it ever moves by.
-                await self._wait(None if due is None else max(due - now, _STEP_S))
-                turns = 0
+            deadline = self.state_machine.get_deadline()
+            is_due = deadline is not None and deadline <= now
+            if not is_due and not self._inbox:
+                await self._wait_for_step(deadline, now)
+                busy_turns = 0
                 continue
-            turns += 1
-            if turns % _TURNS_PER_PASS == 0:
+
+            if is_due:
+                self._perform_all(self.state_machine.tick(now))
+            if self._inbox:
+                step = self._inbox.popleft()
+                self._perform_all(step(now))
+            busy_turns += 1
+            if busy_turns % _TURNS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
-    async def _wait(self, seconds: float | None) -> None:
-        self._arrived.clear()
+    async def _wait_for_step(self, deadline: float | None, now: float) -> None:
+        """Sleep until a step arrives or the deadline comes."""
+        timeout = None if deadline is None else max(deadline - now, _MIN_SLEEP_S)
+        self._step_arrived.clear()
         try:
-            async with asyncio.timeout(seconds):
-                await self._arrived.wait()
+            async with asyncio.timeout(timeout):
+                await self._step_arrived.wait()
         except TimeoutError:
-            pass  # The deadline: the next turn ticks.
+            pass  # The next turn ticks.
 
-    def _handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
+    def _handle_command(self, command: object, call: CallId, now: float) -> list[Effect]:
         try:
-            return self._machine.handle(message, call, now)
+            return self.state_machine.handle(command, call, now)
         except RuntimeFault as error:
-            if call is None:
-                logger.warning("%s refused %s: %s", self._name, message.get("op"), error)
-                return []
             return [Fail(call, error)]
 
     def _perform_all(self, effects: list[Effect]) -> None:

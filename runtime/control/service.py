@@ -1,62 +1,88 @@
-"""The control plane at work in the process that hosts it: commands in, answers and events out.
+"""Connect the pure control plane to the network: take commands by RPC, and perform the effects.
 
-One `StateMachineRunner` runs the `Master`, or in an agent the `Replica` around it. What comes in by RPC, from the hosting agent itself
-and from the clock all goes through the driver's inbox, in order.
-
-Its clock leaves out the time during which this process did not run (a stopped process, a suspended machine): nobody
-loses a lease because the control plane slept.
+One `StateMachineRunner` runs the `Master`, or in an agent the `Replica` around it. All input goes
+through the runner's inbox, in order.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from runtime.base.aio import Service
+from runtime.base.messages import Message, decode, encode
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.handler_context import get_current_call
+from runtime.control.events import AgentJoined, ProcessLost, as_event
 from runtime.control.master import Master
-from runtime.control.messages import encode_error
-from runtime.control.replica import Replica, is_heartbeat
+from runtime.control.messages import (
+    MASTER,
+    Answered,
+    Command,
+    Envelope,
+    Failed,
+    Heartbeat,
+    Outcome,
+    encode_error,
+    is_heartbeat,
+)
+from runtime.control.replica import Replica
+from runtime.control.replica_messages import ReplicaMessage
 from runtime.control.runner import StateMachineRunner
-from runtime.control.state_machine import CallId, Effect, Emit, Fail, Message, Reply, Send
-from runtime.errors import Closed, RuntimeFault
+from runtime.control.state_machine import (
+    CallId,
+    Effect,
+    Emit,
+    Event,
+    Fail,
+    Reply,
+    Send,
+    encode_request,
+)
+from runtime.errors import Closed, RuntimeFault, WireError
 
 logger = logging.getLogger(__name__)
 
-_ANSWER_FIRST_S = 0.02
-_SEND_S = 10.0
+_DISCONNECT_DELAY_S = 0.02
+"""How long the connection to a lost process stays open, so that a last answer gets out."""
+_SEND_TIMEOUT_S = 10.0
+"""How long a message to another replica may take."""
 _STALL_INTERVALS = 3
-"""A gap of more than this many heartbeats means that this process did not run."""
+"""A gap of more than this many heartbeat intervals means that this process did not run."""
 
 
 class LogClock:
-    """Seconds that pass only while this process runs. It must be read at least every `interval`."""
+    """A clock that leaves out the time during which this process was stopped or suspended.
 
-    def __init__(self, read: Callable[[], float], interval: float) -> None:
-        self._read, self._interval = read, interval
-        self._last: float | None = None
-        self._lag = 0.0
+    So no agent loses its lease because the master slept. Read it at least every `interval` seconds.
+    """
+
+    def __init__(self, read_time: Callable[[], float], interval: float) -> None:
+        self._read_time = read_time
+        self._interval = interval
+        self._last_reading: float | None = None
+        self._skipped_s = 0.0
 
     def __call__(self) -> float:
-        raw = self._read()
-        gap = 0.0 if self._last is None else raw - self._last
+        """Return the time in seconds."""
+        reading = self._read_time()
+        gap = 0.0 if self._last_reading is None else reading - self._last_reading
         if gap > _STALL_INTERVALS * self._interval:
-            self._lag += gap - self._interval
+            self._skipped_s += gap - self._interval
             logger.warning("the control plane did not run for %.1f s; leases are extended", gap)
-        self._last = raw
-        return raw - self._lag
+        self._last_reading = reading
+        return reading - self._skipped_s
 
 
 class ControlService(Service):
-    """Serves the plane at `endpoint`.
+    """Serves the control plane at `endpoint`, and sends the heartbeats of the hosting agent.
 
-    `on_emit` gets every event, on the loop; it must not block. The service beats for its own agent, every
-    `heartbeat_interval` seconds.
+    `on_event` is called on the loop with every event. It must not block.
     """
 
     def __init__(
@@ -64,146 +90,183 @@ class ControlService(Service):
         endpoint: Endpoint,
         master: Master | Replica,
         *,
-        on_emit: Callable[[Message], None] | None = None,
+        on_event: Callable[[Event], None] | None = None,
+        on_emit: Callable[[Mapping[str, Any]], None] | None = None,  # TRANSITION
         heartbeat_interval: float = 1.0,
     ) -> None:
         super().__init__("control")
-        self._endpoint, self._master, self._me = endpoint, master, endpoint.peer
-        self._on_emit, self._heartbeat_interval = on_emit, heartbeat_interval
-        self.steps: Callable[[], Message] = dict
-        """How far the workers of the hosting agent are: asked at each heartbeat."""
-        self._senders: dict[str, Message] = {}
-        """The agents that replication has had to do with. They stay within reach when lost: a voter votes until it is replaced."""
-        self._driver: StateMachineRunner | None = None
-        self._waiting: dict[CallId, list[asyncio.Future[Any]]] = {}
+        self.steps: Callable[[], Mapping[str, Any]] = dict
+        """Returns the progress of the hosting agent's workers. It is called for each heartbeat."""
+        self._endpoint = endpoint
+        self._master = master
+        self._replica = master if isinstance(master, Replica) else None
+        self._on_event = on_event
+        self._on_emit = on_emit  # TRANSITION
+        self._heartbeat_interval = heartbeat_interval
+        self._known_agents: dict[str, AgentJoined | None] = {}
+        """The agents that replication has dealt with.
 
-    # -- life ---------------------------------------------------------------------------------
+        They stay within reach when they are lost, because a voter votes until it is replaced.
+        """
+        self._plane_runner: StateMachineRunner | None = None
+        self._waiting: dict[CallId, list[asyncio.Future[Outcome]]] = {}
+        """The futures that wait for each command. A command that was sent again has several."""
+
+    # -- start and close --------------------------------------------------------------------------
 
     async def _on_start(self) -> None:
         clock = LogClock(asyncio.get_running_loop().time, self._heartbeat_interval)
-        self._driver = StateMachineRunner(
+        self._plane_runner = StateMachineRunner(
             self._master, self._perform, clock=clock, name="control plane"
         )
-        await self._driver.start()
-        self.serve(self._driver.wait(), "plane")
-        self.serve(self._beat(), "heartbeat")
-        self._endpoint.export("control.ask", self._asked)
-        self._endpoint.export("control.cancelled", self._cancelled)
-        if isinstance(self._master, Replica):
-            self._endpoint.export("control.replica", self._from_replica)
+        await self._plane_runner.start()
+        self.serve(self._plane_runner.wait(), "plane")
+        self.serve(self._send_own_heartbeats(), "heartbeat")
+        self._endpoint.export("control.ask", self._receive_command)
+        self._endpoint.export("control.cancelled", self._receive_cancellation)
+        if self._replica is not None:
+            self._endpoint.export("control.replica", self._receive_replica_message)
 
     async def _on_close(self) -> None:
-        if self._driver is not None:
-            await self._driver.close()
-        for future in [future for futures in self._waiting.values() for future in futures]:
-            self._refuse(future)
+        if self._plane_runner is not None:
+            await self._plane_runner.close()
+        for futures in list(self._waiting.values()):
+            for future in list(futures):
+                self._refuse_after_close(future)
 
-    def _refuse(self, future: asyncio.Future[Any]) -> None:
-        """After the close. If the job may go on under another master, the caller is left to ask that one."""
-        replica = self._master if isinstance(self._master, Replica) else None
-        goes_on = replica and len(replica.voters) > 1 and not replica.master.plane.is_over
-        if not (goes_on or future.done()):
+    def _refuse_after_close(self, future: asyncio.Future[Outcome]) -> None:
+        """Fail a command, unless the job may go on under another master, which will answer it."""
+        if self._has_other_voters():
+            assert self._replica is not None
+            if not self._replica.master.plane.is_over:
+                return
+        if not future.done():
             future.set_exception(Closed("the control plane has closed"))
 
-    async def _beat(self) -> None:
+    def _has_other_voters(self) -> bool:
+        return self._replica is not None and len(self._replica.voters) > 1
+
+    async def _send_own_heartbeats(self) -> None:
+        call = CallId(self._endpoint.peer, 0)
         while True:
-            beat = {"op": "heartbeat", "steps": self.steps()}
-            self._running_driver().handle(
-                {"op": "ask", "machine": "master", "message": beat}, CallId(self._me, 0)
-            )
+            heartbeat = encode_request(Heartbeat(dict(self.steps())))
+            self._get_runner().handle(Envelope(MASTER, heartbeat), call)
             await asyncio.sleep(self._heartbeat_interval)
 
-    def _running_driver(self) -> StateMachineRunner:
-        if self._driver is None:
+    def _get_runner(self) -> StateMachineRunner:
+        if self._plane_runner is None:
             raise Closed("the control plane has not been started")
-        return self._driver
+        return self._plane_runner
 
-    # -- questions ----------------------------------------------------------------------------
+    # -- clients ----------------------------------------------------------------------------------
 
-    def _enter(self, call: CallId, command: Message) -> asyncio.Future[Any]:
-        """Hand a command to the plane; its answer will settle the future."""
-        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    async def _receive_command(self, number: int, data: dict[str, Any]) -> Any:
+        """Serve `control.ask`: run a client's command, and return its encoded outcome.
+
+        If the client's connection breaks, this handler is cancelled but the command is not: the
+        client may send it again. Only a cancellation or the client's death ends a command.
+        """
+        call = CallId(get_current_call().peer, number)
+        try:
+            command = decode(data, Command)
+        except WireError as error:
+            return encode(Failed(encode_error(error)))
+        return encode(await self._submit(command, call))
+
+    async def _receive_cancellation(self, number: int) -> None:
+        """Serve `control.cancelled`: the caller has given up on its command `number`."""
+        self._get_runner().cancel(CallId(get_current_call().peer, number))
+
+    def _submit(self, command: Command, call: CallId) -> asyncio.Future[Outcome]:
+        """Queue a command for the runner, and return the future of its outcome."""
+        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         if not self.running:
-            self._refuse(future)
+            self._refuse_after_close(future)
             return future
         self._waiting.setdefault(call, []).append(future)
-        future.add_done_callback(lambda done: self._forget(call, done))
-        # A replicated master wakes several times a second anyway, and takes all heartbeats together then.
-        replicated = isinstance(self._master, Replica) and len(self._master.voters) > 1
-        can_wait = replicated and is_heartbeat(command)
-        self._running_driver().handle(command, call, wake=not can_wait)
+        future.add_done_callback(partial(self._forget_future, call))
+        # A replicated master wakes several times a second anyway, and takes all heartbeats then.
+        can_wait = self._has_other_voters() and is_heartbeat(command)
+        self._get_runner().handle(command, call, wake=not can_wait)
         return future
 
-    def _forget(self, call: CallId, future: asyncio.Future[Any]) -> None:
+    def _forget_future(self, call: CallId, future: asyncio.Future[Outcome]) -> None:
         futures = self._waiting.get(call, [])
         if future in futures:
             futures.remove(future)
         if not futures:
             self._waiting.pop(call, None)
 
-    async def _asked(self, number: int, command: dict[str, Any]) -> Any:
-        # When the caller's link breaks this handler is cancelled, but not the question: the caller
-        # may ask again by the same number. What ends a question is `cancelled`, or the caller's death.
-        peer = get_current_call().peer
-        return await self._enter(CallId(peer, number), command)
-
-    async def _cancelled(self, number: int) -> None:
-        self._running_driver().cancel(CallId(get_current_call().peer, number))
-
-    # -- other replicas -----------------------------------------------------------------------
+    # -- other replicas ---------------------------------------------------------------------------
 
     def get_agent_address(self, peer: str) -> PeerAddress:
-        """Where an agent is; its rank is the number of its node. One that is lost may have no address."""
-        about = self._about(peer)
-        return PeerAddress(
-            peer, about.get("address", ""), "@agent", about.get("node", -1), about.get("host", "")
-        )
+        """Return where an agent listens, with its node as the rank. A lost one may be blank."""
+        agent = self._find_agent(peer) or AgentJoined(peer)
+        return PeerAddress(peer, agent.address, "@agent", agent.node, agent.host)
 
-    def _about(self, peer: str) -> Message:
-        assert isinstance(self._master, Replica)
-        if about := self._master.master.plane.agents.get(peer):
-            self._senders[peer] = about
-        return self._senders.get(peer, {})
+    def _find_agent(self, peer: str) -> AgentJoined | None:
+        """Look an agent up in the plane, and remember it for the time after its loss."""
+        assert self._replica is not None
+        agent = self._replica.master.plane.agents.get(peer)
+        if agent is not None:
+            self._known_agents[peer] = agent
+        return self._known_agents.get(peer)
 
-    async def _from_replica(self, about: Message, message: dict[str, Any]) -> None:
+    async def _receive_replica_message(self, sender_data: object, data: object) -> None:
+        """Serve `control.replica`. The sender says where it listens: this copy may not know yet."""
+        assert self._replica is not None
+        message = decode(data, ReplicaMessage)
         sender = get_current_call().peer
-        self._senders[sender] = about or self._about(sender)
-        self._running_driver().handle(message | {"sender": sender})
+        agent = decode(sender_data, AgentJoined | None)
+        self._known_agents[sender] = agent or self._find_agent(sender)
+        self._get_runner().post(partial(self._replica.receive, message))
 
-    def _send(self, peer: str, message: Message) -> None:
+    def _send_to_replica(self, peer: str, message: Message) -> None:
+        """Send a message without waiting. Replication copes with its loss, so ignore errors."""
+        address = self.get_agent_address(peer)
+        if not address.address:
+            return
+        arguments = (encode(self._find_agent(self._endpoint.peer)), encode(message))
         with suppress(RuntimeFault):
-            if (there := self.get_agent_address(peer)).address:
-                sent = self._endpoint.call(
-                    there, "control.replica", (self._about(self._me), message), timeout=_SEND_S
-                )
-                sent.add_done_callback(lambda done: done.cancelled() or done.exception())
+            sent = self._endpoint.call(
+                address, "control.replica", arguments, timeout=_SEND_TIMEOUT_S
+            )
+            # Retrieve the error, or it would be logged as never retrieved.
+            sent.add_done_callback(lambda done: done.cancelled() or done.exception())
 
-    # -- effects ------------------------------------------------------------------------------
+    # -- effects ----------------------------------------------------------------------------------
 
     def _perform(self, effect: Effect) -> None:
+        """Perform one effect that the master or the replica has returned."""
         match effect:
             case Reply(call, value):
-                self._settle(call, ["value", value])
+                self._settle(call, Answered(value))
             case Fail(call, error):
-                if not isinstance(error, RuntimeFault):  # one that nobody has thought of
+                # Any other error than a `RuntimeFault` is a bug in a state machine.
+                if not isinstance(error, RuntimeFault):
                     logger.error("the control plane failed at a request", exc_info=error)
-                self._settle(call, ["error", encode_error(error)])
+                self._settle(call, Failed(encode_error(error)))
             case Emit(event):
-                self._note(event)
+                self._publish(as_event(event))
+                if self._on_emit is not None:  # TRANSITION
+                    self._on_emit(event if isinstance(event, dict) else encode(event))
             case Send(peer, message):
-                self._send(peer, message)
+                self._send_to_replica(peer, message)
 
-    def _settle(self, call: CallId, answer: list[Any]) -> None:
+    def _settle(self, call: CallId, outcome: Outcome) -> None:
         for future in self._waiting.pop(call, []):
             if not future.done():
-                future.set_result(answer)
+                future.set_result(outcome)
 
-    def _note(self, event: Message) -> None:
-        if event.get("kind") == "lost" and event["peer"] not in (self._me, *self._senders):
-            # Not in this turn: the answer to its own `leave` is still on its way out.
-            loop = asyncio.get_running_loop()
-            loop.call_later(
-                _ANSWER_FIRST_S, self._endpoint.mark_dead, event["peer"], event["cause"]
-            )
-        if self._on_emit is not None:
-            self._on_emit(event)
+    def _publish(self, event: Event) -> None:
+        """Pass an event to the hosting process, and disconnect from a process that is lost."""
+        if isinstance(event, ProcessLost):
+            stays_connected = event.peer == self._endpoint.peer or event.peer in self._known_agents
+            if not stays_connected:
+                # Wait a moment: the answer to the process's own `leave` is still on its way out.
+                loop = asyncio.get_running_loop()
+                loop.call_later(
+                    _DISCONNECT_DELAY_S, self._endpoint.mark_dead, event.peer, event.cause
+                )
+        if self._on_event is not None:
+            self._on_event(event)

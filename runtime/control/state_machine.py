@@ -1,119 +1,239 @@
-"""The shape of every stateful service: a plain object that decides and returns what is to be done.
+"""Define the shape of a state machine: a plain object that decides, and returns what is to be done.
 
-A machine knows no I/O, no clock and no randomness. `now` is an argument, ids and ports are drawn
-by whoever sends the message. It answers with effects, a small closed set, and somebody else
-(`control/runner.py`, or the control plane's service) performs them.
+A state machine does no I/O, reads no clock and draws no random numbers. The time is an argument,
+and ids and ports are drawn by the sender of a request. It returns *effects*, which `service.py`
+performs. So two state machines that are given the same requests have the same state.
 
-A wait is a reply not yet sent: a machine keeps the `CallId` and answers it later. So it must also be
-told when a caller gave up (`cancelled`) or is gone (`lost`), and forget that caller's waits.
-`handle` is all or nothing: it raises before it changes anything, or it does not raise.
-
-A *question* is a message that changes nothing. A machine names their verbs in `questions` and does not keep them: it
-answers `Later`, and `control/master.py` asks again.
+A request that has to wait is one whose reply has not been returned yet: the state machine keeps
+its `CallId` and replies later. A *query* is a read-only request. A state machine never keeps a
+query. It returns `Later`, and `master.py` asks again when the topic has `Changed`.
 """
 
 from __future__ import annotations
 
+import functools
+import operator
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, get_args
 
-Message = Mapping[str, Any]
-"""What is asked of a machine: plain data (msgpack types only) with the verb under ``"op"``."""
+import msgspec
+
+from runtime.base import messages
+from runtime.base.messages import AnswerT, Payload, Request, decode, get_tag
+from runtime.errors import MisuseError, WireError
+
+# -- what goes in ---------------------------------------------------------------------------------
+
+
+class ControlRequest(Request[AnswerT]):
+    """A request to one state machine of the control plane, which answers with an `AnswerT`."""
+
+    state_machine: ClassVar[str]
+    """The name of the state machine that handles the request."""
+    read_only: ClassVar[bool] = False
+    """True for a query: it changes nothing, so it needs no log entry."""
 
 
 class CallId(NamedTuple):
-    """One question of one client. Not a connection: it stays the same when the question is repeated."""
+    """Identifies one request of one client. It stays the same when the request is sent again."""
 
     client: str
     id: int
 
 
-class Later(NamedTuple):
-    """A question has no answer yet, for the reason `why`. It is asked again when `topic` has `Changed`."""
-
-    topic: str
-    why: str
+class Event(Payload, tag_field="kind"):
+    """Something that has happened. Other state machines, and the hosting process, may listen."""
 
 
-class Changed(NamedTuple):
-    """Questions that wait for `topic` may have an answer now."""
-
-    topic: str
+# -- what comes out -------------------------------------------------------------------------------
 
 
 class Reply(NamedTuple):
-    """Answer a call."""
+    """The effect that answers a request."""
 
     call: CallId
     value: Any
 
 
 class Fail(NamedTuple):
-    """Answer a call with an error (one of `runtime.errors`)."""
+    """The effect that answers a request with an error."""
 
     call: CallId
     error: Exception
 
 
-class Emit(NamedTuple):
-    """Something happened that logs, metrics or the composing process may want to know."""
+class Later(NamedTuple):
+    """The effect that postpones a query until `topic` has `Changed`. `why` is for the user."""
 
-    event: Message
+    topic: str
+    why: str
+
+
+class Changed(NamedTuple):
+    """The effect that wakes the queries that wait for `topic`: they may have an answer now."""
+
+    topic: str
+
+
+class Emit(NamedTuple):
+    """The effect that publishes an event."""
+
+    event: Any
 
 
 class Send(NamedTuple):
-    """A message to the replica of another agent. It may be lost."""
+    """The effect that sends a message to the replica of another agent. The message may be lost."""
 
     peer: str
-    message: Message
+    message: messages.Message
 
 
 Effect = Reply | Fail | Emit | Later | Changed | Send
 
 
-class Runnable(Protocol):
-    """A service as a plain object. Times are seconds of one clock that only moves forward."""
+# -- the state machine ----------------------------------------------------------------------------
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        """Take one message. `call` is None for a message that nobody awaits an answer to."""
-        ...
 
-    def tick(self, now: float) -> list[Effect]:
-        """Do what is due at `now`."""
-        ...
+class StateMachine:
+    """The base of the control plane's state machines.
 
-    def get_deadline(self) -> float | None:
-        """The next moment at which `tick` has something to do; None for never."""
-        ...
+    Times are seconds of a clock that only moves forward. The default methods suit a state machine
+    that keeps no waiting request and sets no deadline.
+    """
 
-    def cancel(self, call: CallId, now: float) -> list[Effect]:
-        """The caller gave up on `call`: forget it. Unknown calls are ignored."""
-        ...
+    accepts: ClassVar[object]
+    """The union of the `ControlRequest` classes that `handle` takes."""
+    listens_to: ClassVar[tuple[type[Event], ...]] = ()
+    """The classes of the events that `handle_event` takes."""
+
+    def handle(self, request: Any, call: CallId, now: float) -> list[Effect]:
+        """Carry out a request. Either raise before changing anything, or do not raise at all.
+
+        For a query, return exactly one effect: `Reply` or `Later`.
+        """
+        raise NotImplementedError
+
+    def handle_event(self, event: Any, now: float) -> list[Effect]:
+        """React to an event that another state machine has emitted."""
+        return []
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        """The process `peer` is gone for good: forget its waits and what it held."""
-        ...
+        """Forget what the process `peer` held and waited for, because it is gone for good."""
+        return []
 
+    def cancel(self, call: CallId, now: float) -> list[Effect]:
+        """Forget a waiting request whose caller has given up. Ignore an unknown one."""
+        return []
 
-class Machine(Runnable, Protocol):
-    """One that is a part of the control plane."""
+    def tick(self, now: float) -> list[Effect]:
+        """Do all that is due at `now`."""
+        return []
+
+    def get_deadline(self) -> float | None:
+        """Return the next time at which `tick` has something to do, or None for never."""
+        return None
 
     def explain_wait(self, call: CallId) -> str | None:
-        """In words, what an unanswered `call` waits for; None when it waits for nothing here."""
-        ...
+        """Say in words what a request waits for. Return None if it does not wait here."""
+        return None
 
     def dump(self) -> dict[str, Any]:
-        """The whole state, waiting calls included, as msgpack types."""
-        ...
+        """Return the whole state, including waiting requests, as plain data."""
+        raise NotImplementedError
 
     def load(self, state: dict[str, Any]) -> None:
-        """Take over a state that `dump` gave."""
-        ...
+        """Replace the state by one that `dump` has returned."""
+        raise NotImplementedError
+
+
+# -- requests as plain data -----------------------------------------------------------------------
+
+
+Receiver = Any  # TRANSITION
+
+
+def encode_request(request: ControlRequest[Any]) -> dict[str, Any]:
+    """Convert a request to plain data. Raise `MisuseError` for a value that cannot travel."""
+
+    def convert_scalar(value: Any) -> object:
+        # Users' arguments get here, such as NumPy's numbers and strings.
+        if isinstance(value, str):
+            return str(value)
+        if isinstance(value, float):
+            return float(value)
+        if isinstance(value, Mapping):
+            return dict(value)
+        try:
+            return operator.index(value)
+        except TypeError:
+            raise MisuseError(f"{get_tag(request)!r} needs plain data, found {value!r}") from None
+
+    data: dict[str, Any] = msgspec.to_builtins(
+        request, builtin_types=(bytes, bytearray, memoryview), enc_hook=convert_scalar
+    )
+    return data
+
+
+def decode_request(receiver: Receiver, data: Mapping[str, Any]) -> Any:
+    """Convert plain data to one of the requests that `receiver` accepts, or raise `MisuseError`."""
+    if not hasattr(receiver, "accepts"):  # TRANSITION
+        return data
+    request_class = find_request_class(receiver, data)
+    try:
+        return decode(data, request_class)
+    except WireError as error:
+        raise MisuseError(_describe_wrong_scalar(request_class, data) or str(error)) from None
+
+
+def find_request_class(receiver: Receiver, data: Mapping[str, Any]) -> type[ControlRequest[Any]]:
+    """Return the class that the tag in `data` names, or raise `MisuseError`."""
+    classes = _index_by_tag(receiver.accepts)
+    tag = data.get("op")
+    request_class = classes.get(str(tag))
+    if request_class is None:
+        name = next(iter(classes.values())).state_machine
+        raise MisuseError(f"{name} has no operation {tag!r}; it has {', '.join(sorted(classes))}")
+    return request_class
+
+
+def is_query(receiver: Receiver, data: Mapping[str, Any]) -> bool:
+    """Tell whether `data` is one of the read-only requests of `receiver`."""
+    if not hasattr(receiver, "accepts"):  # TRANSITION
+        return data.get("op") in getattr(receiver, "questions", ())
+    request_class = _index_by_tag(receiver.accepts).get(str(data.get("op")))
+    return request_class is not None and request_class.read_only
+
+
+@functools.cache
+def _index_by_tag(accepts: Any) -> dict[str, type[ControlRequest[Any]]]:
+    """Map tags to the classes of a union. Decoding to one class is faster than to a union."""
+    classes = get_args(accepts) or (accepts,)
+    return {get_tag(request_class): request_class for request_class in classes}
+
+
+def _describe_wrong_scalar(
+    request_class: type[ControlRequest[Any]], data: Mapping[str, Any]
+) -> str | None:
+    """Name a scalar field that is missing or has the wrong type. Users' arguments are of this kind."""
+    for field in msgspec.structs.fields(request_class):
+        scalar = next((t for t in (str, int, float, bool) if field.type in (t, t | None)), None)
+        if scalar is None or not (field.required or field.encode_name in data):
+            continue
+        value = data.get(field.encode_name)
+        try:
+            decode(value, field.type)
+        except WireError:
+            tag = get_tag(request_class)
+            return f"{tag!r} needs {field.name!r} of type {scalar.__name__}, found {value!r}"
+    return None
+
+
+# TRANSITION: all below goes when the last state machine is typed.
+Message = Mapping[str, Any]
+Machine = Any
 
 
 class Waitless:
-    """A base for machines that keep no call and set no deadline."""
-
     def tick(self, now: float) -> list[Effect]:
         return []
 

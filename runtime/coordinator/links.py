@@ -13,18 +13,26 @@ import weakref
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar, overload
 
 from runtime import config
 from runtime.base import futures
 from runtime.base.aio import background
 from runtime.base.loop_thread import LoopThread
+from runtime.base.messages import decode_answer, encode
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
-from runtime.calls import context
+from runtime.calls import context, peer_loop
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.shard_leases.state_machine import ShardLeases
-from runtime.control.state_machine import CallId, Message, Reply
+from runtime.control.state_machine import (
+    CallId,
+    ControlRequest,
+    Message,
+    Reply,
+    decode_request,
+    encode_request,
+)
 from runtime.coordinator import access
 from runtime.errors import Closed, ConfigError, MisuseError, PeerLostError, RuntimeFault
 from runtime.transport.address import Address
@@ -32,6 +40,8 @@ from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _GATHER_S = 600.0
 _LEAVE_S = 1.0
@@ -45,22 +55,53 @@ class ControlLink:
     def __init__(self) -> None:
         self.rank, self.world_size = config.own_rank(), config.own_world_size()
 
-    def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
-        """Cancelling the future withdraws the question."""
+    def _submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
         raise NotImplementedError
 
-    def ask(self, machine: str, message: Message, timeout: float | None = None) -> Any:
-        if (node := context.get_installed()) and node.loop is asyncio._get_running_loop():
-            raise MisuseError(
-                "this would block the runtime's own loop: use `await asyncio.to_thread(...)`"
-            )
-        future = self.submit(machine, message, timeout)
+    @overload
+    def submit(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> Future[T]: ...
+    @overload
+    def submit(
+        self, name: str, message: Message, /, timeout: float | None = None
+    ) -> Future[Any]: ...
+    def submit(self, request: Any, *rest: Any, timeout: Any = None, quiet: bool = False) -> Any:
+        """Start a request and return the future of its answer. Cancelling that withdraws it."""
+        if isinstance(request, str):  # TRANSITION
+            return self._submit(request, rest[0], rest[1] if rest[1:] else timeout)
+        message = encode_request(request) | ({"quiet": True} if quiet else {})
+        plain = self._submit(request.state_machine, message, rest[0] if rest else timeout)
+        typed: Future[Any] = Future()
+
+        def finish(_: object) -> None:
+            if plain.cancelled():
+                typed.cancel()
+            elif typed.set_running_or_notify_cancel():
+                try:
+                    typed.set_result(decode_answer(request, plain.result()))
+                except Exception as error:  # noqa: BLE001
+                    typed.set_exception(error)
+
+        typed.add_done_callback(lambda _: plain.cancel())
+        plain.add_done_callback(finish)
+        return typed
+
+    @overload
+    def ask(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> T: ...
+    @overload
+    def ask(self, name: str, message: Message, /, timeout: float | None = None) -> Any: ...
+    def ask(self, *arguments: Any, **options: Any) -> Any:
+        """Send a request and block until it is answered."""
+        node = context.get_installed()
+        if node is not None:
+            peer_loop.refuse_blocking(node.loop, "this", "`await asyncio.to_thread(...)`")
         try:
-            return future.result()
+            return peer_loop.wait_or_cancel(self.submit(*arguments, **options))
         except CancelledError:
             raise Closed("the link to the control plane was closed") from None
-        finally:
-            future.cancel()
 
     def list_members(
         self, worker: int | str, epoch: str, by_hand: bool
@@ -77,16 +118,21 @@ class InProcessLink(ControlLink):
         super().__init__()
         self._ledger, self._lock = ShardLeases(), threading.Lock()
 
-    def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
+    def _submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
         if machine != "shard_leases" or (self.world_size > 1 and message["op"] == "lease"):
             raise MisuseError(
                 "several ranks share leases only in a job or at a coordinator: call runtime.init() first"
             )
         with self._lock:
-            answer, future = self._ledger.handle(message, CallId("own.0", 0), 0.0)[0], Future[Any]()
+            answer, future = (
+                self._ledger.handle(decode_request(self._ledger, message), CallId("own.0", 0), 0.0)[
+                    0
+                ],
+                Future[Any](),
+            )
         if not isinstance(answer, Reply):
             raise MisuseError(f"another thread is still registering {message['dataset']!r}")
-        future.set_result(answer.value)
+        future.set_result(encode(answer.value))
         return future
 
 
@@ -98,7 +144,7 @@ class JobLink(ControlLink):
             (0, 1) if self._drives else (spec.info.rank, spec.info.world_size)
         )
 
-    def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
+    def _submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
         node = context.get_current()
         return futures.submit(node.control.ask(machine, message, timeout), node.loop)
 
@@ -126,7 +172,7 @@ class CoordinatorLink(ControlLink):
         """Goes with each heartbeat."""
         self._connection: _Connection | None = None
 
-    def submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
+    def _submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
         if os.getpid() != self._pid:
             raise MisuseError("a forked process cannot use its parent's link to the coordinator")
         with self._lock:

@@ -11,8 +11,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from runtime.control.state_machine import CallId, Effect, Fail, Machine, Message, Reply
+from runtime.base.messages import encode
+from runtime.control.state_machine import (
+    CallId,
+    Effect,
+    Event,
+    Fail,
+    Machine,
+    Message,
+    Reply,
+    is_query,
+)
 from runtime.errors import BarrierBroken, RuntimeFault, VersionConflict
+from tests.support.machine_contract import encode_reply
 
 HEARTBEAT_TIMEOUT = 3.0
 
@@ -31,23 +42,33 @@ class Watched:
 
     def __init__(self, name: str, machine: Machine, referee: Referee) -> None:
         self.name, self.machine, self._referee = name, machine, referee
-        self.questions = getattr(machine, "questions", ())
+        if hasattr(machine, "accepts"):  # TRANSITION
+            self.accepts = machine.accepts
+            self.listens_to = machine.listens_to
+        self.questions = getattr(machine, "questions", ())  # TRANSITION
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        if message["op"] in self.questions:
-            (answer,) = self.machine.handle(message, call, now)
-            self._referee.questioned(self.name, message, answer, now)
+    def handle(self, request: Any, call: CallId | None, now: float) -> list[Effect]:
+        message = encode(request)
+        if is_query(self.machine, message):
+            (answer,) = self.machine.handle(request, call, now)
+            self._referee.questioned(self.name, message, encode_reply(answer), now)
             return [answer]
         self._referee.before(self.name, message, call)
         before = self.machine.dump() if self._referee.doubtful() else None
         try:
-            effects = self.machine.handle(message, call, now)
+            effects = self.machine.handle(request, call, now)
         except RuntimeFault as error:
             if before is not None:
                 demand(self.machine.dump() == before, self.name, "changed, then refused", message)
             self._referee.refused(self.name, message, call, error, now)
             raise
         self._referee.handled(self.name, message, call, effects, now)
+        return effects
+
+    def handle_event(self, event: Event, now: float) -> list[Effect]:
+        effects = self.machine.handle_event(event, now)
+        message = encode(event)
+        self._referee.handled(self.name, {"op": message["kind"], **message}, None, effects, now)
         return effects
 
     def tick(self, now: float) -> list[Effect]:
@@ -163,7 +184,7 @@ class Referee:
                 released.append((effect.call, asked[1]))
             check = getattr(self, f"_{machine}_answer", None)
             if check is not None:
-                check(asked[1], effect, now)
+                check(asked[1], encode_reply(effect), now)
         for key in {_barrier_key(self, *one) for one in released}:
             self._barrier_released(
                 key, [one for one in released if _barrier_key(self, *one) == key]
@@ -260,7 +281,7 @@ class Referee:
             self.version += 1
             ttl_s = message.get("ttl_s")
             self.keys[key] = (
-                message["value"],
+                message.get("value"),
                 self.version,
                 None if ttl_s is None else now + ttl_s,
             )
@@ -279,7 +300,7 @@ class Referee:
             found = (effect.value["value"], effect.value["version"])
             demand(found == (value, version), message, "gave", found, "not", (value, version))
             if message["op"] == "watch":
-                demand(version != message["since"], message, "is no news")
+                demand(version != message.get("since", 0), message, "is no news")
 
     # -- directory ----------------------------------------------------------------------------
 
@@ -288,7 +309,7 @@ class Referee:
             assert call is not None
             owner = self.names.get(message["name"], (call.client,))[0]
             demand(owner == call.client, message, "taken from", owner)
-            self.names[message["name"]] = (call.client, message["value"])
+            self.names[message["name"]] = (call.client, message.get("value"))
 
     def _directory_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
         if message["op"] == "lookup":

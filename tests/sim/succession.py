@@ -7,9 +7,13 @@ The network is perfect here; `tests/unit/control/test_replica.py` has its faults
 import random
 from collections import Counter, defaultdict, deque
 
+from runtime.base.messages import decode, encode
+from runtime.control.events import MasterElected, VotersChanged
 from runtime.control.master import Master
+from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.replica import Replica
+from runtime.control.replica_messages import ReplicaMessage
 from runtime.control.state_machine import CallId, Emit, Fail, Reply, Send
 from runtime.errors import RuntimeFault
 from runtime.status.records import JobHost
@@ -35,7 +39,9 @@ def _make_comparable(effects):
     for effect in effects:
         if isinstance(effect, Fail):
             comparable.append((effect.call, repr(effect.error)))
-        elif not (isinstance(effect, Emit) and effect.event["kind"] in ("master", "voters")):
+        elif not (
+            isinstance(effect, Emit) and isinstance(effect.event, MasterElected | VotersChanged)
+        ):
             comparable.append(effect)
     return comparable
 
@@ -139,12 +145,12 @@ class ReplicatedJob:
         while queue:
             sender, effect = queue.popleft()
             if isinstance(effect, Emit):
-                self.events[self._get_host(sender)].append(effect.event)
+                self.events[self._get_host(sender)].append(encode(effect.event))
             if not isinstance(effect, Send):
                 others.append(effect)
             elif effect.peer in self._replicas:
-                message = {**effect.message, "sender": sender}
-                answers = self._replicas[effect.peer].handle(message, None, self._now)
+                message = decode(encode(effect.message), ReplicaMessage)
+                answers = self._replicas[effect.peer].receive(message, self._now)
                 queue += [(effect.peer, answer) for answer in answers]
         return others
 
@@ -168,7 +174,7 @@ class ReplicatedJob:
         """Return the answer. It is None for an error, and for a question that would have to wait."""
         self._calls += 1
         call = CallId(client, self._calls)
-        command = {"op": "ask", "machine": machine, "message": {"op": op, **fields}, "open": []}
+        command = Envelope(machine, {"op": op, **fields})
         for effect in self._tell_both("handle", command, call):
             if isinstance(effect, Reply) and effect.call == call:
                 self.seen[op] += 1
@@ -187,7 +193,7 @@ class ReplicatedJob:
             next(program)
 
     def _get_worker(self, rank):
-        return self._twin.plane.machines["membership"]._job.find(f"w-{rank}").peer
+        return self._twin.plane.state_machines["membership"]._job.find(f"w-{rank}").peer
 
     def _get_newest_agent(self):
         return next(reversed(self._replicas))

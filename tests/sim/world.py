@@ -14,9 +14,10 @@ from typing import Any
 
 import msgpack
 
+from runtime.base.messages import decode, encode
 from runtime.control.master import Master
-from runtime.control.messages import encode_error
-from runtime.control.plane import ControlPlane, LogEntry, build_state_machines
+from runtime.control.messages import Command, Failed, encode_error
+from runtime.control.plane import ControlPlane, LogEntry, LossEntry, build_state_machines
 from runtime.control.state_machine import CallId, Effect, Fail, Later, Message, Reply
 from runtime.errors import RuntimeFault
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Referee, Watched, demand
@@ -53,7 +54,7 @@ class World:
 
     @property
     def roster(self) -> Any:
-        return self.master.plane.machines["membership"].machine._job
+        return self.master.plane.state_machines["membership"].machine._job
 
     # -- time ---------------------------------------------------------------------------------
 
@@ -76,7 +77,7 @@ class World:
 
     def _apply(self, entry: LogEntry) -> list[Effect]:
         self.entries += 1
-        if entry.cause == "host unreachable":
+        if isinstance(entry, LossEntry) and entry.cause == "host unreachable":
             silent = self.now - self.beats.get(entry.peer, 0.0)
             demand(silent > HEARTBEAT_TIMEOUT - 1e-6, entry.peer, "was given up after", silent, "s")
         effects = ControlPlane.apply(self.master.plane, entry)
@@ -104,7 +105,7 @@ class World:
                     effect.call.client,
                     self._answer,
                     effect.call,
-                    ["error", encode_error(effect.error)],
+                    encode(Failed(encode_error(effect.error))),
                 )
         due = self.master.get_deadline()
         if due is not None and (self._tick_at is None or due < self._tick_at):
@@ -122,9 +123,8 @@ class World:
     def _check_wait(self, call: CallId) -> None:
         """A question that comes again while it waits has no answer yet: else a change was not told."""
         if question := self.master._waiting.get(call.client, {}).get(call.id):
-            machine = self.master.plane.machines[question.command["machine"]]
             try:
-                (answer,) = machine.handle(question.command["message"], call, self.now)
+                (answer,) = question.state_machine.handle(question.request, call, self.now)
             except RuntimeFault as error:
                 answer = error
             demand(isinstance(answer, Later), question, "waits, though it has the answer", answer)
@@ -142,7 +142,7 @@ class World:
         if message.get("machine") == "master":
             self.beats[call.client] = self.now
         self._check_wait(call)
-        self._deliver(self.master.handle(message, call, self.now))
+        self._deliver(self.master.handle(decode(message, Command), call, self.now))
 
     def held_up(self, peer: str) -> float:
         """For how long what is sent to or by `peer` lies before a cut."""
@@ -166,8 +166,8 @@ class World:
         plane = self.master.plane
         left = plane._clients, self.master._waiting, self.master._by_topic, self.roster.requests
         left += (
-            plane.machines["barrier"].dump()["arrived"],
-            plane.machines["directory"].dump()["names"],
+            plane.state_machines["barrier"].dump()["arrived"],
+            plane.state_machines["directory"].dump()["names"],
         )
         demand(not any(left), "something is left:", left)
 

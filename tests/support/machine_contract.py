@@ -15,9 +15,49 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
+from runtime.base.messages import decode, encode
 from runtime.control.messages import encode_error
-from runtime.control.state_machine import CallId, Effect, Fail, Machine, Message, Reply
+from runtime.control.state_machine import (
+    CallId,
+    Effect,
+    Fail,
+    Machine,
+    Message,
+    Reply,
+    StateMachine,
+    decode_request,
+    is_query,
+)
 from runtime.errors import MisuseError, RuntimeFault
+
+
+class PlainDataAdapter:
+    """Wraps a state machine, so that a test can write its requests and read its answers as dicts.
+
+    A message without a call is an event.
+    """
+
+    def __init__(self, state_machine: StateMachine) -> None:
+        self.state_machine = state_machine
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.state_machine, name)
+
+    def handle(self, message: dict[str, Any], call: CallId | None, now: float) -> list[Effect]:
+        if call is None:
+            (event_class,) = self.state_machine.listens_to
+            effects = self.state_machine.handle_event(decode(message, event_class), now)
+        else:
+            request = decode_request(self.state_machine, message)
+            effects = self.state_machine.handle(request, call, now)
+        return [encode_reply(effect) for effect in effects]
+
+
+def encode_reply(effect: Effect) -> Effect:
+    """Return a reply with its answer as plain data, and any other effect as it is."""
+    if isinstance(effect, Reply):
+        return Reply(effect.call, encode(effect.value))
+    return effect
 
 
 class Step(NamedTuple):
@@ -52,6 +92,10 @@ class MachineContract:
     def script(self) -> list[Step]:
         raise NotImplementedError
 
+    def is_query(self, step: Step) -> bool:
+        """Tell whether a step is a query, which the state machine does not keep."""
+        return is_query(self.make(), step.message)
+
     def ended(self, done: Sequence[Step]) -> set[str]:
         """Clients that these steps say are gone: their waits are forgotten without an answer."""
         return set()
@@ -82,8 +126,7 @@ class MachineContract:
     def waiting(self, effects: Sequence[Effect], steps: Sequence[Step]) -> list[CallId]:
         """Calls that were made and not answered."""
         answered = {e.call for e in effects if isinstance(e, Reply | Fail)}
-        questions = getattr(self.make(), "questions", ())
-        calls = [step.call for step in steps if step.call and step.message["op"] not in questions]
+        calls = [step.call for step in steps if step.call and not self.is_query(step)]
         ended = self.ended(steps)
         return [call for call in calls if call not in answered and call.client not in ended]
 

@@ -8,12 +8,12 @@ from typing import Any
 from runtime.control.barrier import Barrier
 from runtime.control.state_machine import CallId, Effect, Fail, Machine, Reply
 from runtime.errors import BarrierBroken
-from tests.support.machine_contract import MachineContract, Step, ask, tell
+from tests.support.machine_contract import MachineContract, PlainDataAdapter, Step, ask, tell
 
 
 class TestBarrier(MachineContract):
     def make(self) -> Machine:
-        return Barrier()
+        return PlainDataAdapter(Barrier())
 
     def script(self) -> list[Step]:
         return [
@@ -40,17 +40,17 @@ def _member(now: float, name: str, incarnation: int, **more: Any) -> Step:
     return tell(now, "member", **{**facts, "state": "running", "gone": False, **more})
 
 
-def _barrier(count: int = 3) -> Barrier:
-    machine = Barrier()
+def _barrier(count: int = 3) -> PlainDataAdapter:
+    machine = PlainDataAdapter(Barrier())
     TestBarrier().play(machine, [_member(0, f"t-{rank}", 0) for rank in range(count)])
     return machine
 
 
-def _arrive(machine: Barrier, peer: str, number: int, name: str = "x") -> list[Effect]:
+def _arrive(machine: PlainDataAdapter, peer: str, number: int, name: str = "x") -> list[Effect]:
     return machine.handle({"op": "arrive", "name": name}, CallId(peer, number), 0)
 
 
-def _tell(machine: Barrier, name: str, incarnation: int, **more: Any) -> list[Effect]:
+def _tell(machine: PlainDataAdapter, name: str, incarnation: int, **more: Any) -> list[Effect]:
     return machine.handle(_member(0, name, incarnation, **more).message, None, 0)
 
 
@@ -63,7 +63,10 @@ def test_arrivals_of_one_member_never_complete_it() -> None:
 
 
 def test_a_visitor_that_leaves_does_not_break_a_barrier_of_the_whole_job() -> None:
-    machine, arrive = Barrier(visitors="driver"), {"op": "arrive", "name": "x", "role": "*"}
+    machine, arrive = (
+        PlainDataAdapter(Barrier(visitors="driver")),
+        {"op": "arrive", "name": "x", "role": "*"},
+    )
     _tell(machine, "t-0", 0)
     _tell(machine, "t-1", 0)
     machine.handle(arrive, CallId("t-0.0", 1), 0)

@@ -17,6 +17,7 @@ from runtime.control.directory import NameDirectory
 from runtime.control.kv import KvStore
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Later, Machine, Reply
 from runtime.errors import RuntimeFault
+from tests.support.machine_contract import PlainDataAdapter
 
 _CASES = Path(__file__).parent / "cases"
 _MACHINES: dict[str, Callable[[], Machine]] = {
@@ -31,7 +32,7 @@ class _Stage:
 
     def __init__(self, name: str) -> None:
         self._make = _MACHINES[name]
-        self._machine = self._make()
+        self._machine = PlainDataAdapter(self._make())
         self._now = 0.0
 
     def play(self, line: str) -> list[str]:
@@ -73,7 +74,7 @@ class _Stage:
 
     def _reload(self) -> list[str]:
         state = msgpack.unpackb(msgpack.packb(self._machine.dump()), strict_map_key=False)
-        self._machine = self._make()
+        self._machine = PlainDataAdapter(self._make())
         self._machine.load(state)
         return []
 

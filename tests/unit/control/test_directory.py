@@ -7,12 +7,12 @@ import pytest
 from runtime.control.directory import NameDirectory
 from runtime.control.state_machine import CallId, Changed, Machine, Reply
 from runtime.errors import MisuseError
-from tests.support.machine_contract import MachineContract, Step, ask
+from tests.support.machine_contract import MachineContract, PlainDataAdapter, Step, ask
 
 
 class TestDirectory(MachineContract):
     def make(self) -> Machine:
-        return NameDirectory()
+        return PlainDataAdapter(NameDirectory())
 
     def script(self) -> list[Step]:
         return [
@@ -26,47 +26,50 @@ class TestDirectory(MachineContract):
         ]
 
 
-def _register(machine: NameDirectory, owner: str, number: int, value: object = 1) -> object:
+def _register(machine: PlainDataAdapter, owner: str, number: int, value: object = 1) -> object:
     message = {"op": "register", "name": "q", "value": value}
     return machine.handle(message, CallId(owner, number), 0)
 
 
 def test_a_name_waits_for_its_owner() -> None:
-    machine, lookup = NameDirectory(), ({"op": "lookup", "name": "q"}, CallId("c.0", 1), 0)
+    machine, lookup = (
+        PlainDataAdapter(NameDirectory()),
+        ({"op": "lookup", "name": "q"}, CallId("c.0", 1), 0),
+    )
     (later,) = machine.handle(*lookup)
     assert later.why == "waiting for somebody to own the name 'q'"
     assert _register(machine, "o.0", 1, "here") == [
-        Reply(CallId("o.0", 1), {}),
+        Reply(CallId("o.0", 1), None),
         Changed(later.topic),
     ]
     assert machine.handle(*lookup) == [Reply(CallId("c.0", 1), {"owner": "o.0", "value": "here"})]
 
 
 def test_a_second_living_owner_is_refused() -> None:
-    machine = NameDirectory()
+    machine = PlainDataAdapter(NameDirectory())
     _register(machine, "o.0", 1)
     with pytest.raises(MisuseError, match=r"'q' is owned by o.0, which is alive"):
         _register(machine, "p.0", 1)
 
 
 def test_the_owner_may_say_it_again_and_change_its_value() -> None:
-    machine = NameDirectory()
+    machine = PlainDataAdapter(NameDirectory())
     _register(machine, "o.0", 1, 1)
     _register(machine, "o.0", 2, 2)
     assert machine.dump()["names"]["q"]["value"] == 2
 
 
 def test_a_name_is_free_when_its_owner_is_lost_or_gives_it_back() -> None:
-    machine = NameDirectory()
+    machine = PlainDataAdapter(NameDirectory())
     _register(machine, "o.0", 1)
     machine.handle_loss("o.0", "SIGKILL", 0)
     _register(machine, "p.0", 1)
     machine.handle({"op": "register", "name": "q", "last": True}, CallId("p.0", 2), 0)
-    assert _register(machine, "o.1", 1)[0] == Reply(CallId("o.1", 1), {})
+    assert _register(machine, "o.1", 1)[0] == Reply(CallId("o.1", 1), None)
 
 
 def test_the_names_of_one_owner_can_be_listed() -> None:
-    machine = NameDirectory()
+    machine = PlainDataAdapter(NameDirectory())
     _register(machine, "o.0", 1)
     for owner, names in ("o.0", ["q"]), ("p.0", []):
         (answer,) = machine.handle({"op": "names", "owner": owner}, CallId("c.0", 1), 0)

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from runtime.control.kv import KvStore
 from runtime.control.state_machine import CallId, Machine, Reply
 from runtime.errors import VersionConflict
-from tests.support.machine_contract import MachineContract, Step, ask
+from tests.support.machine_contract import MachineContract, PlainDataAdapter, Step, ask
 
 
 class TestKv(MachineContract):
     def make(self) -> Machine:
-        return KvStore()
+        return PlainDataAdapter(KvStore())
 
     def script(self) -> list[Step]:
         return [
@@ -32,7 +32,7 @@ class TestKv(MachineContract):
         ]
 
 
-def _do(machine: KvStore, op: str, now: float = 0, **fields: Any) -> Any:
+def _do(machine: PlainDataAdapter, op: str, now: float = 0, **fields: Any) -> Any:
     (effect, *_) = machine.handle({"op": op, **fields}, CallId("c", 0), now)
     assert isinstance(effect, Reply)
     return effect.value
@@ -52,7 +52,7 @@ _OPERATIONS = st.lists(
 
 @given(_OPERATIONS)
 def test_it_does_what_a_dictionary_with_versions_does(operations: list[Any]) -> None:
-    machine, model, version, now = KvStore(), {}, 0, 0.0
+    machine, model, version, now = PlainDataAdapter(KvStore()), {}, 0, 0.0
     for op, key, wanted, ttl_s, passes in operations:
         now += passes
         model = {k: entry for k, entry in model.items() if entry[2] is None or entry[2] > now}
@@ -75,7 +75,7 @@ def test_it_does_what_a_dictionary_with_versions_does(operations: list[Any]) -> 
 
 
 def test_a_put_renews_or_lifts_the_expiry() -> None:
-    machine = KvStore()
+    machine = PlainDataAdapter(KvStore())
     _do(machine, "put", key="k", value=1, ttl_s=5)
     _do(machine, "put", 4, key="k", value=1, ttl_s=5)
     assert machine.get_deadline() == 9
@@ -88,6 +88,6 @@ def test_a_put_renews_or_lifts_the_expiry() -> None:
 
 
 def test_putting_nothing_is_putting_something() -> None:
-    machine = KvStore()
+    machine = PlainDataAdapter(KvStore())
     _do(machine, "put", key="k", value=None)
     assert _do(machine, "get", key="k") == {"value": None, "version": 1, "lease": None}

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from runtime.control.master import Master
+from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.state_machine import CallId, Fail, Reply
 
@@ -44,7 +45,7 @@ class Start:
     def ask(self, client: str, op: str, machine: str = "membership", **fields: Any) -> None:
         self.questions += 1
         unanswered, message = self._open.setdefault(client, {}), {"op": op, **fields}
-        command = {"op": "ask", "machine": machine, "message": message, "open": list(unanswered)}
+        command = Envelope(machine, message, open=list(unanswered))
         unanswered[self.questions] = op
         self._plane.get_deadline()  # as the driver does before each entry
         for effect in self._plane.handle(command, CallId(client, self.questions), 0.0):

@@ -6,10 +6,13 @@ from typing import Any
 
 import pytest
 
-from runtime.control.messages import decode_error, encode_error
-from runtime.control.plane import ControlPlane, LogEntry, build_state_machines
+from runtime.base.messages import decode, encode
+from runtime.control.kv import KvStore
+from runtime.control.locks import Locks
+from runtime.control.messages import Envelope, ErrorRecord, Withdraw, decode_error, encode_error
+from runtime.control.plane import ControlPlane, TickEntry, build_state_machines
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Machine, Reply
-from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict
+from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict, WireError
 from tests.support.machine_contract import MachineContract, Step, ask
 from tests.unit.control.cluster import actors, begin
 
@@ -19,9 +22,19 @@ _BEGIN = begin(actors(("t", 2)))
 _KILLED = {"op": "exited", "peer": _A, "cause": "SIGKILL", "signal": 9, "error": {"final": True}}
 
 
+class _PlainDataPlane(ControlPlane):
+    """A plane that takes its commands as they travel."""
+
+    def handle(self, command: Any, call: CallId, now: float) -> list[Effect]:
+        return super().handle(decode(command, Envelope | Withdraw), call, now)
+
+
 class TestPlane(MachineContract):
     def make(self) -> Machine:
-        return ControlPlane(build_state_machines())
+        return _PlainDataPlane(build_state_machines())
+
+    def is_query(self, step: Step) -> bool:
+        return False
 
     def script(self) -> list[Step]:
         def plane(
@@ -45,8 +58,8 @@ class TestPlane(MachineContract):
 
     def test_an_unknown_operation_is_refused_and_changes_nothing(self) -> None:
         for machine, _, _, now in self.points():
-            with pytest.raises(MisuseError, match="must be asked"):
-                machine.handle({"op": "no such thing"}, None, now)
+            with pytest.raises(WireError, match="no such thing"):
+                machine.handle({"op": "no such thing"}, CallId("c", 1), now)
 
 
 def _plane() -> ControlPlane:
@@ -65,7 +78,7 @@ def _ask(
     open: Any = (),
     now: float = 0,
 ) -> list[Effect]:
-    command = {"op": "ask", "machine": machine, "message": message, "open": list(open)}
+    command = Envelope(machine, message, open=list(open))
     return [
         e for e in plane.handle(command, CallId(client, number), now) if not isinstance(e, Changed)
     ]
@@ -108,9 +121,9 @@ def test_what_the_client_is_through_with_is_forgotten_and_never_run_again() -> N
     plane = _plane()
     _put(plane, 1)
     _put(plane, 2, open=[1])
-    assert plane.dump()["clients"][_A][3].keys() == {1, 2}
+    assert plane.dump()["clients"][_A]["outcomes"].keys() == {1, 2}
     _put(plane, 3, open=[1])
-    assert plane.dump()["clients"][_A][3].keys() == {1, 3}
+    assert plane.dump()["clients"][_A]["outcomes"].keys() == {1, 3}
     assert _put(plane, 2) == []
     assert _put(plane, 1) == [Reply(CallId(_A, 1), {"version": 1})]
 
@@ -136,13 +149,13 @@ def test_a_withdrawal_brings_the_reason_or_the_answer_that_was_in_time() -> None
     plane = _plane()
     arrive = {"op": "arrive", "name": "x"}
     _ask(plane, _A, 1, "barrier", arrive)
-    (reply,) = plane.handle({"op": "withdraw", "id": 1, "open": [1]}, CallId(_A, 2), 0)
+    (reply,) = plane.handle(Withdraw(1, open=[1]), CallId(_A, 2), 0)
     assert isinstance(reply, Reply)
     assert reply.value["answer"] is None
     assert "waiting for t-1" in reply.value["why"]
     _ask(plane, _A, 3, "barrier", arrive)
     _ask(plane, _B, 1, "barrier", arrive)
-    (reply,) = plane.handle({"op": "withdraw", "id": 3, "open": [3]}, CallId(_A, 4), 0)
+    (reply,) = plane.handle(Withdraw(3, open=[3]), CallId(_A, 4), 0)
     assert isinstance(reply, Reply)
     assert reply.value["answer"] == ["value", {"generation": 1}]
 
@@ -161,9 +174,9 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
     _ask(plane, _A, 1, "directory", {"op": "register", "name": "q", "value": 1})
     _ask(plane, _A, 2, "barrier", {"op": "arrive", "name": "x"})
     effects = _ask(plane, "agent", 2, "membership", _KILLED)
-    assert {e.event["kind"] for e in effects if isinstance(e, Emit)} == {"lost", "member"}
+    assert {encode(e.event)["kind"] for e in effects if isinstance(e, Emit)} == {"lost", "member"}
     assert _A not in plane.dump()["clients"]
-    assert plane.machines["directory"].dump()["names"] == {}
+    assert plane.state_machines["directory"].dump()["names"] == {}
     (refused,) = _put(plane, 3)
     assert isinstance(refused, Fail)
     assert "declared lost (SIGKILL)" in str(refused.error)
@@ -182,9 +195,9 @@ def test_a_death_reaches_the_barrier_in_the_same_entry() -> None:
 def test_unknown_machines_and_operations_are_named() -> None:
     plane = _plane()
     (failed,) = _ask(plane, _A, 1, "queue", {"op": "x"})
-    assert "no machine 'queue'; there are barrier, commits" in str(failed)
-    (failed,) = plane.handle({"op": "dance", "id": 1}, CallId(_A, 2), 0)
-    assert "the plane has no operation 'dance'; it has ask, withdraw" in str(failed)
+    assert "no state machine 'queue'; there are barrier, commits" in str(failed)
+    (failed,) = _ask(plane, _A, 2, "locks", {"op": "dance"})
+    assert "locks has no operation 'dance'; it has acquire, release" in str(failed)
 
 
 def test_log_time_never_goes_back() -> None:
@@ -192,10 +205,10 @@ def test_log_time_never_goes_back() -> None:
     _ask(plane, _A, 1, "kv", {"op": "put", "key": "k", "value": 1, "ttl_s": 5}, now=100)
     _ask(plane, _A, 2, "kv", {"op": "put", "key": "l", "value": 1, "ttl_s": 5}, now=50)
     assert plane.get_deadline() == 105
-    plane.apply(LogEntry("tick", 104))
-    assert plane.machines["kv"].dump()["entries"].keys() == {"k", "l"}
-    plane.apply(LogEntry("tick", 105))
-    assert plane.machines["kv"].dump()["entries"].keys() == set()
+    plane.apply(TickEntry(104))
+    assert plane.state_machines["kv"].dump()["entries"].keys() == {"k", "l"}
+    plane.apply(TickEntry(105))
+    assert plane.state_machines["kv"].dump()["entries"].keys() == set()
 
 
 def test_memory_of_the_lost_is_bounded() -> None:
@@ -210,8 +223,8 @@ def test_the_processes_of_a_lost_host_are_news_and_are_never_forgotten() -> None
     plane.handle_loss("agent", "host unreachable", 0)
     for number in range(5000):
         plane.handle_loss(f"x.{number}", "exit 0", 0)
-    assert plane.refusal(CallId("agent", 2))
-    assert plane.refusal(CallId(_A, 1))
+    assert plane.refuse_if_fenced(CallId("agent", 2))
+    assert plane.refuse_if_fenced(CallId(_A, 1))
     (news,) = _ask(plane, "other", 1, "membership", {"op": "news", "since": 0})
     assert isinstance(news, Reply)
     assert _A in news.value["lost"]
@@ -227,15 +240,25 @@ def test_an_error_of_ours_survives_being_written_down(error: RuntimeFault) -> No
 
 
 def test_an_error_of_an_unknown_class_is_still_one_of_ours() -> None:
-    again = decode_error({"type": "os.system", "args": ["hm"], "state": {}})
+    again = decode_error(ErrorRecord("os.system", ["hm"], {}))
     assert type(again) is RuntimeFault
     assert "os.system: hm" in str(again)
 
 
-def test_an_error_that_no_machine_has_thought_of_ends_its_request_only() -> None:
-    plane = _plane()
+def test_a_number_out_of_range_is_refused() -> None:
     odd = {"op": "put", "key": "k", "value": 1, "ttl_s": 10**400}
-    (failed,) = _ask(plane, _A, 1, "kv", odd)
+    (failed,) = _ask(_plane(), _A, 1, "kv", odd)
+    assert isinstance(failed, Fail)
+    assert "'put' needs 'ttl_s' of type float" in str(failed.error)
+
+
+def test_an_error_that_no_machine_has_thought_of_ends_its_request_only() -> None:
+    class Overflowing(Locks):
+        def handle(self, request: Any, call: CallId, now: float) -> list[Effect]:
+            raise OverflowError("too large")
+
+    plane = ControlPlane({"locks": Overflowing(), "kv": KvStore()})
+    (failed,) = _ask(plane, _A, 1, "locks", {"op": "acquire", "name": "l", "claim": "c"})
     assert isinstance(failed, Fail)
     assert (failed.call, type(failed.error)) == (CallId(_A, 1), OverflowError)
     assert str(decode_error(encode_error(failed.error))).startswith("OverflowError: ")

@@ -11,14 +11,19 @@ from itertools import count
 
 import pytest
 
+from runtime.base.messages import decode, encode
 from runtime.base.version import VERSION
+from runtime.control import plane
 from runtime.control.barrier import Barrier
+from runtime.control.events import MasterElected, VotersChanged
 from runtime.control.kv import KvStore
 from runtime.control.leader import Leader
 from runtime.control.locks import Locks
 from runtime.control.master import Master
+from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane
 from runtime.control.replica import Replica
+from runtime.control.replica_messages import ReplicaMessage
 from runtime.control.state_machine import CallId, Emit, Fail, Reply, Send
 from runtime.coordinator.workers import WorkerRegistry
 from runtime.errors import VersionConflict
@@ -37,10 +42,10 @@ class Agent:
             None,
         )
         self.offset, self.pace = world.dice.uniform(0, 1e6), world.dice.uniform(0.8, 1.25)
-        plane = ControlPlane(
+        control_plane = ControlPlane(
             {"workers": WorkerRegistry(), "barrier": Barrier(), "kv": KvStore(), "locks": Locks()}
         )
-        self.replica = Replica(name, Master(plane, 1e5), 3.0, first=name == "a")
+        self.replica = Replica(name, Master(control_plane, 1e5), 3.0, first=name == "a")
 
     def do(self, method, *args):
         world = self.world
@@ -100,7 +105,7 @@ class Client:
                 else:
                     assert world.puts.setdefault(put["version"], put) is put, "two puts have won"
             for name in sorted(set(world.masters.values())):
-                read = {"op": "ask", "machine": "kv", "message": {"op": "get", "key": "n"}}
+                read = Envelope("kv", {"op": "get", "key": "n"})
                 world.at(
                     0, world.agents[name].do, "handle", read, CallId("reader", len(world.puts))
                 )
@@ -119,7 +124,7 @@ class Client:
     def answered(self, number, answer):
         if number == self.number:
             (machine, message), self.number = self.program.send(answer), number + 1
-            self.command = {"op": "ask", "machine": machine, "message": message, "open": []}
+            self.command = Envelope(machine, message)
             self.send(self.world.dice.choice([0.01, 0.01, 1.5]))
 
     def send(self, delay):
@@ -161,28 +166,27 @@ class World:
             )
             if not (stormy and lost):
                 delay = dice.random() * (1.5 if stormy and dice.random() < self.slow else 0.02)
-                self.at(
-                    self.now + delay,
-                    self.agents[effect.peer].do,
-                    "handle",
-                    {**effect.message, "sender": agent.name},
-                    None,
-                )
+                message = decode(encode(effect.message), ReplicaMessage)
+                self.at(self.now + delay, self.agents[effect.peer].do, "receive", message)
         elif type(effect) in (Reply, Fail):
             if effect.call.client == "reader":
                 assert effect.value["version"] >= effect.call.id, "a deposed master answers"
             for client in self.clients:
                 if client.name == effect.call.client:
                     self.at(self.now + 0.01, client.answered, effect.call.id, effect[1])
-        elif type(effect) is Emit and (event := effect.event)["kind"] == "master":
-            assert self.masters.setdefault(event["view"], event["peer"]) == event["peer"], (
+        elif type(effect) is Emit and isinstance(event := effect.event, MasterElected):
+            assert self.masters.setdefault(event.view, event.peer) == event.peer, (
                 "a view has two masters"
             )
             for client in self.clients:
-                self.at(self.now + dice.random() * 4, client.moved, (event["view"], event["peer"]))
-        elif type(effect) is Emit and event["kind"] == "voters" and event["view"] >= self.voters[0]:
-            self.voters = event["view"], event["voters"]
-            self.seen[f"{len(event['voters'])} voters"] += 1
+                self.at(self.now + dice.random() * 4, client.moved, (event.view, event.peer))
+        elif (
+            type(effect) is Emit
+            and isinstance(event, VotersChanged)
+            and event.view >= self.voters[0]
+        ):
+            self.voters = event.view, event.voters
+            self.seen[f"{len(event.voters)} voters"] += 1
 
     @property
     def master(self):
@@ -221,7 +225,7 @@ class World:
         for name in self.agents:
             self.agents["a"].do(
                 "handle",
-                {"op": "ask", "machine": "workers", "message": {"op": "hello", "version": VERSION}},
+                Envelope("workers", {"op": "hello", "version": VERSION}),
                 CallId(name, 1),
             )
         for client in self.clients:
@@ -269,21 +273,41 @@ RARE = {
 }
 """Where the search begins for mutants that few schedules find."""
 MUTANTS = {
-    "the quorum of a round is off by one": (Leader._advance, "(len(rounds) - 1) // 2", "-1"),
-    "the quorum of a vote is off by one": (Replica._count, "<= len(self._voters)", "< len(self._voters) - 1"),
-    "a vote is given twice": (Replica._elect, "self._voted >= view", "False"),
-    "an older copy is elected": (Replica._elect, "< self._copy", "is None"),
-    "effects do not wait": (Leader._advance, "or self._is_over", "or True"),
+    "the quorum of a round is off by one": (
+        Leader._release_confirmed,
+        "(len(rounds) - 1) // 2",
+        "-1",
+    ),
+    "the quorum of a vote is off by one": (
+        Replica._count_vote,
+        "<= len(self._voters)",
+        "< len(self._voters) - 1",
+    ),
+    "a vote is given twice": (
+        Replica._receive_vote_request,
+        "self._voted_view >= request.view",
+        "False",
+    ),
+    "an older copy is elected": (Replica._receive_vote_request, "< self._position", "is None"),
+    "effects do not wait": (Leader._release_confirmed, "not self._is_end_confirmed", "False"),
     "questions do not wait": (Leader.hold, "self._round += 1", "self._round += bool(self._log)"),
-    "a beat confirms entries": (Replica._append, "if has_it", "if True"),
-    "a gap is passed over": (Replica._append, "count - len(entries))", "0)"),
-    "a voter goes on in the old view": (Replica._enter, "= view,", "= self.view,"),
-    "the state lacks waiters": (ControlPlane.load, "dict(waiting)", "{}"),
-    "the state lacks answers": (ControlPlane.load, ", kept)", ", {})"),
-    "a lock's waiters are lost": (Locks.load, "in queue]", "in queue[:1]]"),
+    "a beat confirms entries": (Replica._receive_append, "if is_up_to_date", "if True"),
+    "a gap is passed over": (
+        Replica._update_copy,
+        "start > self._position",
+        "(start.view, 0) > self._position",
+    ),
+    "a voter goes on in the old view": (Replica._enter_view, "self.view = view", "pass"),
+    "the state lacks waiters": (plane._dump_client, "dict(client.waiting)", "{}"),
+    "the state lacks answers": (plane._dump_client, "encode(client.outcomes)", "{}"),
+    "a lock's waiters are lost": (
+        Locks.dump,
+        "self._claims",
+        "{n: c[:1] for n, c in self._claims.items()}",
+    ),
     "a lock is given to all": (Locks.handle, "== 1", ">= 1"),
-    "voters are not replaced": (Leader._next_voters, "if voter not in bad", "if voter"),
-}  # fmt: skip
+    "voters are not replaced": (Leader._choose_voters, "if voter not in unhealthy", "if voter"),
+}
 
 
 @pytest.mark.timeout(900)

@@ -65,19 +65,10 @@ async def test_answers_and_refusals_reach_the_callback_in_order() -> None:
     assert effects[2] == Reply(CallId("c", 3), "b")
 
 
-async def test_a_refused_message_without_a_caller_is_logged(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    async with StateMachineRunner(_Alarm(), lambda _: None) as driver:
-        driver.handle({"op": "refuse"})
-        await asyncio.sleep(1)
-    assert "refused refuse: no" in caplog.text
-
-
 async def test_a_cancellation_stands_in_line_with_messages() -> None:
     machine = _Alarm()
     async with StateMachineRunner(machine, lambda _: None) as driver:
-        driver.handle({"op": "a"})
+        driver.handle({"op": "a"}, CallId("c", 0))
         driver.cancel(CallId("c", 1))
         await asyncio.sleep(1)
     assert machine.heard == [("a", 0), ("cancelled", CallId("c", 1))]
@@ -96,9 +87,9 @@ async def test_a_message_can_move_the_deadline_forward() -> None:
     effects: list[Any] = []
     async with StateMachineRunner(_Alarm([3600.0]), effects.append) as driver:
         await asyncio.sleep(1)
-        driver.handle({"op": "ring in", "seconds": 5})
+        driver.handle({"op": "ring in", "seconds": 5}, CallId("c", 0))
         await asyncio.sleep(6)
-    assert [effect.event["at"] for effect in effects] == [pytest.approx(6)]
+    assert [effect.event["at"] for effect in effects[1:]] == [pytest.approx(6)]
 
 
 async def test_a_busy_inbox_does_not_starve_the_tick() -> None:
@@ -144,7 +135,7 @@ async def test_a_machine_that_is_always_due_still_gets_its_messages() -> None:
 
     machine = Restless()
     async with StateMachineRunner(machine, lambda _: None) as driver:
-        driver.handle({"op": "a"})
+        driver.handle({"op": "a"}, CallId("c", 0))
         for _ in range(10):
             await asyncio.sleep(0)
     assert machine.heard == [("a", 0)]
@@ -153,11 +144,11 @@ async def test_a_machine_that_is_always_due_still_gets_its_messages() -> None:
 async def test_a_wrong_machine_fails_the_driver_instead_of_limping_on() -> None:
     with pytest.raises(ZeroDivisionError):  # noqa: PT012 - the block is what is tested
         async with StateMachineRunner(_Alarm(), lambda _: None) as driver:
-            driver.handle({"op": "break"})
+            driver.handle({"op": "break"}, CallId("c", 0))
             await asyncio.sleep(100)
 
 
 async def test_the_machine_can_be_looked_at() -> None:
     machine = _Alarm()
     async with StateMachineRunner(machine, lambda _: None) as driver:
-        assert driver.machine is machine
+        assert driver.state_machine is machine

@@ -228,7 +228,9 @@ async def test_the_agent_asks_as_others_do() -> None:
         assert await ask_own(made.endpoint, "kv", {"op": "put", "key": "k", "value": 1}) == {
             "version": 1
         }
-        with pytest.raises(MisuseError, match="no machine 'nothing'; there are barrier, commits"):
+        with pytest.raises(
+            MisuseError, match="no state machine 'nothing'; there are barrier, commits"
+        ):
             await ask_own(made.endpoint, "nothing", {"op": "x"})
         with pytest.raises(Timeout, match="waiting for key 'z' to appear"):
             await ask_own(made.endpoint, "kv", {"op": "watch", "key": "z", "since": 0}, timeout=1)

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from runtime.base.version import VERSION
 from runtime.control.barrier import Barrier
 from runtime.control.master import Master
+from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane
 from runtime.control.state_machine import CallId, Fail, Reply
 from runtime.coordinator.workers import WorkerRegistry
@@ -35,7 +36,7 @@ class Coordinator:
     def send(self, process, machine, **message):
         """Send a message, and return the call by which to look up its answer."""
         call = CallId(process, next(self._numbers))
-        command = {"op": "ask", "machine": machine, "message": message, "open": range(call.id)}
+        command = Envelope(machine, message, open=list(range(call.id)))
         self._take(self._master.handle(command, call, self._now))
         return call
 

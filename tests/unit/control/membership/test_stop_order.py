@@ -2,6 +2,7 @@
 
 import pytest
 
+from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.state_machine import CallId, Later
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
@@ -128,6 +129,6 @@ def test_the_plane_tells_the_actors_of_a_save_that_fails():
         ("membership", {"op": "end"}),
     ]
     for number, (machine, message) in enumerate(messages):
-        command = {"op": "ask", "machine": machine, "message": message}
+        command = Envelope(machine, message)
         effects = plane.handle(command, CallId("agent", number), 0.0)
     assert effects[0][-1]["checkpoints"] == ["w could not save during the stop: step 6: disk full"]

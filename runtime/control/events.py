@@ -1,0 +1,80 @@
+"""Declare the events that the control plane itself acts on, and those of its replication.
+
+Events that concern only one state machine and its listeners are declared with that state machine.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from runtime.base.messages import decode
+from runtime.control.state_machine import Event
+
+
+class AgentJoined(Event, tag="agent"):
+    """An agent has joined. From now on the master expects its heartbeats.
+
+    At a standing coordinator each worker counts as an agent, and only `peer` is set.
+    """
+
+    peer: str
+    node: int = -1
+    address: str = ""
+    host: str = ""
+
+
+class ProcessLost(Event, tag="lost"):
+    """A process has ended or was given up. It is fenced: its later requests are refused."""
+
+    peer: str
+    cause: str
+
+
+class MayStillRun(Event, tag="may still run"):
+    """A process was given up with its host. Nobody saw it end, so it stays fenced for ever."""
+
+    peer: str
+
+
+class JobEnded(Event, tag="ended"):
+    """The job has ended."""
+
+
+class MemberChanged(Event, tag="member"):
+    """An actor has a new state or a new process. The state "removed" means that it is forgotten."""
+
+    name: str
+    role: str
+    state: str
+    peer: str
+    """The name of the actor's newest process. It is empty before the first start."""
+    gone: bool
+    """True if the actor has ended and will not be restarted."""
+    cause: str = ""
+    """Why its last process ended."""
+
+
+class MasterElected(Event, tag="master"):
+    """This replica has learned that the agent `peer` is the master of a newer view."""
+
+    view: int
+    peer: str
+
+
+class VotersChanged(Event, tag="voters"):
+    """A majority has confirmed a new list of voters."""
+
+    view: int
+    voters: list[str]
+
+
+def as_event(event: Any) -> Any:  # TRANSITION
+    if isinstance(event, dict) and event["kind"] in (
+        "agent",
+        "lost",
+        "may still run",
+        "ended",
+        "member",
+    ):
+        return decode(event, AgentJoined | ProcessLost | MayStillRun | JobEnded | MemberChanged)
+    return event

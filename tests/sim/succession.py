@@ -166,7 +166,9 @@ class ReplicatedJob:
         """Call a method of the master and of its twin, and compare what they decide."""
         decided = getattr(self._master, method)(*arguments, self._now)
         effects = self._deliver(self._master.me, decided)
-        expected = getattr(self._twin, method)(*arguments, self._now + self._master._ahead)
+        expected = getattr(self._twin, method)(
+            *arguments, self._now + self._master._log_time_offset
+        )
         assert _make_comparable(effects) == _make_comparable(expected)
         return effects
 

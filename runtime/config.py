@@ -8,10 +8,11 @@ An unknown key, or a value that is not allowed, is a `ConfigError` that names fi
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from runtime.base import ranks
 from runtime.base.logs import LogSpec
 from runtime.base.textfile import parse_toml, read_text
 from runtime.errors import ConfigError, suggest_name
@@ -104,30 +105,9 @@ def read_config(path: str | None = None, env: Mapping[str, str] | None = None) -
     return load_config(_read(name or DEFAULT_FILE), name or DEFAULT_FILE, env)
 
 
-def own_rank() -> int:
-    """The rank of this process, as its launcher set it: `RANK`, else mpirun's or srun's; 0 outside of a job.
-    Raises `ConfigError`."""
-    for name in ("RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID"):
-        text = os.environ.get(name, "").strip()
-        if text.isascii() and text.isdecimal():
-            return int(text)
-        if text:
-            raise ConfigError(f"{name}={text!r} in the environment: must be a whole number from 0")
-    return 0
-
-
-def own_world_size() -> int:
-    """How many ranks that launcher has started; 1 outside of a job."""
-    for name in ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS"):
-        if (text := os.environ.get(name, "").strip()).isdecimal():
-            return max(1, int(text))
-    return 1
-
-
-def own_role() -> tuple[str, Sequence[str]] | None:
-    """The role that our launcher started this process for, and all roles of the job."""
-    role = os.environ.get("RUNTIME_ROLE")
-    return (role, os.environ.get("RUNTIME_ROLES", role).split(",")) if role else None
+own_rank = ranks.get_rank
+own_world_size = ranks.get_world_size
+own_role = ranks.get_role
 
 
 def _read(name: str) -> str:

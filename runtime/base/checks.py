@@ -1,42 +1,105 @@
-"""Numbers as users give them: of any make (numpy's, a tensor's), Python's own from here on."""
+"""Check the values that users give, as arguments in Python or as text.
+
+The `check_` functions take an argument's name and raise a `MisuseError` that shows it. The `parse_`
+functions read text and raise a `ValueError` that says what is allowed, such as "must be a whole
+number". Their callers add where the text came from: a flag, a file or a variable.
+"""
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from numbers import Real
-from typing import Any
+from typing import Any, TypeVar
 
 from runtime.errors import MisuseError
 
-_FOR_EVER_S = 1e9
-"""Timeouts from there on, some 30 years, are none."""
+T = TypeVar("T")
+
+_FOREVER_S = 1e9
+"""A timeout of this length, about 30 years, counts as no timeout. Timers overflow beyond it."""
+_MAX_METADATA_BYTES = 1 << 16
+
+_SIZE = r"(?P<number>[0-9]+\.?[0-9]*) *(?:(?P<prefix>[KMGT])(?P<binary>I)?)?B?"
+_EXPONENT_BY_PREFIX = {None: 0, "K": 1, "M": 2, "G": 3, "T": 4}
 
 
-def check_int(what: str, value: Any, least: int) -> int:
-    """`value`, the argument `what`, as an int from `least` on; else `MisuseError`."""
+def check_int(name: str, value: Any, minimum: int) -> int:
+    """Return the argument as an int of at least `minimum`. numpy's and torch's integers count."""
     try:
         number = operator.index(value)
     except TypeError:
-        number = least - 1
-    if isinstance(value, bool) or number < least:
-        raise MisuseError(f"{what}={value!r}: allowed are whole numbers from {least} on")
+        number = None
+    if number is None or isinstance(value, bool) or number < minimum:
+        raise MisuseError(f"{name}={value!r}: allowed are whole numbers from {minimum} on")
     return number
 
 
-def check_seconds(what: str, value: Any, *, above_0: bool = False) -> float | None:
-    """`value`, the argument `what`, as seconds; None for no limit. `MisuseError` for what is neither."""
+def check_seconds(name: str, value: Any, *, above_0: bool = False) -> float | None:
+    """Return the argument as a number of seconds, or None if it means no limit."""
     if value is None:
         return None
-    number = isinstance(value, Real) and not isinstance(value, bool)
-    if not number or not (value > 0 or (value == 0 and not above_0)):
-        least = "above 0" if above_0 else "from 0 on"
-        raise MisuseError(f"{what}={value!r}: allowed are seconds {least}, or None for no limit")
-    return float(value) if value < _FOR_EVER_S else None
+    is_number = isinstance(value, Real) and not isinstance(value, bool)
+    is_allowed = is_number and (value > 0 or (value == 0 and not above_0))
+    if not is_allowed:
+        allowed = "above 0" if above_0 else "from 0 on"
+        raise MisuseError(f"{name}={value!r}: allowed are seconds {allowed}, or None for no limit")
+    if value >= _FOREVER_S:
+        return None
+    return float(value)
+
+
+def check_choice(name: str, value: Any, choices: Sequence[T]) -> T:
+    """Return the choice that the argument names. Upper and lower case do not matter."""
+    try:
+        return parse_choice(value, choices)
+    except ValueError:
+        allowed = ", ".join(map(repr, choices))
+        raise MisuseError(f"{name}={value!r}: allowed are {allowed}") from None
+
+
+def parse_choice(value: object, choices: Sequence[T]) -> T:
+    """Return the choice that `value` names. Upper and lower case do not matter."""
+    for choice in choices:
+        if _fold_case(choice) == _fold_case(value):
+            return choice
+    raise ValueError(f"must be one of {', '.join(map(str, choices))}")
+
+
+def _fold_case(value: object) -> object:
+    return value.lower() if isinstance(value, str) else value
+
+
+def parse_int(text: str, minimum: int, maximum: int | None = None) -> int:
+    """Read a whole number in ASCII digits that lies within the bounds."""
+    if re.fullmatch(r"-?[0-9]+", text):
+        number = int(text)
+        if number >= minimum and (maximum is None or number <= maximum):
+            return number
+    allowed = f"must be a whole number of at least {minimum}"
+    if maximum is not None:
+        allowed += f" and at most {maximum}"
+    raise ValueError(allowed)
+
+
+def parse_size(text: str, *, gb_is_decimal: bool = False) -> int:
+    """Read a number of bytes such as "8GB", "1.5 GiB", "512m" or "1024".
+
+    "GB" means 2**30 bytes, as it does for memory. With `gb_is_decimal` it means 10**9, as it does
+    for the files of Hugging Face's libraries. "GiB" always means 2**30.
+    """
+    size = re.fullmatch(_SIZE, text.strip().upper())
+    if size is None:
+        raise ValueError("must be a size such as 8GB or 512MiB, or a number of bytes")
+    is_decimal = gb_is_decimal and not size["binary"]
+    base = 1000 if is_decimal else 1024
+    unit: int = base ** _EXPONENT_BY_PREFIX[size["prefix"]]
+    return round(float(size["number"]) * unit)
 
 
 def encode_metadata(metadata: Mapping[str, Any] | None) -> str:
-    """Small facts as JSON; tensors and arrays become numbers and lists. Raises `MisuseError`."""
+    """Return a checkpoint's metadata as JSON. Tensors and arrays become numbers and lists."""
     import json
 
     try:
@@ -45,6 +108,8 @@ def encode_metadata(metadata: Mapping[str, Any] | None) -> str:
         raise MisuseError(
             f"metadata={metadata!r:.80}: must be a dict of texts, numbers, lists and dicts"
         ) from None
-    if len(text) > 1 << 16:
-        raise MisuseError(f"metadata has {len(text):,} bytes as JSON; 65,536 are allowed")
+    if len(text) > _MAX_METADATA_BYTES:
+        raise MisuseError(
+            f"metadata has {len(text):,} bytes as JSON; {_MAX_METADATA_BYTES:,} are allowed"
+        )
     return text

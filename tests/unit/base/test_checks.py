@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from runtime.base import checks
 from runtime.base.checks import check_int, check_seconds
 from runtime.errors import MisuseError
 
@@ -41,3 +42,36 @@ def test_seconds_of_any_make_and_for_ever() -> None:
 def test_what_is_no_time_is_refused_by_name(value: Any) -> None:
     with pytest.raises(MisuseError, match=r"lease_s=.*: allowed are seconds above 0, or None"):
         check_seconds("lease_s", value, above_0=True)
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [("0", 0), ("1024", 1024), ("8GB", 8 << 30), ("1.5GiB", 3 << 29), (" 150 mb", 150 << 20)],
+)
+def test_a_size_is_read_as_people_write_it(text, size):
+    assert checks.parse_size(text) == size
+
+
+def test_the_gigabytes_of_files_are_decimal():
+    assert checks.parse_size("4.1GB", gb_is_decimal=True) == 4_100_000_000
+    assert checks.parse_size("5GiB", gb_is_decimal=True) == 5 << 30
+
+
+@pytest.mark.parametrize("text", ["", "much", "-1GB", "1,5GB", "1PB", "GB", "1iB", "١GB"])
+def test_what_is_no_size_is_refused_with_examples(text):
+    with pytest.raises(ValueError, match="8GB or 512MiB"):
+        checks.parse_size(text)
+
+
+@pytest.mark.parametrize("text", ["", "0", "9", "1.0", "--1", "١", "1_0", "1\n"])
+def test_a_number_as_text_must_be_plain_and_within_its_bounds(text):
+    assert checks.parse_int("8", 1, 8) == 8
+    with pytest.raises(ValueError, match="at least 1 and at most 8"):
+        checks.parse_int(text, 1, 8)
+
+
+def test_a_choice_is_found_in_either_case():
+    assert checks.check_choice("device", "gpu", ["CPU", "GPU", None]) == "GPU"
+    assert checks.check_choice("device", None, ["CPU", "GPU", None]) is None
+    with pytest.raises(MisuseError, match="device='tpu': allowed are 'CPU', 'GPU'"):
+        checks.check_choice("device", "tpu", ["CPU", "GPU"])

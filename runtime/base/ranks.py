@@ -1,0 +1,71 @@
+"""Read this process's rank and role from the variables that its launcher has set.
+
+The launcher may be ours, torchrun, mpirun or srun. A process outside of a job is rank 0 of 1.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+
+from runtime.base.checks import parse_int
+from runtime.errors import ConfigError
+
+# Ours and torchrun's come first, and mpirun's before srun's, since each may run inside the next.
+_RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID")
+_WORLD_SIZE_VARIABLES = ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS")
+
+
+def get_rank() -> int:
+    """Return the rank of this process. Raise `ConfigError` if its variable is no number."""
+    for name in _RANK_VARIABLES:
+        if os.environ.get(name, "").strip():
+            return read_env_int(os.environ, name)
+    return 0
+
+
+def is_rank_set() -> bool:
+    """Tell whether `RANK` is set, as our launcher and torchrun do even for a single process."""
+    return "RANK" in os.environ
+
+
+def get_world_size() -> int:
+    """Return how many ranks the launcher has started."""
+    return _read_count(_WORLD_SIZE_VARIABLES)
+
+
+def get_local_world_size() -> int:
+    """Return how many ranks our launcher or torchrun has started on this host."""
+    return _read_count(["LOCAL_WORLD_SIZE"])
+
+
+def _read_count(variables: Sequence[str]) -> int:
+    for name in variables:
+        text = os.environ.get(name, "").strip()
+        if text.isdecimal():
+            return max(1, int(text))
+    return 1
+
+
+def get_role() -> tuple[str, Sequence[str]] | None:
+    """Return this process's role and all roles of the job, if our launcher has started it."""
+    role = os.environ.get("RUNTIME_ROLE")
+    if not role:
+        return None
+    all_roles = os.environ.get("RUNTIME_ROLES", role).split(",")
+    return role, all_roles
+
+
+def read_env_int(env: Mapping[str, str], name: str, default: int | None = None) -> int:
+    """Return a variable that holds a rank, a count or a port.
+
+    Raise `ConfigError` if it holds something else, or if it is unset and has no `default`.
+    """
+    text = env.get(name, "").strip()
+    if not text and default is not None:
+        return default
+    try:
+        return parse_int(text, minimum=0)
+    except ValueError:
+        problem = f"{name}={text!r}" if text else f"{name} is not set"
+        raise ConfigError(f"{problem} in the environment: must be a whole number from 0") from None

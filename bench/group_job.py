@@ -72,7 +72,7 @@ async def main(way: str) -> dict[str, float]:
 def left_bytes() -> int:
     """What has left this process by TCP."""
     transport: Any = context.get_current().endpoint._transport
-    return int(transport._sockets.statistics().bytes_out)
+    return int(transport._zmq.statistics().bytes_out)
 
 
 def shared_ranges() -> list[range]:

@@ -1,5 +1,8 @@
-"""Addresses of peers: "ipc:///run/dir/peer.sock", "tcp://host:port?key=...", "mem://name". Reads and writes them, no
-more. A process that is reached in several ways has several, with a space between them."""
+"""Parses and formats the addresses of peers.
+
+An address is "ipc:///run/dir/peer.sock", "tcp://host:port?key=..." or "mem://name". A process that
+can be reached in several ways has several addresses, with a space between them.
+"""
 
 from __future__ import annotations
 
@@ -11,35 +14,41 @@ from typing import NamedTuple
 from runtime.errors import ConfigError
 
 IPC_PATH_BYTES = 107
-"""The longest path of a unix socket (one byte of the kernel's 108 ends it)."""
+"""The longest path of a unix socket. The kernel has 108 bytes, and one ends the path."""
 
-_KEY = re.compile("key=[0-9a-f]{64}")
-_BETWEEN = re.compile(r" +(?=[a-z]+://)")  # a path may have spaces, too
+_KEY_PARAMETER = re.compile("key=[0-9a-f]{64}")
+_ADDRESS_SEPARATOR = re.compile(r" +(?=[a-z]+://)")  # A path may contain spaces, too.
 
 
 class Address(NamedTuple):
-    """`target` is a path (ipc), a host (tcp) or a name (mem). `port` 0: any free one (tcp only). `key`: the public
-    CURVE key of who listens there, 32 bytes (tcp only); none where nothing is encrypted."""
+    """One place at which a process listens."""
 
     scheme: str
+    """One of "ipc", "tcp" and "mem"."""
     target: str
+    """A path (ipc), a host (tcp) or a name (mem)."""
     port: int = 0
+    """The TCP port. 0 stands for any free port."""
     key: bytes = b""
+    """The listener's public CURVE key of 32 bytes. It is empty where nothing is encrypted."""
 
     @property
     def endpoint(self) -> str:
-        """Without the key: as ZeroMQ writes it, and messages."""
+        """Return the address without its key, as ZeroMQ and error messages write it."""
         if self.scheme != "tcp":
             return f"{self.scheme}://{self.target}"
-        host = f"[{self.target}]" if ":" in self.target else self.target
-        return f"tcp://{host}:{self.port}"
+        if ":" in self.target:
+            return f"tcp://[{self.target}]:{self.port}"
+        return f"tcp://{self.target}:{self.port}"
 
     def __str__(self) -> str:
-        return f"{self.endpoint}?key={self.key.hex()}" if self.key else self.endpoint
+        if self.key:
+            return f"{self.endpoint}?key={self.key.hex()}"
+        return self.endpoint
 
 
 def parse(text: str) -> Address:
-    """Raises `ConfigError` naming the address, what is wrong with it and what would be right."""
+    """Parse one address. Raises `ConfigError`, which says what is wrong and what to write."""
     scheme, separator, rest = text.partition("://")
     if not separator or scheme not in _PARSERS:
         allowed = "ipc:///path, tcp://host:port or mem://name"
@@ -48,27 +57,48 @@ def parse(text: str) -> Address:
 
 
 def parse_all(text: str) -> tuple[Address, ...]:
-    """All addresses of a process, in their order; at least one. Raises as `parse`."""
-    return tuple(map(parse, _BETWEEN.split(text.strip())))
+    """Parse the addresses of a process, of which there is at least one. Raises `ConfigError`."""
+    return tuple(map(parse, _ADDRESS_SEPARATOR.split(text.strip())))
 
 
 def format_all(addresses: Iterable[Address]) -> str:
-    """What `parse_all` reads."""
+    """Return the addresses of a process as the text that `parse_all` reads."""
     return " ".join(map(str, addresses))
 
 
 def choose_nearest(addresses: Iterable[Address], folder: str | None) -> Address:
-    """Which of a process's addresses to take: ipc in `folder` (our own: such folders are unique to a host), else the
-    first of tcp, else the first."""
-    some = list(addresses)
-    here = (a for a in some if a.scheme == "ipc" and os.path.dirname(a.target) == folder)
-    return next(here, next((a for a in some if a.scheme == "tcp"), some[0]))
+    """Choose which of a peer's addresses to dial. `folder` holds this process's own ipc socket."""
+    candidates = list(addresses)
+    # Job folders have random names, so a peer with the same folder is on this host.
+    for address in candidates:
+        if address.scheme == "ipc" and os.path.dirname(address.target) == folder:
+            return address
+    for address in candidates:
+        if address.scheme == "tcp":
+            return address
+    return candidates[0]
 
 
-def _ipc(text: str, path: str) -> Address:
+def derive_unix_path(address: Address) -> str | None:
+    """Return the path at which the process at an ipc address listens for the unix transport.
+
+    Return None for other schemes, and if the path would be too long.
+    """
+    path = address.target + ".u"
+    if address.scheme != "ipc" or _count_path_bytes(path) > IPC_PATH_BYTES:
+        return None
+    return path
+
+
+def _count_path_bytes(path: str) -> int:
+    return len(path.encode("utf-8", "surrogateescape"))
+
+
+def _parse_ipc(text: str, path: str) -> Address:
+    """Parse `path`, which follows "ipc://" in the address `text`."""
     if not path.startswith("/") or path.endswith("/") or "\0" in path:
         raise ConfigError(f"not an address: {text!r}; ipc needs the absolute path of a file")
-    size = len(path.encode("utf-8", "surrogateescape"))
+    size = _count_path_bytes(path)
     if size > IPC_PATH_BYTES:
         raise ConfigError(
             f"the path in {text!r} has {size} bytes, a unix socket's at most {IPC_PATH_BYTES}: "
@@ -77,34 +107,28 @@ def _ipc(text: str, path: str) -> Address:
     return Address("ipc", path)
 
 
-def _tcp(text: str, rest: str) -> Address:
-    rest, question, key = rest.partition("?")
-    host, separator, port = rest.rpartition(":")
+def _parse_tcp(text: str, rest: str) -> Address:
+    """Parse the host, the port and the key, which follow "tcp://" in the address `text`."""
+    host_and_port, question_mark, key_parameter = rest.partition("?")
+    host, colon, port = host_and_port.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
         raise ConfigError(f"not an address: {text!r}; write an IPv6 host in brackets")
-    if not separator or not host or not port.isascii() or not port.isdigit():
+    if not colon or not host or not port.isascii() or not port.isdigit():
         raise ConfigError(f"not an address: {text!r}; tcp needs host:port")
     if int(port) > 65535:
         raise ConfigError(f"not an address: {text!r}; a port is 0 (any) to 65535")
-    if question and not _KEY.fullmatch(key):
+    if question_mark and not _KEY_PARAMETER.fullmatch(key_parameter):
         raise ConfigError(f"not an address: {text!r}; after a port comes ?key= with 64 hex digits")
-    return Address("tcp", host, int(port), bytes.fromhex(key[len("key=") :]))
+    key = bytes.fromhex(key_parameter.removeprefix("key="))
+    return Address("tcp", host, int(port), key)
 
 
-def _mem(text: str, name: str) -> Address:
+def _parse_mem(text: str, name: str) -> Address:
     if not name:
         raise ConfigError(f"not an address: {text!r}; mem needs a name")
     return Address("mem", name)
 
 
-def derive_unix_path(address: Address) -> str | None:
-    """Where the process at an ipc address also listens for those of its host (see `transport.local`).
-    None where it does not: for other schemes, and where the path would be too long."""
-    path = address.target + ".u"
-    fits = len(path.encode("utf-8", "surrogateescape")) <= IPC_PATH_BYTES
-    return path if address.scheme == "ipc" and fits else None
-
-
-_PARSERS = {"ipc": _ipc, "tcp": _tcp, "mem": _mem}
+_PARSERS = {"ipc": _parse_ipc, "tcp": _parse_tcp, "mem": _parse_mem}

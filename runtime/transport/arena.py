@@ -1,8 +1,10 @@
-"""How much shared memory the workers of a host may have together: a bound, and what each of them uses.
+"""Bounds the shared memory that the workers of a host may hold together, which is their *arena*.
 
-The agent makes the table, eight bytes a worker, and clears the cell of a worker that has died: what
-that one had, the kernel has freed. The agent's own workers open it by the agent's entry in /proc.
-Ranks that somebody else has started may be in other user namespaces, and get it over a socket.
+The agent makes a table with a slot of eight bytes for each worker, in which that worker records how
+much it holds. The agent clears the slot of a dead worker, whose memory the kernel has freed.
+
+The agent's own workers open the table through the agent's entry in /proc. Ranks that another
+launcher has started may be in other user namespaces, so they get it over a socket.
 """
 
 from __future__ import annotations
@@ -20,44 +22,48 @@ from runtime.transport.unix_listener import UnixListener
 
 logger = logging.getLogger(__name__)
 
-_ANSWER_S = 10.0
-_CELL_BYTES = 8
-_PART = 4
-"""By default it is this part of the memory that the host's processes may use."""
+_ANSWER_TIMEOUT_S = 10.0
+_SLOT_BYTES = 8
+_DEFAULT_DIVISOR = 4
+"""By default the arena is a quarter of the memory that the host's processes may use."""
 
 
 class ArenaSpec(NamedTuple):
-    """What the agent tells a worker: the table, its own cell there, and the bytes that all may use."""
+    """What a worker needs to use the arena: the table's path, its slot, and the arena's size."""
 
     path: str
-    place: int
+    slot: int
     bytes: int
 
 
 class ArenaTable:
-    """The agent's side."""
+    """The agent's side of the arena. The constructor raises `OSError`."""
 
-    def __init__(self, size: int, members: int) -> None:
-        """Raises `OSError`."""
+    def __init__(self, size: int, worker_count: int) -> None:
         self._size = size
-        self._free = list(range(members))
+        self._free_slots = list(range(worker_count))
         self._fd = syscalls.memfd_create("allowances")
-        os.posix_fallocate(self._fd, 0, _CELL_BYTES * members)
+        os.posix_fallocate(self._fd, 0, _SLOT_BYTES * worker_count)
         self._path = f"/proc/{os.getpid()}/fd/{self._fd}"
 
     @classmethod
-    def create(cls, size: int | None, members: int) -> ArenaTable | None:
-        """For so many workers; None where there is to be no shared memory. `size` None: the default."""
-        if not members or size == 0:
+    def create(cls, size: int | None, worker_count: int) -> ArenaTable | None:
+        """Make an arena of `size` bytes, or return None if there is to be no shared memory.
+
+        A `size` of None stands for the default.
+        """
+        if not worker_count or size == 0:
             return None
         try:
-            return cls(compute_default_size() if size is None else size, members)
+            if size is None:
+                size = compute_default_size()
+            return cls(size, worker_count)
         except OSError as error:
             logger.warning("no shared memory for large buffers between workers: %s", error)
             return None
 
     def serve(self, path: str) -> UnixListener:
-        """Hand the table out at a socket, which later specs name. The caller closes the listener."""
+        """Hand the table out at the socket `path`, which later specs name. Close the result."""
         listener = UnixListener(path, self._send_table)
         listener.open()
         self._path = path
@@ -68,55 +74,65 @@ class ArenaTable:
         with connection, suppress(OSError):
             descriptors.send(connection, self._fd)
 
-    def make_spec(self, place: int) -> ArenaSpec:
-        """For the worker of that place."""
-        return ArenaSpec(self._path, place, self._size)
+    def make_spec(self, slot: int) -> ArenaSpec:
+        """Return the spec for the worker that has `slot`."""
+        return ArenaSpec(self._path, slot, self._size)
 
     def claim_slot(self) -> ArenaSpec | None:
-        """For a new worker; None when all places are taken."""
-        return self.make_spec(self._free.pop()) if self._free else None
+        """Return the spec for a new worker, or None if all slots are taken."""
+        if not self._free_slots:
+            return None
+        return self.make_spec(self._free_slots.pop())
 
-    def release_slot(self, place: int) -> None:
-        """The worker there is dead."""
-        os.pwrite(self._fd, bytes(_CELL_BYTES), _CELL_BYTES * place)
-        self._free.append(place)
+    def release_slot(self, slot: int) -> None:
+        """Clear the slot of a dead worker, so that a new one can have it."""
+        os.pwrite(self._fd, bytes(_SLOT_BYTES), _SLOT_BYTES * slot)
+        self._free_slots.append(slot)
 
 
 class ArenaAccount:
-    """A worker's side. Methods are called under a lock of the caller's."""
+    """A worker's side of the arena. Its caller holds a lock while it calls a method.
+
+    The constructor raises `OSError` if the agent is gone.
+    """
 
     def __init__(self, spec: ArenaSpec) -> None:
-        """Raises `OSError` where the agent is gone."""
         fd = _open_table(spec.path)
         try:
-            self._cells = memoryview(mmap.mmap(fd, 0)).cast("Q")
+            self._usage_by_slot = memoryview(mmap.mmap(fd, 0)).cast("Q")
         finally:
             os.close(fd)
-        self._place, self._bytes = spec.place, spec.bytes
-        self._cells[spec.place] = 0
+        self._slot = spec.slot
+        self._arena_bytes = spec.bytes
+        self._usage_by_slot[spec.slot] = 0
 
     def has_room(self, size: int) -> bool:
-        """Tell whether the host's processes may have `size` bytes more."""
-        return sum(self._cells) + size <= self._bytes
+        """Return whether the host's workers may hold `size` bytes more."""
+        return sum(self._usage_by_slot) + size <= self._arena_bytes
 
-    def take(self, size: int) -> bool:
-        """May this process have `size` bytes more? Two that ask at the same moment may get a little more than there is."""
+    def charge(self, size: int) -> bool:
+        """Add `size` bytes to this worker's usage. Return False if the arena has no room.
+
+        Two workers that ask at the same moment may exceed the arena a little.
+        """
         if not self.has_room(size):
             return False
-        self._cells[self._place] += size
+        self._usage_by_slot[self._slot] += size
         return True
 
-    def give_back(self, size: int) -> None:
-        self._cells[self._place] = max(0, self._cells[self._place] - size)  # the agent may clear it
+    def refund(self, size: int) -> None:
+        """Subtract `size` bytes from this worker's usage."""
+        # The agent may have cleared the slot meanwhile.
+        self._usage_by_slot[self._slot] = max(0, self._usage_by_slot[self._slot] - size)
 
 
 def compute_default_size() -> int:
-    """Return the part of `read_memory_limit` that the workers of a host may share by default."""
-    return read_memory_limit() // _PART
+    """Return the size of the arena if `--arena` is not given."""
+    return read_memory_limit() // _DEFAULT_DIVISOR
 
 
 def read_memory_limit() -> int:
-    """Return the memory that this host's processes may use: our cgroups' least limit, or all."""
+    """Return how much memory this host's processes may use, within their cgroups' limits."""
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return min([physical, *(limit.size for limit in cgroups.find_memory_limits())])
 
@@ -125,10 +141,10 @@ def _open_table(path: str) -> int:
     """Return a descriptor of the table, from the agent's entry in /proc or from its socket."""
     if path.startswith("/proc/"):
         return os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    with socket.socket(socket.AF_UNIX) as link:
-        link.settimeout(_ANSWER_S)
-        link.connect(path)
-        fd = descriptors.receive(link)
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(_ANSWER_TIMEOUT_S)
+        connection.connect(path)
+        fd = descriptors.receive(connection)
     if fd is None:
         raise ConnectionError("the agent did not send its table")
     return fd

@@ -1,10 +1,12 @@
-"""What a transport is: peers with addresses, links between them, records that travel on links.
+"""Defines the interface of a transport: peers with addresses, and links that carry records.
 
-A *record* is one message of the protocol: a header (encoded by `wire.messages`) and raw buffers
-beside it. A *link* is one connection, made by one side (`outbound` there) and met by the other; it
-keeps the order of its records. Many that are sent within one pass of the event loop travel together.
-Two peers have one link per direction and *traffic_class*, so that what is small and urgent never waits behind data.
-What records mean is decided by `calls/`; this package moves them, and says when a link is lost.
+A *record* is one message of the protocol: a header, which `wire.messages` encodes, and raw buffers
+beside it. A *link* is one connection, which one side dials and the other accepts. It keeps its
+records in order. Records that are sent within one pass of the event loop travel together.
+
+Two peers have one link for each direction and *traffic class*, so that small and urgent records
+never wait behind data. `calls/` decides what records mean. This package moves them, and reports
+when a link is lost.
 """
 
 from __future__ import annotations
@@ -16,82 +18,98 @@ from typing import NamedTuple, Protocol
 from runtime.wire.frames import Buffer as Buffer
 from runtime.wire.frames import Record as Record
 
+CONNECTION_LOST = "connection lost"
+"""The reason that `on_link_lost` gets if nothing more is known about the end of a link."""
+
 
 class TrafficClass(IntEnum):
-    """What a link is for."""
+    """What a link carries: the control plane's messages, or the calls of workers."""
 
     CONTROL = 0
     RPC = 1
 
 
 class Link(Protocol):
-    """One connection between two peers. Used on the event loop's thread only."""
+    """One connection between two peers. It is used on the event loop's thread only."""
 
     @property
     def peer(self) -> str:
-        """Id of the process at the other end (contains its incarnation)."""
+        """Return the id of the process at the other end, which is new at each of its starts."""
         ...
 
     @property
     def traffic_class(self) -> TrafficClass:
-        """What it was made for; both ends know."""
+        """Return what the link was made for. Both ends know it."""
         ...
 
     @property
     def outbound(self) -> bool:
-        """True on the side that made the connection."""
+        """Return whether this side has dialled."""
         ...
 
     @property
     def delivers_after_death(self) -> bool:
-        """Does what has left arrive even if this process dies? Then the kernel has it, and no thread of ours."""
+        """Return whether a record that has left the queue arrives even if this process dies.
+
+        That is so if the kernel holds the record then, and not a thread of this process.
+        """
         ...
 
     def send(self, record: Record, ordered: bool = True) -> None:
-        """Queue a record; it leaves by the end of this loop pass. Dropped when the link is lost
-        (the receiver has been told by `on_link_lost` then). Never blocks, never raises for the network.
+        """Queue a record, which leaves by the end of this pass of the loop.
 
-        Records arrive in the order they were sent, but for those that are not `ordered`: while large
-        buffers of one record are on their way, unordered ones may overtake it, and be overtaken."""
+        This never blocks, and never raises for a fault of the network. The record is dropped if
+        the link is lost, which the receiver learns by `on_link_lost`.
+
+        Records arrive in the order in which they were sent. Only those that are not `ordered` may
+        overtake, or be overtaken, while the large buffers of a record are on their way.
+        """
         ...
 
     def send_now(self, record: Record) -> bool:
-        """From any thread: send a small record at once, before all others. False: that is not possible now."""
+        """Send a small record at once, from any thread. Return False if that is not possible now.
+
+        The record overtakes those that are queued.
+        """
         ...
 
     def count_queued_bytes(self) -> int:
-        """Bytes that were sent here and have not left yet."""
+        """Return how many bytes were given to `send` and have not left yet."""
         ...
 
     def close(self) -> None:
-        """Flush what is queued (bounded by the transport's linger) and end the link."""
+        """Send what is queued, for at most the transport's linger time, and end the link."""
         ...
 
 
 class Receiver(Protocol):
-    """What a transport calls, on the event loop's thread. None of these may raise or block."""
+    """The callbacks of a transport. They run on the event loop, and must not raise or block."""
 
     def on_record(self, link: Link, record: Record) -> None:
-        """One record came in. Inbound links are first seen here. Buffers belong to the receiver."""
+        """Take a record that has arrived, and own its buffers. An inbound link first shows here."""
         ...
 
     def is_relayed(self, header: bytes) -> bool:
-        """Tell whether the record with that header is only handed on to processes of this host.
+        """Return whether the record with this header is only handed on to processes of this host.
 
-        Its large buffers are then received into shared memory."""
+        Its large buffers are then received into shared memory.
+        """
         ...
 
     def on_link_lost(self, link: Link, reason: str) -> None:
-        """The link has ended: the other side is gone, refused us, or broke the protocol.
-        Called once for a link; not called for those that `close` ended."""
+        """Handle the end of a link whose peer is gone, has refused it, or has broken the protocol.
+
+        This is called once for a link, and not for one that `close` has ended.
+        """
         ...
 
 
 class TransportStatistics(NamedTuple):
-    """Counts since the start. `rejected`: connections ended for what they sent, by reason."""
+    """The number of open links, and what a transport has counted since its start."""
 
     links: int
     rejected: dict[str, int]
+    """How many connections were ended for what they sent, by reason."""
     records_in: int = 0
     records_out: int = 0
     messages_in: int = 0
@@ -101,7 +119,7 @@ class TransportStatistics(NamedTuple):
 
 
 def copy_buffers(buffers: Sequence[Buffer]) -> Sequence[Buffer]:
-    """`Transport.stage` where no memory is shared."""
+    """Copy `buffers` into private memory. This is `Transport.stage` without shared memory."""
     return [bytes(buffer) for buffer in buffers]
 
 
@@ -110,35 +128,41 @@ class Transport(Protocol):
 
     @property
     def peer(self) -> str:
-        """Our own id."""
+        """Return the id of this process."""
         ...
 
     @property
     def address(self) -> str:
-        """Where others reach us; valid after `start`. See `transport.address`."""
+        """Return where others reach this process (see `address.py`). It is valid after `start`."""
         ...
 
     async def start(self, receiver: Receiver) -> None:
-        """Bind. Raises `ConfigError` when the address cannot be bound, naming it."""
+        """Bind the address and begin to receive. Raises `ConfigError` if it cannot be bound."""
         ...
 
     def connect(
         self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
     ) -> Link:
-        """A new outbound link, or the living one to that peer on that traffic_class. Returns at once; records
-        that are sent before it is up wait. A peer that cannot be reached is a `on_link_lost`."""
+        """Return the open outbound link to `peer` for that traffic class, or else dial a new one.
+
+        This returns at once, and records wait until the link is up. A peer that cannot be reached
+        is reported by `on_link_lost`.
+        """
         ...
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
-        """From any thread: copies of the buffers of one record, which may change afterwards. Large ones lie in memory
-        that peers of this host can open without another copy, if there is any; else in this process's own.
+        """Copy the buffers of one record, so that the originals may change. Any thread may do so.
 
-        The buffers of a `broadcast` are shared even above the host's bound, and the small ones too,
-        since each receiver would otherwise get a copy."""
+        Large buffers go into shared memory if there is any, where peers on this host read them
+        without another copy. The buffers of a `broadcast` are shared even beyond the host's bound,
+        and the small ones too, since each receiver would otherwise get a copy.
+        """
         ...
 
     async def close(self, linger: float = 1.0) -> None:
-        """Flush for at most `linger` seconds, then end everything. Idempotent."""
+        """Send what is queued for at most `linger` seconds, and end all links. It is idempotent."""
         ...
 
-    def statistics(self) -> TransportStatistics: ...
+    def statistics(self) -> TransportStatistics:
+        """Return the number of links, and the counts since the start."""
+        ...

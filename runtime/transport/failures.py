@@ -1,7 +1,8 @@
-"""How a link ends when the fault is this process's own: no descriptor, no memory, or a bug.
+"""Ends links for faults of this process, and words the reasons for which links end.
 
-Such a link has lost a record, which somebody may wait for. So it is never only logged: the link
-ends, and both sides fail the calls on it.
+A process may lack descriptors or memory, or have a bug. Its link has then lost a record, which
+somebody may wait for. So such a fault is never only logged: the link ends, and both sides fail the
+calls on it.
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from runtime.base import limits
 from runtime.errors import WireError
 from runtime.transport.base import Link, Record, TrafficClass
 from runtime.transport.memory import NO_MEMORY
+from runtime.wire import frames
 
 logger = logging.getLogger(__name__)
+
+_MAX_REASON_LENGTH = 1000
 
 
 def report_failure(own_peer: str, link: Link, error: Exception) -> str:
@@ -28,14 +32,22 @@ def report_failure(own_peer: str, link: Link, error: Exception) -> str:
 
 
 def describe_rejection(error: WireError) -> str:
-    """Return why a link was ended for a message that could not be taken."""
-    return str(error) if error.reason == NO_MEMORY else f"broke the protocol: {error}"
+    """Return the reason for a link that was ended because a message could not be accepted."""
+    if error.reason == NO_MEMORY:
+        return str(error)
+    return f"broke the protocol: {error}"
+
+
+def describe_bye(batch: frames.RecordBatch) -> str:
+    """Return the reason that a peer gives in its BYE. Raises `WireError` if that is malformed."""
+    (reason,) = frames.decode_texts(batch, 1)
+    return reason[:_MAX_REASON_LENGTH] or "closed by the peer"
 
 
 class FailedLink:
     """An outbound link that could not be made. It is lost in the next pass of the loop."""
 
-    delivers_after_death = True  # nothing leaves
+    delivers_after_death = True  # No record ever leaves.
     outbound = True
 
     def __init__(
@@ -44,12 +56,12 @@ class FailedLink:
         peer: str,
         traffic_class: TrafficClass,
         error: Exception,
-        lost: Callable[[Link, str], None],
+        on_link_lost: Callable[[Link, str], None],
     ) -> None:
         self.peer = peer
         self.traffic_class = traffic_class
         reason = f"{own_peer} cannot connect: {limits.explain(error)}"
-        self._telling = asyncio.get_running_loop().call_soon(lost, self, reason)
+        self._loss_report = asyncio.get_running_loop().call_soon(on_link_lost, self, reason)
 
     def send(self, record: Record, ordered: bool = True) -> None:
         pass
@@ -61,4 +73,4 @@ class FailedLink:
         return 0
 
     def close(self) -> None:
-        self._telling.cancel()
+        self._loss_report.cancel()

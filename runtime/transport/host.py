@@ -1,6 +1,6 @@
-"""A process's whole access to others: unix sockets between processes of one host, ZeroMQ for all the rest.
+"""Combines the two transports: unix sockets within a host, and ZeroMQ for all other peers.
 
-Which way a link takes is decided here, when it is made. The two ways do not know each other.
+The way that a link takes is chosen here, when it is made. Neither transport knows the other.
 """
 
 from __future__ import annotations
@@ -25,7 +25,11 @@ from runtime.transport.zmq_transport import ZmqTransport
 
 
 class HostTransport:
-    """Implements `base.Transport`. Peers that have no unix socket here are reached by ZeroMQ."""
+    """The `Transport` of workers and agents. It uses ZeroMQ where a unix socket does not reach.
+
+    `address` is that of `ZmqTransport`. Without `local`, no unix sockets are used. `pool` is the
+    shared memory for large buffers, and is closed with the transport.
+    """
 
     def __init__(
         self,
@@ -36,54 +40,67 @@ class HostTransport:
         pool: SharedMemoryPool | None = None,
         settings: SocketSettings | None = None,
     ) -> None:
-        """`address`: as `ZmqTransport`'s. `local`: use unix sockets where there are some. `pool`: shared memory for large
-        buffers; it is closed with the transport."""
-        lanes = [own for own in parse_all(address) if local and derive_unix_path(own) is not None]
-        self._sockets = ZmqTransport(peer, address, settings, pool if lanes else None)
-        self._local = UnixTransport(peer, lanes[0], pool, settings) if lanes else None
+        unix_addresses = [own for own in parse_all(address) if derive_unix_path(own) is not None]
+        self._unix: UnixTransport | None = None
+        if local and unix_addresses:
+            self._zmq = ZmqTransport(peer, address, settings, pool)
+            self._unix = UnixTransport(peer, unix_addresses[0], pool, settings)
+        else:
+            # Only a unix socket can pass shared memory on, so the pool is of no use here.
+            self._zmq = ZmqTransport(peer, address, settings)
 
     @property
     def peer(self) -> str:
-        return self._sockets.peer
+        return self._zmq.peer
 
     @property
     def address(self) -> str:
-        return self._sockets.address
+        return self._zmq.address
 
     async def start(self, receiver: Receiver) -> None:
-        await self._sockets.start(receiver)
-        if self._local is not None:
+        """Start both transports, or neither."""
+        await self._zmq.start(receiver)
+        if self._unix is not None:
             try:
-                await self._local.start(receiver)
+                await self._unix.start(receiver)
             except BaseException:
-                await self._sockets.close(0.0)
+                await self._zmq.close(0.0)
                 raise
 
     def connect(
         self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
     ) -> Link:
-        link: Link | None = None
-        if self._local is not None:
-            link = self._local.connect(peer, self._sockets.way_to(address), traffic_class)
-        return link or self._sockets.connect(peer, address, traffic_class)
+        """Return a link over the peer's unix socket if it has one here, and else over ZeroMQ."""
+        if self._unix is not None:
+            link = self._unix.connect(peer, self._zmq.choose_address(address), traffic_class)
+            if link is not None:
+                return link
+        return self._zmq.connect(peer, address, traffic_class)
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
-        return (
-            copy_buffers(buffers) if self._local is None else self._local.stage(buffers, broadcast)
-        )
+        if self._unix is None:
+            return copy_buffers(buffers)
+        return self._unix.stage(buffers, broadcast)
 
     async def close(self, linger: float = 1.0) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._sockets.close(linger), name="close ZeroMQ")
-            if self._local is not None:
-                group.create_task(self._local.close(linger), name="close the unix sockets")
+            group.create_task(self._zmq.close(linger), name="close ZeroMQ")
+            if self._unix is not None:
+                group.create_task(self._unix.close(linger), name="close the unix sockets")
 
     def statistics(self) -> TransportStatistics:
-        """Of both ways together."""
-        total = self._sockets.statistics()
-        if self._local is None:
-            return total
-        local = self._local.statistics()
-        rejected = Counter(total.rejected) + Counter(local.rejected)
-        sums = [mine + other for mine, other in zip(total[2:], local[2:], strict=True)]
-        return TransportStatistics(total.links + local.links, dict(rejected), *sums)
+        """Return the sums over both transports."""
+        by_zmq = self._zmq.statistics()
+        if self._unix is None:
+            return by_zmq
+        by_unix = self._unix.statistics()
+        return TransportStatistics(
+            links=by_zmq.links + by_unix.links,
+            rejected=dict(Counter(by_zmq.rejected) + Counter(by_unix.rejected)),
+            records_in=by_zmq.records_in + by_unix.records_in,
+            records_out=by_zmq.records_out + by_unix.records_out,
+            messages_in=by_zmq.messages_in + by_unix.messages_in,
+            messages_out=by_zmq.messages_out + by_unix.messages_out,
+            bytes_in=by_zmq.bytes_in + by_unix.bytes_in,
+            bytes_out=by_zmq.bytes_out + by_unix.bytes_out,
+        )

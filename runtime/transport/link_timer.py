@@ -1,24 +1,32 @@
-"""The one timer of a link."""
+"""Gives a link its one timer, which limits its handshake or its closing."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 
+_STEPS = 4
 
-class Timed:
-    """What a link of any kind waits for."""
+
+class LinkTimer:
+    """A base class for links, which wait for one thing at a time."""
 
     timer: asyncio.TimerHandle | None = None
 
-    def expect(self, seconds: float, late: Callable[[], None], steps: int = 4) -> None:
-        """Call `late` unless the timer is stopped by then. A loop that is busy all the while has not looked: so in
-        steps."""
-        if steps == 0:
-            late()
-        else:
-            loop = asyncio.get_running_loop()
-            self.timer = loop.call_later(seconds / 4, self.expect, seconds, late, steps - 1)
+    def start_timeout(
+        self, seconds: float, on_timeout: Callable[[], None], steps_left: int = _STEPS
+    ) -> None:
+        """Call `on_timeout` after `seconds`, unless the timer is stopped by then.
+
+        The time passes in steps. A loop that was busy all along thus reads its sockets a few times
+        before the peer is taken to be silent.
+        """
+        if steps_left == 0:
+            on_timeout()
+            return
+        self.timer = asyncio.get_running_loop().call_later(
+            seconds / _STEPS, self.start_timeout, seconds, on_timeout, steps_left - 1
+        )
 
     def stop_timer(self) -> None:
         if self.timer is not None:

@@ -1,4 +1,4 @@
-"""Memory for large buffers that come in."""
+"""Allocates the memory into which large buffers are received."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from runtime.errors import WireError
 NO_MEMORY = "no memory"
 """The reason of a `WireError` for a message that this process has no room for."""
 
-_HUGE_BYTES = 2 * 1024 * 1024
+HUGE_PAGE_BYTES = 2 * 1024 * 1024
 
 
-def lack_of_memory(size: int, error: Exception) -> WireError:
+def make_no_memory_error(size: int, error: Exception) -> WireError:
     """Make the error for `size` bytes that cannot be received."""
     return WireError(
         NO_MEMORY,
@@ -23,14 +23,15 @@ def lack_of_memory(size: int, error: Exception) -> WireError:
 
 
 def allocate(size: int) -> memoryview:
-    """Writable memory. Large: pages that nobody has written to, since a bytearray's zeros are written first and
-    small pages cost a fault each (together 5 times slower); small: from the heap, whose pages are warm."""
-    if size < _HUGE_BYTES:
-        return memoryview(bytearray(size))
+    """Return `size` bytes of writable memory. Raises `WireError` if they cannot be mapped."""
+    if size < HUGE_PAGE_BYTES:
+        return memoryview(bytearray(size))  # The pages of the heap are warm.
+    # A large bytearray is five times slower than untouched huge pages: its zeros are written
+    # first, and each small page costs a fault.
     try:
-        made = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        mapping = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     except (OSError, OverflowError) as error:
-        raise lack_of_memory(size, error) from None
-    with suppress(OSError):  # only advice, which a kernel without huge pages refuses
-        made.madvise(mmap.MADV_HUGEPAGE)
-    return memoryview(made)
+        raise make_no_memory_error(size, error) from None
+    with suppress(OSError):  # This is only advice, which a kernel without huge pages refuses.
+        mapping.madvise(mmap.MADV_HUGEPAGE)
+    return memoryview(mapping)

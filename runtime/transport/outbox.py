@@ -1,4 +1,4 @@
-"""The records that wait to leave on one link, and how many of them go into one message."""
+"""Queues the records that wait to leave on one link, and cuts them into batches."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from runtime.wire.frames import LIMITS, FrameLimits, Record
 
 
 class Outbox:
-    """A queue that is emptied in batches which the other side will accept."""
+    """A queue of records that is emptied in batches which the other side will accept.
+
+    A batch has at most `batch_bytes`, unless its only record is larger.
+    """
 
     def __init__(self, batch_bytes: int, limits: FrameLimits = LIMITS) -> None:
-        """`batch_bytes`: a batch is full when it has that many; one record is always taken."""
-        self.queued = 0
-        """Bytes of all records here."""
+        self.queued_bytes = 0
         self._records: deque[Record] = deque()
         self._sizes: deque[int] = deque()
-        self._buffers = 0
+        self._buffer_count = 0
         self._batch_bytes = batch_bytes
         self._limits = limits
 
@@ -24,31 +25,42 @@ class Outbox:
         return len(self._records)
 
     def put(self, record: Record, size: int) -> None:
+        """Queue a record of `size` bytes."""
         self._records.append(record)
         self._sizes.append(size)
-        self._buffers += len(record.buffers)
-        self.queued += size
+        self._buffer_count += len(record.buffers)
+        self.queued_bytes += size
 
-    def take(self, most: int | None = None) -> tuple[list[Record], int]:
-        """The next batch, at least one record (and at most so many), and its size in bytes."""
-        limits, records = self._limits, self._records
-        fits = self.queued <= self._batch_bytes and self._buffers <= limits.buffers
-        if fits and len(records) <= limits.records and most is None:
-            batch, size = list(records), self.queued
+    def take(self, max_records: int | None = None) -> tuple[list[Record], int]:
+        """Remove the next batch, of at least one record, and return it with its size in bytes."""
+        limits = self._limits
+        records = self._records
+
+        # Usually all that is queued makes one batch.
+        all_fit = self.queued_bytes <= self._batch_bytes and self._buffer_count <= limits.buffers
+        if all_fit and len(records) <= limits.records and max_records is None:
+            batch = list(records)
+            size = self.queued_bytes
             self.clear()
             return batch, size
-        batch, size, buffers = [], 0, 0
-        while records and len(batch) < min(limits.records, most or limits.records):
-            buffers += len(records[0].buffers)
-            if batch and (size + self._sizes[0] > self._batch_bytes or buffers > limits.buffers):
+
+        max_records = min(limits.records, max_records or limits.records)
+        batch = []
+        size = 0
+        buffer_count = 0
+        while records and len(batch) < max_records:
+            buffer_count += len(records[0].buffers)
+            overflows = size + self._sizes[0] > self._batch_bytes or buffer_count > limits.buffers
+            if batch and overflows:
                 break
-            self._buffers -= len(records[0].buffers)
+            self._buffer_count -= len(records[0].buffers)
             batch.append(records.popleft())
             size += self._sizes.popleft()
-        self.queued -= size
+        self.queued_bytes -= size
         return batch, size
 
     def clear(self) -> None:
         self._records.clear()
         self._sizes.clear()
-        self._buffers = self.queued = 0
+        self._buffer_count = 0
+        self.queued_bytes = 0

@@ -1,8 +1,9 @@
-"""Large buffers over ZeroMQ: cut out of their record, sent in pieces behind it, put together again.
+"""Sends large buffers over ZeroMQ in pieces, and puts them together again.
 
-A record with large buffers leaves as SPLIT: what was cut out, and what is left. Its buffers follow in pieces, each a message, and
-messages with other records go between them: these wait for one piece, not for gigabytes. An ordered record that is not whole yet
-holds the ordered ones behind it.
+A record with large buffers leaves as a SPLIT message, which lists the buffers that were cut out and
+holds the rest of the record. The buffers follow in PIECE messages. Messages with other records go
+between the pieces, so that they wait for one piece and not for gigabytes. An ordered record that is
+not complete yet holds back the ordered records behind it.
 """
 
 from __future__ import annotations
@@ -15,216 +16,274 @@ from typing import Any, NamedTuple
 from runtime.errors import WireError
 from runtime.transport.memory import allocate
 from runtime.transport.outbox import Outbox
+from runtime.transport.segments import SegmentWriter
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared_memory import SegmentWriter
 from runtime.wire import frames
 from runtime.wire.frames import Buffer, FrameLimits, Record, RecordBatch
 
-_CUT = struct.Struct("<IQ")  # which buffer of the record, its size
+_CUT = struct.Struct("<IQ")
+"""One entry in the list of a SPLIT: the index of a buffer in its record, and its size."""
 
-Reserve = Callable[[bytes, list[int]], SegmentWriter | None]
+ReserveSharedMemory = Callable[[bytes, list[int]], SegmentWriter | None]
 """Given a record's header and the sizes of its large buffers, returns shared memory for them."""
 
 
 class OutgoingMessage(NamedTuple):
-    """What leaves a link in one go: the parts, how many records and bytes they are."""
+    """The parts of one ZeroMQ message, with the records and the bytes that they count as."""
 
     parts: list[Buffer]
-    records: int
+    record_count: int
     size: int
 
 
 class SplitRecord(NamedTuple):
-    """A record without its large buffers; those, by place."""
+    """A record without its large buffers, and those buffers with their indexes in the record."""
 
     rest: Record
     large: list[tuple[int, memoryview]]
 
 
-def split(record: Record, least_bytes: int) -> SplitRecord | None:
-    """Cut out the buffers of `least_bytes` and more; None when there are none."""
-    views = [memoryview(buffer) for buffer in record.buffers]
-    large = [(at, view.cast("B")) for at, view in enumerate(views) if view.nbytes >= least_bytes]
+def split(record: Record, min_bytes: int) -> SplitRecord | None:
+    """Cut the buffers of at least `min_bytes` out of `record`. Return None if it has none."""
+    small = []
+    large = []
+    for index, buffer in enumerate(record.buffers):
+        view = memoryview(buffer)
+        if view.nbytes >= min_bytes:
+            large.append((index, view.cast("B")))
+        else:
+            small.append(buffer)
     if not large:
         return None
-    small = [b for b, view in zip(record.buffers, views, strict=True) if view.nbytes < least_bytes]
     return SplitRecord(Record(record.header, small), large)
 
 
-class Departures:
-    """What waits to leave a link. Records leave in order, and take turns with pieces of those before them."""
+class SendQueue:
+    """The records and pieces that wait to leave a link.
+
+    Records leave in order, and take turns with the pieces of earlier records.
+    """
 
     def __init__(self, settings: SocketSettings) -> None:
-        self.queued = 0
-        """Bytes."""
+        self.queued_bytes = 0
         self._settings = settings
-        self._records: deque[tuple[int, Any]] = deque()
-        """By kind of message: split records, and outboxes with others."""
-        self._views: deque[memoryview] = deque()
-        self._offset = 0
-        self._piece_next = False
+        self._entries: deque[tuple[int, Any]] = deque()
+        """Pairs of a message kind and its content.
+
+        The content of a SPLIT is a `SplitRecord` and whether it is ordered. For the other kinds it
+        is an `Outbox` of consecutive records.
+        """
+        self._large_buffers: deque[memoryview] = deque()
+        """The buffers whose SPLIT has left, and whose pieces are still to follow."""
+        self._piece_offset = 0
+        """Where the next piece begins in the first of `_large_buffers`."""
+        self._is_turn_of_piece = False
 
     def put(self, record: Record, size: int, ordered: bool) -> None:
-        settings, records = self._settings, self._records
-        self.queued += size
-        item = split(record, settings.split_bytes) if size >= settings.split_bytes else None
-        if item is not None:
-            records.append((frames.SPLIT, (item, ordered)))
-            return
-        kind = frames.DATA if ordered else frames.LOOSE
-        if not records or records[-1][0] != kind:
-            records.append((kind, Outbox(settings.batch_bytes, settings.limits)))
-        records[-1][1].put(record, size)
+        """Queue a record of `size` bytes."""
+        settings = self._settings
+        entries = self._entries
+        self.queued_bytes += size
+        if size >= settings.split_bytes:
+            split_record = split(record, settings.split_bytes)
+            if split_record is not None:
+                entries.append((frames.SPLIT, (split_record, ordered)))
+                return
+        kind = frames.DATA if ordered else frames.UNORDERED
+        if not entries or entries[-1][0] != kind:
+            entries.append((kind, Outbox(settings.batch_bytes, settings.limits)))
+        _, outbox = entries[-1]
+        outbox.put(record, size)
 
-    def message(self) -> OutgoingMessage:
-        """The next one, as it leaves; there is one while something is `queued`."""
-        records = self._records
-        if self._views and (self._piece_next or not records):
-            return self._piece()
-        self._piece_next = True
-        kind, what = records[0]
+    def take_message(self) -> OutgoingMessage:
+        """Remove and return the next message. There is one as long as `queued_bytes` is not 0."""
+        entries = self._entries
+        if self._large_buffers and (self._is_turn_of_piece or not entries):
+            return self._take_piece()
+        self._is_turn_of_piece = True
+        kind, content = entries[0]
         if kind == frames.SPLIT:
-            records.popleft()
-            return self._split(*what)
-        batch, size = what.take()
-        if not len(what):
-            records.popleft()
-        self.queued -= size
+            entries.popleft()
+            return self._begin_split(*content)
+        batch, size = content.take()
+        if not len(content):
+            entries.popleft()
+        self.queued_bytes -= size
         return OutgoingMessage(frames.encode_batch(batch, kind), len(batch), size)
 
-    def _split(self, item: SplitRecord, ordered: bool) -> OutgoingMessage:
-        self._views.extend(view for _, view in item.large)
-        text = bytes([ordered]) + b"".join(_CUT.pack(at, len(view)) for at, view in item.large)
-        size = len(item.rest.header) + sum(map(len, item.rest.buffers))
-        self.queued -= size
-        # The list of a mixture of experts can be too long for a header.
-        fits = len(text) <= self._settings.limits.header_bytes
-        cuts = Record(text) if fits else Record(b"", [text])
-        return OutgoingMessage(frames.encode_batch([cuts, item.rest], frames.SPLIT), 1, size)
+    def _begin_split(self, split_record: SplitRecord, ordered: bool) -> OutgoingMessage:
+        """Return the SPLIT message of a record, and queue its large buffers to follow in pieces."""
+        rest, large = split_record
+        self._large_buffers.extend(view for _, view in large)
+        size = len(rest.header) + sum(map(len, rest.buffers))
+        self.queued_bytes -= size
 
-    def _piece(self) -> OutgoingMessage:
-        view = self._views[0]
-        piece = view[self._offset : self._offset + self._settings.piece_bytes]
-        self._offset += len(piece)
-        if self._offset == len(view):
-            self._views.popleft()
-            self._offset = 0
-        self.queued -= len(piece)
-        self._piece_next = False
-        return OutgoingMessage(
-            frames.encode_batch([Record(b"", [piece])], frames.PIECE), 0, len(piece)
-        )
+        cuts = b"".join(_CUT.pack(index, len(view)) for index, view in large)
+        cut_list = bytes([ordered]) + cuts
+        # For the weights of a mixture of experts, the list can be too long for a header.
+        if len(cut_list) <= self._settings.limits.header_bytes:
+            list_record = Record(cut_list)
+        else:
+            list_record = Record(b"", [cut_list])
+        return OutgoingMessage(frames.encode_batch([list_record, rest], frames.SPLIT), 1, size)
+
+    def _take_piece(self) -> OutgoingMessage:
+        """Return the PIECE message with the next bytes of the oldest large buffer."""
+        buffer = self._large_buffers[0]
+        piece = buffer[self._piece_offset : self._piece_offset + self._settings.piece_bytes]
+        self._piece_offset += len(piece)
+        if self._piece_offset == len(buffer):
+            self._large_buffers.popleft()
+            self._piece_offset = 0
+        self.queued_bytes -= len(piece)
+        self._is_turn_of_piece = False
+        parts = frames.encode_batch([Record(b"", [piece])], frames.PIECE)
+        return OutgoingMessage(parts, 0, len(piece))
 
     def clear(self) -> None:
-        self._records.clear()
-        self._views.clear()
-        self.queued = self._offset = 0
+        self._entries.clear()
+        self._large_buffers.clear()
+        self.queued_bytes = 0
+        self._piece_offset = 0
 
 
-class _Incomplete:
-    """A record that waits for its large buffers. `cuts`: their places and sizes."""
+class _IncompleteRecord:
+    """A record that waits for its large buffers."""
 
     def __init__(
-        self, rest: Record, cuts: list[tuple[int, int]], ordered: bool, block: SegmentWriter | None
+        self, rest: Record, cuts: list[tuple[int, int]], ordered: bool, writer: SegmentWriter | None
     ) -> None:
         self.record = rest
-        self.cuts = deque(cuts)
+        self.missing = deque(cuts)
+        """The index and the size of each buffer that has not arrived yet."""
         self.ordered = ordered
-        self.block = block
-        """The shared memory that takes the buffers, if there is any."""
+        self.writer = writer
+        """Writes the buffers into shared memory. If None, they go into private memory."""
 
 
-class Arrivals:
-    """What comes in by a link whose records have come in parts."""
+class Reassembler:
+    """Puts the split records of one link together, and keeps ordered records in order."""
 
-    def __init__(self, limits: FrameLimits, reserve: Reserve | None = None) -> None:
+    def __init__(self, limits: FrameLimits, reserve: ReserveSharedMemory | None = None) -> None:
         self._limits = limits
         self._reserve = reserve
-        self._incomplete: deque[_Incomplete] = deque()
-        self._held: deque[Record | _Incomplete] = deque()
-        """Ordered records, from the first that is not whole."""
-        self._view = memoryview(b"")
-        """Of the buffer that comes in now, and how much of it has."""
-        self._got = 0
+        self._incomplete: deque[_IncompleteRecord] = deque()
+        self._held_back: deque[Record | _IncompleteRecord] = deque()
+        """The ordered records, from the first one that is incomplete."""
+        self._buffer = memoryview(b"")
+        """The large buffer whose pieces are arriving."""
+        self._received_bytes = 0
+        """How much of that buffer has arrived."""
 
-    def take(self, batch: RecordBatch) -> list[Record]:
-        """A message came in: the records that may be delivered now. Raises `WireError`."""
+    def accept(self, batch: RecordBatch) -> list[Record]:
+        """Take a message, and return the records that can be delivered now. Raises `WireError`."""
         if batch.kind == frames.SPLIT:
-            self._split(batch.records)
+            self._accept_split(batch.records)
         elif batch.kind == frames.PIECE:
-            return self._piece(batch.records)
-        elif batch.kind == frames.LOOSE or not self._held:
+            return self._accept_piece(batch.records)
+        elif batch.kind == frames.UNORDERED or not self._held_back:
             return batch.records
         else:
-            self._held.extend(batch.records)
+            self._held_back.extend(batch.records)
         return []
 
-    def _split(self, records: list[Record]) -> None:
-        if len(records) != 2 or len(records[0].buffers) != (0 if records[0].header else 1):
+    def _accept_split(self, records: list[Record]) -> None:
+        """Begin a record whose large buffers follow in pieces."""
+        if len(records) != 2:
             raise WireError("malformed split", f"{len(records)} records")
-        listed, rest = records
-        text = listed.header or bytes(listed.buffers[0])
-        size, odd = divmod(len(text) - 1, _CUT.size)
-        if odd or not 0 < size <= self._limits.record_buffers:
-            raise WireError("malformed split", f"{len(text)} bytes")
-        cuts = list(_CUT.iter_unpack(text[1:]))
-        places = [at for at, _ in cuts]
-        if places != sorted(set(places)) or places[-1] >= len(rest.buffers) + len(cuts):
-            raise WireError("malformed split", f"buffers {places[:9]}")
-        most = self._limits.buffer_bytes
-        if wrong := [size for _, size in cuts if not 0 < size <= most]:
-            raise WireError("oversized buffer", f"{wrong[0]} bytes, at most {most}")
-        block = None
-        if self._reserve is not None:
-            block = self._reserve(rest.header, [size for _, size in cuts])
-        item = _Incomplete(Record(rest.header, list(rest.buffers)), cuts, bool(text[0]), block)
-        self._incomplete.append(item)
-        if item.ordered:
-            self._held.append(item)
+        list_record, rest = records
+        # The list is either the header or the only buffer of the first record.
+        expected_buffers = 0 if list_record.header else 1
+        if len(list_record.buffers) != expected_buffers:
+            raise WireError("malformed split", f"{len(records)} records")
+        cut_list = list_record.header or bytes(list_record.buffers[0])
+        cuts = self._decode_cuts(cut_list, len(rest.buffers))
+        ordered = bool(cut_list[0])
 
-    def _piece(self, records: list[Record]) -> list[Record]:
+        writer = None
+        if self._reserve is not None:
+            writer = self._reserve(rest.header, [size for _, size in cuts])
+        record = Record(rest.header, list(rest.buffers))
+        incomplete = _IncompleteRecord(record, cuts, ordered, writer)
+        self._incomplete.append(incomplete)
+        if ordered:
+            self._held_back.append(incomplete)
+
+    def _decode_cuts(self, cut_list: bytes, small_buffer_count: int) -> list[tuple[int, int]]:
+        """Return the index and the size of each buffer that a SPLIT lists. Raises `WireError`."""
+        count, stray_bytes = divmod(len(cut_list) - 1, _CUT.size)
+        if stray_bytes or not 0 < count <= self._limits.record_buffers:
+            raise WireError("malformed split", f"{len(cut_list)} bytes")
+        cuts = list(_CUT.iter_unpack(cut_list[1:]))
+        indexes = [index for index, _ in cuts]
+        if indexes != sorted(set(indexes)) or indexes[-1] >= small_buffer_count + len(cuts):
+            raise WireError("malformed split", f"buffers {indexes[:9]}")
+        max_bytes = self._limits.buffer_bytes
+        for _, size in cuts:
+            if not 0 < size <= max_bytes:
+                raise WireError("oversized buffer", f"{size} bytes, at most {max_bytes}")
+        return cuts
+
+    def _accept_piece(self, records: list[Record]) -> list[Record]:
+        """Add a piece to the oldest incomplete record, and return the records that it frees."""
         if len(records) != 1 or len(records[0].buffers) != 1 or not self._incomplete:
             raise WireError("malformed piece", f"{len(records)} records")
-        item, (data,) = self._incomplete[0], records[0].buffers
-        at, size = item.cuts[0]
-        end = self._got + len(data)
-        if not self._got < end <= size:
-            raise WireError("malformed piece", f"{len(data)} bytes at {self._got} of {size}")
-        if item.block is not None:
-            self._write_shared(item, item.block, data, size)
-        elif len(data) == size:  # a buffer of one piece is where it should be
-            self._view = memoryview(data)
+        incomplete = self._incomplete[0]
+        piece = records[0].buffers[0]
+        index, size = incomplete.missing[0]
+        start = self._received_bytes
+        end = start + len(piece)
+        if not start < end <= size:
+            raise WireError("malformed piece", f"{len(piece)} bytes at {start} of {size}")
+
+        if incomplete.writer is not None:
+            self._write_shared(incomplete, incomplete.writer, piece, size)
+        elif len(piece) == size:  # A buffer of one piece needs no copy.
+            self._buffer = memoryview(piece)
         else:
-            if not self._got:
-                self._view = allocate(size)
-            self._view[self._got : end] = data
-        self._got = end
+            if start == 0:
+                self._buffer = allocate(size)
+            self._buffer[start:end] = piece
+        self._received_bytes = end
         if end < size:
             return []
-        item.record.buffers.insert(at, self._view)  # type: ignore[attr-defined]  # a list of ours
-        item.cuts.popleft()
-        self._view, self._got = memoryview(b""), 0
-        return [] if item.cuts else self._whole(self._incomplete.popleft())
+
+        # `_accept_split` has made `buffers` a list.
+        incomplete.record.buffers.insert(index, self._buffer)  # type: ignore[attr-defined]
+        incomplete.missing.popleft()
+        self._buffer = memoryview(b"")
+        self._received_bytes = 0
+        if incomplete.missing:
+            return []
+        return self._release_completed(self._incomplete.popleft())
 
     def _write_shared(
-        self, item: _Incomplete, block: SegmentWriter, data: Buffer, size: int
+        self, incomplete: _IncompleteRecord, writer: SegmentWriter, piece: Buffer, size: int
     ) -> None:
-        """Write a piece of a buffer of `size` bytes into `block`, or else into private memory."""
-        if not self._got:
-            self._view = block.begin_buffer(size)
-        if block.write(data):
+        """Write a piece of a buffer of `size` bytes to shared memory, or else to private memory."""
+        start = self._received_bytes
+        if start == 0:
+            self._buffer = writer.begin_buffer(size)
+        if writer.write(piece):
             return
-        item.block = None
+        incomplete.writer = None
         private = allocate(size)
-        private[: self._got] = self._view[: self._got]
-        private[self._got : self._got + len(data)] = data
-        self._view = private
+        private[:start] = self._buffer[:start]
+        private[start : start + len(piece)] = piece
+        self._buffer = private
 
-    def _whole(self, item: _Incomplete) -> list[Record]:
-        if not item.ordered:
-            return [item.record]
-        found, held = [], self._held
-        while held and not (isinstance(held[0], _Incomplete) and held[0].cuts):
-            first = held.popleft()
-            found.append(first.record if isinstance(first, _Incomplete) else first)
-        return found
+    def _release_completed(self, completed: _IncompleteRecord) -> list[Record]:
+        """Return a record that has become complete, and the records that it has held back."""
+        if not completed.ordered:
+            return [completed.record]
+        released = []
+        while self._held_back:
+            first = self._held_back[0]
+            if not isinstance(first, _IncompleteRecord):
+                released.append(first)
+            elif first.missing:
+                break
+            else:
+                released.append(first.record)
+            self._held_back.popleft()
+        return released

@@ -1,4 +1,4 @@
-"""How the links of a process behave, and where it is reached."""
+"""Holds the settings of a process's links, and decides where the process listens."""
 
 from __future__ import annotations
 
@@ -11,38 +11,41 @@ from runtime.wire import frames
 
 @dataclass(frozen=True, slots=True)
 class SocketSettings:
-    """Times in seconds, sizes in bytes."""
+    """The timeouts, sizes and keys of a transport. Times are in seconds."""
 
     connect_s: float = 5.0
     """How long a dial waits for a peer that does not listen yet."""
     linger_s: float = 1.0
-    """How long a link that is closed goes on flushing."""
-    high_water: int = 8 * 1024 * 1024
-    """So much of a link's large buffers may lie in ZeroMQ; what follows waits here until it is less."""
+    """How long a closed link goes on sending what it has queued."""
+    high_water_bytes: int = 8 * 1024 * 1024
+    """How much of a link's large buffers ZeroMQ may hold. Further records wait in the link."""
     batch_bytes: int = 64 * 1024
-    """So much is sent at once, without waiting for the end of the loop pass."""
-    apart_bytes: int = 64 * 1024
-    """Buffers of at least that size are sent and received without a copy."""
+    """When this much is queued, it is sent without waiting for the end of the loop's pass."""
+    zero_copy_bytes: int = 64 * 1024
+    """Buffers of at least this size are sent and received without a copy."""
     split_bytes: int = 1024 * 1024
-    """Buffers of at least that size travel in pieces, between which other records go."""
+    """Buffers of at least this size travel in pieces, so that other records can go in between."""
     piece_bytes: int = 1024 * 1024
-    """Size of those pieces."""
+    """The size of those pieces."""
     turn_s: float = 0.002
-    """How long one socket is busy before other callbacks (and sockets) have their turn."""
-    pipe_messages: int = 4
-    """Messages that ZeroMQ holds per link until they are written. Few, since the socket tells at once when there is
-    room for more, and memory that is used again is warm."""
+    """How long one socket may keep the loop busy before other callbacks get their turn."""
+    unsent_messages: int = 4
+    """How many messages of a link ZeroMQ holds until they are written.
+
+    Few are enough, since the socket signals at once when it has room. And memory that is used
+    again soon is warm.
+    """
     unread_messages: int = 16
-    """Messages that ZeroMQ holds per link until we take them."""
+    """How many messages of a link ZeroMQ holds until this process reads them."""
     limits: frames.FrameLimits = frames.LIMITS
     security: Security | None = None
-    """Keys for tcp://, which nothing goes over unencrypted; None: this process has no tcp:// links."""
+    """The keys that encrypt tcp://. Without keys, the process has no tcp:// links."""
     accept_from: tuple[str, ...] = ()
-    """IP addresses that tcp:// connections are taken from, others are closed unread; empty: from everywhere."""
+    """The IP addresses from which tcp:// connections are accepted. If empty, all are."""
     ports: tuple[int, int] | None = None
-    """Lowest and highest port that stand for tcp port 0; None: any that the kernel has."""
+    """The lowest and the highest port that stand for tcp port 0. If None, the kernel chooses."""
     insecure: bool = False
-    """Allow tcp:// without keys. For measurements."""
+    """Whether tcp:// is allowed without keys. This is for measurements."""
 
 
 def plan_listening(
@@ -52,8 +55,11 @@ def plan_listening(
     accept_from: tuple[str, ...],
     ports: tuple[int, int] | None,
 ) -> tuple[str, SocketSettings | None]:
-    """Where a process of a job is to listen, and its settings: at `ipc`, and by TCP at the IP address `host` where there
-    is one. `keys`: a `Security`, as plain data."""
+    """Return the addresses at which a process of a job is to listen, and its settings.
+
+    It listens at `ipc`, and also by TCP if it has an IP address `host`. `keys` are the fields of a
+    `Security`.
+    """
     if not host:
         return ipc, None
     security = Security(*keys) if keys else None

@@ -1,17 +1,19 @@
-"""Large buffers between the processes of a host: copied once, into memory whose file descriptor goes to the receiver.
+"""Passes large buffers between the processes of a host with one copy, through shared memory.
 
-`SharedMemoryPool.stage` copies the large buffers of a record into one memfd. A link passes the descriptor on, and keeps the memory
-in use until its receiver has said that it needs it no longer (see `local_link`). Then it is used again: new pages cost
-many times a copy into warm ones. Memory of a receiver that died first is closed instead, and the kernel frees what nobody has.
+`SharedMemoryPool.stage` copies the large buffers of a record into one segment (see `segments`). A
+link sends the segment's descriptor, and keeps the segment in use until the receiver releases it
+(see `unix_link`). The pool then uses it again, since new pages cost many times as much as a copy
+into warm ones. If the receiver dies first, the segment is closed instead, and the kernel frees it
+when no process has it.
 
-`receive` maps such a descriptor privately: whoever has the buffers may write to them, and nobody else sees it. A child
-that is forked meanwhile still reads the sender's pages. So the sender is told that what was held at a fork may not be used again.
+`map_received` maps such a descriptor privately, so the receiver may write to its buffers and nobody
+else sees that. A child that it forks meanwhile still reads the sender's pages. So the sender is
+told not to use a segment again that was held during a fork.
 """
 
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import errno
 import logging
 import mmap
@@ -28,7 +30,15 @@ from functools import cache, partial
 from runtime.base import limits, syscalls
 from runtime.errors import WireError
 from runtime.transport.arena import ArenaAccount, ArenaSpec
-from runtime.transport.memory import allocate, lack_of_memory
+from runtime.transport.memory import HUGE_PAGE_BYTES, allocate, make_no_memory_error
+from runtime.transport.segments import (
+    SegmentUse,
+    SegmentWriter,
+    SharedSegment,
+    align_size,
+    compute_offset,
+)
+from runtime.transport.segments import find_segment_use as find_segment_use
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes
 
@@ -37,196 +47,39 @@ logger = logging.getLogger(__name__)
 MIN_SHARED_BYTES = 128 * 1024
 """Smaller buffers are quicker through the socket."""
 
-_LEAST_BROADCAST_BYTES = 4096
-"""In a broadcast, buffers from that size on share the memory of the large ones."""
-_MOST_MAPPINGS = 16_384
-"""Of received memory; what comes after that is copied. A process may have 65,530 (`vm.max_map_count`)."""
-_LOCK_PATIENCE_S = 0.05
+_MIN_BROADCAST_BYTES = 4096
+"""In a broadcast, buffers of at least this size share the segment of the large ones."""
+_MAX_RECEIVED_MAPPINGS = 16_384
+"""Segments beyond this number are copied. A process may have 65,530 (`vm.max_map_count`)."""
+_LOCK_TIMEOUT_S = 0.05
 _IDLE_S = 5.0
-"""Memory that nobody has used for so long goes back to the system."""
-_ALIGNED = 64
-_PIECE_BYTES = 1024 * 1024
-_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
-_NO_RESERVE, _FIXED, _COLLAPSE = 0x4000, 0x10, 25  # `mmap` has no names for them
-_HUGE_BYTES = 2 * 1024 * 1024
-"""A huge page."""
+"""A segment that nobody has used for so long goes back to the system."""
 
-# Python's own `mmap` would keep one more descriptor for each mapping. These keep the interpreter lock: they are short.
-_libc = ctypes.PyDLL(None, use_errno=True)
-_libc.mmap.restype = ctypes.c_size_t
-_libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
-_libc.munmap.argtypes = [ctypes.c_size_t, ctypes.c_size_t]
-# This one gives the lock up: the kernel may have to compact memory.
-_madvise = ctypes.CDLL(None, use_errno=True).madvise
-_madvise.argtypes = [ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int]
-_FAILED = ctypes.c_size_t(-1).value
+_pools: weakref.WeakSet[SharedMemoryPool] = weakref.WeakSet()
+_received_segments: dict[int, SharedSegment] = {}
+"""The segments of other processes that are mapped here, by their address."""
 
 
-class SharedSegment:
-    """A memfd that is mapped here. `unused(memory)` is called, on any thread, when nothing that was made of `show()` is
-    left. `again`: it may be used for something else then."""
-
-    __slots__ = ("address", "again", "counts", "fd", "idle_since", "size", "unused", "uses")
-
-    def __init__(
-        self, fd: int, size: int, how: int, unused: Callable[[SharedSegment], None]
-    ) -> None:
-        """`fd` is ours from here on. Raises `OSError`."""
-        try:
-            address = _map(fd, size, how | _NO_RESERVE)
-        except OSError:
-            os.close(fd)
-            raise
-        self.fd = fd
-        self.size = size
-        self.address = address
-        self.unused = unused
-        self.again = True
-        self.counts = True
-        """Whether it is taken from the host's allowance."""
-        self.idle_since = 0.0
-        self.uses = 0
-
-    def make_huge(self, offset: int) -> bool:
-        """Have the kernel (6.1 or newer) put the bytes at `offset` into a huge page.
-
-        Return whether it is worth asking for more. That takes about as long as the first copy did;
-        each receiver then maps and unmaps the page in a ninth of the time.
-        """
-        failed = _madvise(self.address + offset, _HUGE_BYTES, _COLLAPSE)
-        return not failed or ctypes.get_errno() == errno.EAGAIN  # which is about this page alone
-
-    def show(self) -> memoryview:
-        """Its bytes. What is made of them keeps it in use."""
-        shown = SegmentUse.from_address(self.address)
-        shown.memory = self
-        return memoryview(shown).cast("B")[: self.size]
-
-    def close(self) -> None:
-        _libc.munmap(self.address, self.size)
-        if self.fd >= 0:
-            os.close(self.fd)
-
-
-def _map(fd: int, size: int, flags: int) -> int:
-    """What may lie in huge pages is mapped where one begins: else it is mapped page by page. Raises `OSError`."""
-    if not size or size % _HUGE_BYTES:
-        return _mmap(None, size, _READ_WRITE, flags, fd)
-    room = _mmap(None, size + _HUGE_BYTES, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON, -1)
-    before = -room % _HUGE_BYTES
-    try:
-        address = _mmap(room + before, size, _READ_WRITE, flags | _FIXED, fd)
-    except OSError:
-        _libc.munmap(room, size + _HUGE_BYTES)
-        raise
-    if before:
-        _libc.munmap(room, before)
-    _libc.munmap(address + size, _HUGE_BYTES - before)
-    return address
-
-
-def _mmap(at: int | None, size: int, access: int, flags: int, fd: int) -> int:
-    address: int = _libc.mmap(at, size, access, flags, fd, 0)
-    if address == _FAILED:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return address
-
-
-class SegmentUse(ctypes.Array[ctypes.c_char]):
-    """What the views of one use of a `SharedSegment` have in common. It is as long as they are."""
-
-    _type_ = ctypes.c_char
-    _length_ = 1 << 46  # more than any memory has: nothing behind its end is ever looked at
-    memory: SharedSegment
-
-    def __del__(self) -> None:
-        self.memory.unused(self.memory)
-
-
-def find_segment_use(buffer: Buffer) -> SegmentUse | None:
-    """The use of shared memory that these bytes lie in, if any."""
-    found = buffer.obj if type(buffer) is memoryview else None
-    return found if type(found) is SegmentUse else None
-
-
-def offset_of(buffer: Buffer, shown: SegmentUse) -> int:
-    """Where the bytes of `buffer` begin in the memory that shows them."""
-    address: int = shown.memory.address
-    return int(ctypes.addressof(ctypes.c_char.from_buffer(buffer))) - address
-
-
-# sending
-
-
-class SegmentWriter:
-    """One use of a `SharedSegment`, which is filled with buffers from front to back."""
-
-    def __init__(self, memory: SharedSegment) -> None:
-        memory.uses += 1
-        self._memory = memory
-        self._shown = memory.show()
-        self._at = 0
-        self._is_new = memory.uses == 1
-        # Huge pages are not worth it for what is used once.
-        self._makes_huge = memory.uses == 2 and memory.size >= _HUGE_BYTES
-        self._huge_until = 0
-
-    def begin_buffer(self, size: int) -> memoryview:
-        """Return the place of the next buffer, which the following writes fill."""
-        self._at = _aligned(self._at)
-        return self._shown[self._at : self._at + size]
-
-    def write(self, data: Buffer | GpuBytes) -> bool:
-        """Append `data`. Return False if the system has no memory for it."""
-        end = self._at + len(data)
-        while self._makes_huge and self._huge_until < end:
-            self._makes_huge = self._memory.make_huge(self._huge_until)
-            self._huge_until += _HUGE_BYTES
-        if self._is_new:
-            return self._write_to_file(data)
-        target = self._shown[self._at : end]
-        if isinstance(data, GpuBytes):
-            data.copy_into(target)
-        else:
-            source = memoryview(data)
-            for start in range(0, len(source), _PIECE_BYTES):  # other threads run in between
-                target[start : start + _PIECE_BYTES] = source[start : start + _PIECE_BYTES]
-        self._at = end
-        return True
-
-    def _write_to_file(self, data: Buffer | GpuBytes) -> bool:
-        """Fill new pages. This way takes half of the time, and a lack of memory is no signal."""
-        pieces = data.read_pieces() if isinstance(data, GpuBytes) else [memoryview(data)]
-        try:
-            for piece in pieces:
-                end = self._at + len(piece)
-                while self._at < end:
-                    rest = piece[self._at - end :]
-                    self._at += os.pwrite(self._memory.fd, rest, self._at)
-        except OSError:
-            self._memory.again = False
-            return False
-        return True
+# -- sending ----------------------------------------------------------------------------------
 
 
 class SharedMemoryPool:
-    """The memory that this process shares with others of its host. `stage` is for any thread."""
+    """The segments that this process lends to others on its host. Any thread may call `stage`."""
 
-    def __init__(self, allowance: ArenaAccount) -> None:
-        self._allowance = allowance
+    def __init__(self, account: ArenaAccount) -> None:
+        self._account = account
         self._lock = threading.Lock()
         self._free: list[SharedSegment] = []
         self._returned: deque[SharedSegment] = deque()
-        """Not in use any more, and not yet in `_free`."""
+        """The segments that have become unused, and are not in `_free` yet."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._watched = False
-        """Somebody will look for memory that is idle."""
+        self._idle_check_is_scheduled = False
         _pools.add(self)
 
     @classmethod
     def from_spec(cls, spec: tuple[str, int, int] | None) -> SharedMemoryPool | None:
-        """Within what the agent allows; None where it allows nothing, or is gone."""
+        """Return a pool within the arena of `spec`, or None without one or if the agent is gone."""
         if spec is None:
             return None
         try:
@@ -238,88 +91,101 @@ class SharedMemoryPool:
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> list[Buffer]:
         """Copy `buffers`, the large ones into shared memory. See `Transport.stage`."""
         sources = [_as_bytes(buffer) for buffer in buffers]
-        least = _LEAST_BROADCAST_BYTES if broadcast else MIN_SHARED_BYTES
-        sizes = [len(source) for source in sources if len(source) >= least]
-        block = self.reserve(sizes, broadcast) if sum(sizes) >= MIN_SHARED_BYTES else None
-        if block is None:
+        min_bytes = _MIN_BROADCAST_BYTES if broadcast else MIN_SHARED_BYTES
+        sizes = [len(source) for source in sources if len(source) >= min_bytes]
+        writer = None
+        if sum(sizes) >= MIN_SHARED_BYTES:
+            writer = self.reserve(sizes, broadcast)
+        if writer is None:
             return [bytes(source) for source in sources]
+
         staged: list[Buffer] = []
         for source in sources:
-            if len(source) < least:
+            if len(source) < min_bytes:
                 staged.append(bytes(source))
                 continue
-            staged.append(block.begin_buffer(len(source)))
-            if not block.write(source):
+            staged.append(writer.begin_buffer(len(source)))
+            if not writer.write(source):
                 return [bytes(source) for source in sources]
         return staged
 
     def reserve(self, sizes: Sequence[int], broadcast: bool = False) -> SegmentWriter | None:
-        """Return room for buffers of these sizes, or None. A `broadcast` may exceed the bound."""
-        size = _round_up(sum(map(_aligned, sizes)))
-        memory = self._take(size)
-        if memory is None and broadcast and not self._closed:
-            memory = self._take_beyond_allowance(size)
-        return None if memory is None else SegmentWriter(memory)
+        """Return a writer for buffers of these sizes, or None if the arena has no room.
 
-    def watch(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Give idle memory back to the system, from now on, by threads of `loop`."""
+        A `broadcast` may exceed the arena.
+        """
+        size = _round_up_segment_size(sum(map(align_size, sizes)))
+        segment = self._acquire_segment(size)
+        if segment is None and broadcast and not self._closed:
+            segment = self._create_beyond_arena(size)
+        if segment is None:
+            return None
+        return SegmentWriter(segment)
+
+    def free_idle_periodically(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Give idle segments back to the system from now on, on the executor of `loop`."""
         self._loop = loop
 
-    def tidy(self, idle_s: float) -> bool:
-        """Give back what nobody has used for `idle_s`. Whether there is more that is not in use."""
+    def free_idle(self, idle_s: float) -> bool:
+        """Free the segments that were unused for `idle_s`. Return whether unused ones remain."""
         with self._lock:
-            return self._tidy(idle_s)
+            return self._free_idle_locked(idle_s)
 
     def close(self) -> None:
-        """No more shared memory; what is in use stays until it is not."""
+        """Free the unused segments, and make no more. Those that are in use stay valid."""
         self._closed = True
-        self.tidy(0.0)
+        self.free_idle(0.0)
 
-    def _take(self, size: int) -> SharedSegment | None:
+    def _acquire_segment(self, size: int) -> SharedSegment | None:
+        """Return a free segment that fits `size`, or a new one if the arena has room, or None."""
         # A signal handler that sends may have interrupted the very thread that holds the lock.
         if not self._wait_until_unlocked():
             return None
         with self._lock:
-            self._tidy(_IDLE_S)
-            fitting = [memory for memory in self._free if size <= memory.size <= 2 * size]
+            self._free_idle_locked(_IDLE_S)
+            fitting = [segment for segment in self._free if size <= segment.size <= 2 * size]
             if fitting:
-                memory = min(fitting, key=lambda m: (m.size, -m.idle_since))  # the warmest
-                self._free.remove(memory)
-                return memory
-            if self._closed or not self._allowance.take(size):
-                if self._closed or not self._free:
+                # Take the smallest, and of those the warmest.
+                best = min(fitting, key=lambda segment: (segment.size, -segment.idle_since))
+                self._free.remove(best)
+                return best
+            if self._closed:
+                return None
+            if not self._account.charge(size):
+                # Make room by freeing the segments that do not fit.
+                if not self._free:
                     return None
-                self._tidy(0.0)
-                if not self._allowance.take(size):
+                self._free_idle_locked(0.0)
+                if not self._account.charge(size):
                     return None
         try:
-            return self._create(size, _most_descriptors())
-        except OSError:  # no descriptor is left, or no memory
-            self._allowance.give_back(size)
+            return self._create_segment(size, _read_descriptor_budget())
+        except OSError:  # No descriptor or no memory is left.
+            self._account.refund(size)
             return None
 
-    def _take_beyond_allowance(self, size: int) -> SharedSegment | None:
-        """Make memory for one use. It is always less than a copy in each receiver would be."""
+    def _create_beyond_arena(self, size: int) -> SharedSegment | None:
+        """Make a segment for one broadcast. It always takes less than a copy in each receiver."""
         try:
-            memory = self._create(size, 2 * _most_descriptors())
+            segment = self._create_segment(size, 2 * _read_descriptor_budget())
         except OSError as error:
             _warn_once(
                 "a broadcast gets no shared memory, so each worker gets a copy of its own: "
                 + limits.explain(error)
             )
             return None
-        memory.counts = False
-        memory.again = False
-        if not self._allowance.has_room(size):
+        segment.is_in_arena = False
+        segment.reusable = False
+        if not self._account.has_room(size):
             _warn_once(
                 "a broadcast takes shared memory beyond --arena, since each worker would otherwise "
                 "get a copy. Broadcasts are quicker if --arena has room for two versions of the "
                 "weights"
             )
-        return memory
+        return segment
 
-    def _create(self, size: int, descriptor_limit: int) -> SharedSegment:
-        """Make new memory with a descriptor below `descriptor_limit`. Raises `OSError`."""
+    def _create_segment(self, size: int, descriptor_limit: int) -> SharedSegment:
+        """Make a new segment with a descriptor below `descriptor_limit`. Raises `OSError`."""
         fd = syscalls.memfd_create("runtime")
         try:
             if fd >= descriptor_limit:
@@ -328,52 +194,59 @@ class SharedMemoryPool:
         except OSError:
             os.close(fd)
             raise
-        return SharedSegment(fd, size, mmap.MAP_SHARED, self._unused)
+        return SharedSegment(fd, size, mmap.MAP_SHARED, self._on_unused)
 
     def _wait_until_unlocked(self) -> bool:
         """Wait briefly for the lock to be free, and return whether it was."""
-        give_up = time.monotonic() + _LOCK_PATIENCE_S
+        deadline = time.monotonic() + _LOCK_TIMEOUT_S
         while self._lock.locked():
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 return False
             time.sleep(0.001)
         return True
 
-    def _unused(self, memory: SharedSegment) -> None:
-        """Wherever the collector runs, under our own lock, too."""
-        memory.idle_since = time.monotonic()
-        self._returned.append(memory)
-        if self._loop is not None and not self._watched:
-            self._watched = True
-            self._look_later(self._loop)
+    def _on_unused(self, segment: SharedSegment) -> None:
+        """Take a segment back. The collector calls this anywhere, even under the pool's lock."""
+        segment.idle_since = time.monotonic()
+        self._returned.append(segment)
+        if self._loop is not None and not self._idle_check_is_scheduled:
+            self._idle_check_is_scheduled = True
+            self._schedule_idle_check(self._loop)
 
-    def _look_later(self, loop: asyncio.AbstractEventLoop) -> None:
-        with suppress(RuntimeError):  # it is closed
-            loop.call_soon_threadsafe(loop.call_later, _IDLE_S, self._look, loop)
+    def _schedule_idle_check(self, loop: asyncio.AbstractEventLoop) -> None:
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(loop.call_later, _IDLE_S, self._start_idle_check, loop)
 
-    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
-        def look() -> None:  # on a thread: the system takes a while for many gigabytes
-            self._watched = False
-            if self.tidy(_IDLE_S):
-                self._watched = True
-                self._look_later(loop)
+    def _start_idle_check(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Free the idle segments on a thread, since many gigabytes take the system a while."""
 
-        loop.run_in_executor(None, look)
+        def check() -> None:
+            self._idle_check_is_scheduled = False
+            if self.free_idle(_IDLE_S):
+                self._idle_check_is_scheduled = True
+                self._schedule_idle_check(loop)
 
-    def _tidy(self, idle_s: float) -> bool:
+        loop.run_in_executor(None, check)
+
+    def _free_idle_locked(self, idle_s: float) -> bool:
+        """Do the work of `free_idle`, for a caller that holds the lock."""
         now = time.monotonic()
         while self._returned:
             self._free.append(self._returned.popleft())
-        for memory in [m for m in self._free if not m.again or now - m.idle_since >= idle_s]:
-            self._free.remove(memory)
-            memory.close()
-            if memory.counts:
-                self._allowance.give_back(memory.size)
+        for segment in list(self._free):
+            if segment.reusable and now - segment.idle_since < idle_s:
+                continue
+            self._free.remove(segment)
+            segment.close()
+            if segment.is_in_arena:
+                self._account.refund(segment.size)
         return bool(self._free)
 
-    def _forked(self) -> None:
-        """In a child: all of it is the parent's."""
-        self._lock, self._closed, self._free = threading.Lock(), True, []
+    def _disown_after_fork(self) -> None:
+        """Close the pool in a forked child without freeing its segments, which are the parent's."""
+        self._lock = threading.Lock()
+        self._closed = True
+        self._free = []
         self._returned = deque(maxlen=0)
 
 
@@ -386,44 +259,68 @@ def _as_bytes(buffer: Buffer | GpuBytes) -> Buffer | GpuBytes:
     """Return `buffer` in a form whose length is its size in bytes."""
     if isinstance(buffer, GpuBytes):
         return buffer
-    return memoryview(buffer).cast("B") if len(buffer) else b""
+    if not len(buffer):
+        return b""
+    return memoryview(buffer).cast("B")
 
 
-def _round_up(size: int) -> int:
-    """Round up to an eighth, or to huge pages, so that similar sizes can use the same memory."""
-    least_step = _HUGE_BYTES if 2 * size >= _HUGE_BYTES else 1 << 16
-    step = max((1 << size.bit_length()) >> 4, least_step)
+def _round_up_segment_size(size: int) -> int:
+    """Round up by at most an eighth, or to huge pages, so that similar sizes share segments."""
+    min_step = HUGE_PAGE_BYTES if 2 * size >= HUGE_PAGE_BYTES else 64 * 1024
+    next_power_of_two = 1 << size.bit_length()
+    step = max(next_power_of_two // 16, min_step)
     return -(-size // step) * step
 
 
-def _aligned(size: int) -> int:
-    return -(-size // _ALIGNED) * _ALIGNED
+def _read_descriptor_budget() -> int:
+    """Return the descriptor number from which on segments keep none, which is half the limit.
+
+    The system hands out the lowest free number, so a higher one means that half are in use.
+    """
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return soft_limit // 2
 
 
-# receiving
+# -- receiving --------------------------------------------------------------------------------
 
 
-def receive(fd: int, released: Callable[[bool], object]) -> memoryview:
-    """The bytes that came with a descriptor, which is ours from here on: a private view that may be written to.
-    `released(again)` is called, on any thread, when nothing that was made of it is left; `again`: the sender may use
-    the memory again. Raises `WireError`."""
+def map_received(fd: int, on_released: Callable[[bool], object]) -> memoryview:
+    """Take over a descriptor that has arrived, and return a private, writable view of its bytes.
+
+    `on_released(reusable)` is called, on any thread, when nothing is left that was made of the
+    view. `reusable` says whether the sender may overwrite the segment. Raises `WireError`.
+    """
     size = os.fstat(fd).st_size
-    if len(_received) >= _MOST_MAPPINGS:
-        data, at = allocate(size), 0
-        while at < size:
-            at += os.preadv(fd, [data[at:]], at)
+    if len(_received_segments) >= _MAX_RECEIVED_MAPPINGS:
+        copy = allocate(size)
+        offset = 0
+        while offset < size:
+            offset += os.preadv(fd, [copy[offset:]], offset)
         os.close(fd)
-        released(True)
-        return data
+        on_released(True)
+        return copy
+
+    on_unused = partial(_unmap_received, os.getpid(), on_released)
     try:
-        memory = SharedSegment(fd, size, mmap.MAP_PRIVATE, partial(_release, os.getpid(), released))
+        segment = SharedSegment(fd, size, mmap.MAP_PRIVATE, on_unused)
     except OSError as error:
-        raise lack_of_memory(size, error) from None
-    if fd >= _most_descriptors():
-        os.close(fd)  # mapped is enough to read it; it is copied if it is sent on
-        memory.fd = -1
-    _received[memory.address] = memory
-    return memory.show()
+        raise make_no_memory_error(size, error) from None
+    if fd >= _read_descriptor_budget():
+        # The mapping is enough for reading. If the bytes are sent on, they are copied.
+        os.close(fd)
+        segment.fd = -1
+    _received_segments[segment.address] = segment
+    return segment.begin_use()
+
+
+def _unmap_received(
+    receiver_pid: int, on_released: Callable[[bool], object], segment: SharedSegment
+) -> None:
+    """Unmap a received segment and release it, unless this is a forked child of its receiver."""
+    if os.getpid() == receiver_pid:
+        del _received_segments[segment.address]
+        segment.close()
+        on_released(segment.reusable)
 
 
 def copy_privately(buffers: Sequence[Buffer]) -> list[Buffer]:
@@ -431,50 +328,38 @@ def copy_privately(buffers: Sequence[Buffer]) -> list[Buffer]:
     mappings: dict[SharedSegment, memoryview] = {}
     copies: list[Buffer] = []
     for buffer in buffers:
-        shown = find_segment_use(buffer)
-        if shown is not None and shown.memory not in mappings:
-            with suppress(OSError, WireError):  # then it is copied
-                fd = os.dup(shown.memory.fd)
-                mappings[shown.memory] = receive(fd, partial(_give_back, [shown]))
-        if shown is None or shown.memory not in mappings:
+        use = find_segment_use(buffer)
+        if use is not None and use.segment not in mappings:
+            with suppress(OSError, WireError):  # The buffer is copied instead.
+                fd = os.dup(use.segment.fd)
+                mappings[use.segment] = map_received(fd, partial(_end_own_loan, [use]))
+        if use is None or use.segment not in mappings:
             copies.append(bytearray(buffer))
             continue
-        offset = offset_of(buffer, shown)
-        copies.append(mappings[shown.memory][offset : offset + len(buffer)])
+        offset = compute_offset(buffer, use)
+        copies.append(mappings[use.segment][offset : offset + len(buffer)])
     return copies
 
 
-def _give_back(held: list[SegmentUse], again: bool) -> None:
-    """Let go of the memory that this process has lent to itself."""
-    shown = held.pop()
-    if not again:
-        shown.memory.again = False
+def _end_own_loan(held: list[SegmentUse], reusable: bool) -> None:
+    """Let go of a segment that this process has lent to itself."""
+    use = held.pop()
+    if not reusable:
+        use.segment.reusable = False
 
 
-def _release(pid: int, released: Callable[[bool], object], memory: SharedSegment) -> None:
-    if os.getpid() == pid:
-        del _received[memory.address]
-        memory.close()
-        released(memory.again)
-
-
-def _most_descriptors() -> int:
-    """The system gives the lowest number that is free: a higher one says that more than half are in use."""
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
-
-
-_pools = weakref.WeakSet[SharedMemoryPool]()
-_received: dict[int, SharedSegment] = {}
+# -- forks ------------------------------------------------------------------------------------
 
 
 def _before_fork() -> None:
-    for memory in _received.copy().values():
-        memory.again = False
+    # The child goes on reading the senders' pages, and never releases them.
+    for segment in _received_segments.copy().values():
+        segment.reusable = False
 
 
-def _after_fork() -> None:
+def _after_fork_in_child() -> None:
     for pool in _pools:
-        pool._forked()
+        pool._disown_after_fork()
 
 
-os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
+os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

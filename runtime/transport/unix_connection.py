@@ -1,7 +1,7 @@
-"""A connected unix socket: writes what the kernel takes and keeps the rest, receives, passes file descriptors.
+"""Drives one connected unix socket, which carries bytes and file descriptors.
 
-asyncio's own transports would copy what is kept, and receive without the descriptors that come along; so the
-socket is driven here.
+asyncio's own transports would copy what the kernel does not take at once, and would lose the
+descriptors that arrive.
 """
 
 from __future__ import annotations
@@ -23,93 +23,107 @@ from runtime.errors import WireError
 from runtime.transport.base import Buffer
 
 MAX_DESCRIPTORS = 64
-"""Of one message."""
+"""The most file descriptors that one message may carry."""
 
-_TURN_WRITES = 64
-_PIECES = 64
-_RETRIES = 20
-_RETRY_S = 0.05
-"""A kernel that has no memory for a write is asked again so often, after such a pause."""
-_ANCILLARY = socket.CMSG_SPACE(4 * MAX_DESCRIPTORS)
-# Plain ints: the operators of flag enums cost more than the call.
-_CLOEXEC, _TRUNCATED = int(socket.MSG_CMSG_CLOEXEC), int(socket.MSG_CTRUNC)
+_WRITES_PER_TURN = 64
+"""After so many writes, the loop's other callbacks get their turn."""
+_CHUNKS_PER_WRITE = 64
+_MAX_RETRIES = 20
+"""How often a write is tried again for which the kernel has no memory."""
+_RETRY_PAUSE_S = 0.05
+_DESCRIPTOR_BYTES = 4
+_ANCILLARY_BYTES = socket.CMSG_SPACE(_DESCRIPTOR_BYTES * MAX_DESCRIPTORS)
 _CREDENTIALS = struct.Struct("3i")
+"""The pid, the uid and the gid, as SO_PEERCRED gives them."""
+
+# These are plain ints, because the operators of flag enums cost more than the call.
+_CLOEXEC = int(socket.MSG_CMSG_CLOEXEC)
+_TRUNCATED = int(socket.MSG_CTRUNC)
 
 
-class _Loan(NamedTuple):
+class _PendingDescriptors(NamedTuple):
     """The descriptors of the first message in the backlog, until its first byte has left."""
 
     descriptors: Sequence[int]
     chunk_count: int
+    """How many chunks of the backlog belong to that message."""
     encode_without: Callable[[], Sequence[Buffer]]
+    """Returns the same message in a form that needs no descriptors."""
 
 
-class Pipe:
-    """Both directions of one connection. Owns the socket and the descriptors that have arrived."""
+class UnixConnection:
+    """Both directions of one connection. It owns the socket and the descriptors that have arrived.
+
+    What the kernel does not take at once waits in a backlog. `on_drained` is called when that has
+    left, and `on_broken` when nothing can be written any more. Bytes may still arrive after that.
+    The constructor raises `OSError` if the loop cannot watch the socket.
+    """
 
     def __init__(
         self,
-        made: socket.socket,
+        sock: socket.socket,
         *,
-        readable: Callable[[], object],
-        room: Callable[[], None],
-        broken: Callable[[Exception], None],
+        on_readable: Callable[[], object],
+        on_drained: Callable[[], None],
+        on_broken: Callable[[Exception], None],
     ) -> None:
-        """Call `room` when everything has left, and `broken` when nothing can leave any more.
-
-        Something may still come in after that. Raises `OSError`.
-        """
-        made.setblocking(False)
+        sock.setblocking(False)
         self._loop = asyncio.get_running_loop()
-        self._socket = made
-        self._send = made.send
-        self._receive = made.recvmsg_into
-        self._room = room
-        self._broken = broken
+        self._socket = sock
+        self._send = sock.send
+        self._recvmsg_into = sock.recvmsg_into
+        self._on_drained = on_drained
+        self._on_broken = on_broken
+        self._received_descriptors: deque[int] = deque()
+
         self._backlog: deque[memoryview] = deque()
-        self._loan: _Loan | None = None
-        self._arrived: deque[int] = deque()
-        self._writes = False
-        self._is_mute = False
+        self.unsent_bytes = 0
+        """The size of the backlog."""
+        self._pending_descriptors: _PendingDescriptors | None = None
+        self._is_watching_writable = False
+        self._is_writing_disabled = False
         self._is_mid_message = False
         """Whether a message may have left in part."""
-        self._retries = 0
-        self._retry: asyncio.TimerHandle | None = None
+        self._retry_count = 0
+        self._retry_timer: asyncio.TimerHandle | None = None
         self._lock = threading.Lock()
-        """Held from a write until `unsent` says what is left of it."""
-        self.unsent = 0
-        """Bytes that the kernel has not taken yet."""
-        self._loop.add_reader(made.fileno(), readable)
+        """Is held from a write until `unsent_bytes` includes what that write has left over."""
+        self._loop.add_reader(sock.fileno(), on_readable)
 
-    def user(self) -> int:
-        """Who runs the process at the other end."""
-        size = _CREDENTIALS.size
-        found = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
-        return int(_CREDENTIALS.unpack(found)[1])
+    def read_peer_uid(self) -> int:
+        """Return the id of the user who runs the process at the other end."""
+        raw = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        _, uid, _ = _CREDENTIALS.unpack(raw)
+        return int(uid)
 
-    # writing
+    # -- writing ------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
         """Write one small message."""
-        if self.unsent or self._is_mute or not self._lock.acquire(False):  # or a thread writes now
-            self.put([data])
+        # The lock is taken while another thread is in `write_now`.
+        if self.unsent_bytes or self._is_writing_disabled or not self._lock.acquire(False):
+            self.write_chunks([data])
             return
         try:
             try:
                 sent = self._send(data)
-            except OSError:  # `_drain` tries again, and deals with the error if it stays
+            except OSError:  # `_write_backlog` tries again, and handles the error if it stays.
                 sent = 0
-            if sent < len(data):  # seen by `write_now` before it may write
+            if sent < len(data):
+                # This is done under the lock, so that `write_now` cannot write into the gap.
                 self._is_mid_message = sent > 0
-                self._keep(memoryview(data)[sent:])
-                self._await_room()
+                self._add_to_backlog(memoryview(data)[sent:])
+                self._watch_writable()
         finally:
             self._lock.release()
 
     def write_now(self, data: bytes) -> bool:
-        """From any thread: write one small message if it can leave at once. Unix sockets take such whole or not at all."""
+        """Write one small message from any thread. Return False if it cannot leave at once.
+
+        A unix socket takes a small message whole or not at all.
+        """
         with self._lock:
-            if self.unsent or self._is_mute:
+            if self.unsent_bytes or self._is_writing_disabled:
                 return False
             try:
                 self._send(data)
@@ -117,17 +131,17 @@ class Pipe:
                 return False
             return True
 
-    def put(self, chunks: Iterable[Buffer]) -> None:
-        """Write one message."""
-        if self._is_mute:
+    def write_chunks(self, chunks: Iterable[Buffer]) -> None:
+        """Write one message that consists of `chunks`, without copying them."""
+        if self._is_writing_disabled:
             return
-        idle = not self.unsent
+        was_idle = not self.unsent_bytes
         for chunk in chunks:
-            self._keep(memoryview(chunk).cast("B"))
-        if idle and self._drain():
-            self._await_room()
+            self._add_to_backlog(memoryview(chunk).cast("B"))
+        if was_idle and self._write_backlog():
+            self._watch_writable()
 
-    def lend(
+    def write_with_descriptors(
         self,
         chunks: Sequence[Buffer],
         descriptors: Sequence[int],
@@ -135,34 +149,54 @@ class Pipe:
     ) -> None:
         """Write one message with `descriptors`, which must stay open until it has left.
 
-        Nothing may be `unsent`. If the kernel refuses the descriptors, the message that
+        The backlog must be empty. If the kernel refuses the descriptors, the message that
         `encode_without` returns is written instead.
         """
-        assert not self.unsent
-        self._loan = _Loan(descriptors, len(chunks), encode_without)
-        self.put(chunks)
+        assert not self.unsent_bytes
+        self._pending_descriptors = _PendingDescriptors(descriptors, len(chunks), encode_without)
+        self.write_chunks(chunks)
 
-    def _send_with(self, chunks: Sequence[Buffer], descriptors: Sequence[int]) -> int:
-        passed = socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors)
-        return self._socket.sendmsg(chunks, [passed] if descriptors else [])
+    def disable_writing(self) -> None:
+        """Drop the backlog, and all that is written from now on."""
+        self._is_writing_disabled = True
+        self._backlog.clear()
+        self._pending_descriptors = None
+        self.unsent_bytes = 0
+        self._unwatch_writable()
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
 
-    def _keep(self, view: memoryview) -> None:
+    def write_last(self, data: bytes) -> None:
+        """Try to write one small message after `disable_writing`, unless that cut a message off."""
+        if not self._is_mid_message:
+            with suppress(OSError):
+                self._send(data)
+
+    def _send_chunks(self, chunks: Sequence[Buffer], descriptors: Sequence[int]) -> int:
+        """Make one system call for `chunks` and `descriptors`, and return the bytes it took."""
+        ancillary = []
+        if descriptors:
+            ancillary.append((socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors)))
+        return self._socket.sendmsg(chunks, ancillary)
+
+    def _add_to_backlog(self, view: memoryview) -> None:
         self._backlog.append(view)
-        self.unsent += len(view)
+        self.unsent_bytes += len(view)
 
-    def _drain(self) -> bool:
-        """Write as much as the kernel takes, within bounds. Return whether something is left."""
+    def _write_backlog(self) -> bool:
+        """Write as much as the kernel takes in one turn. Return whether something is left."""
         backlog = self._backlog
-        for _ in range(_TURN_WRITES):
+        for _ in range(_WRITES_PER_TURN):
             if not backlog:
                 return False
-            views = list(islice(backlog, _PIECES))
-            descriptors = self._loan.descriptors if self._loan else ()
-            if not self._lock.acquire(False):  # a thread writes now
+            views = list(islice(backlog, _CHUNKS_PER_WRITE))
+            pending = self._pending_descriptors
+            descriptors = pending.descriptors if pending else ()
+            if not self._lock.acquire(False):  # Another thread is in `write_now`.
                 return True
             try:
                 try:
-                    sent = self._send_with(views, descriptors)
+                    sent = self._send_chunks(views, descriptors)
                 finally:
                     self._lock.release()
             except (BlockingIOError, InterruptedError):
@@ -170,9 +204,11 @@ class Pipe:
             except OSError as error:
                 self._recover(error)
                 return bool(backlog)
-            self._loan = None
-            self._retries = 0
-            self.unsent -= sent
+            self._pending_descriptors = None
+            self._retry_count = 0
+
+            # Remove the bytes that have left from the backlog.
+            self.unsent_bytes -= sent
             while backlog and sent >= len(backlog[0]):
                 sent -= len(backlog.popleft())
             if sent:
@@ -182,100 +218,95 @@ class Pipe:
 
     def _recover(self, error: OSError) -> None:
         """Find another way after a write has failed, or give up."""
-        if self._loan is not None and not isinstance(error, ConnectionError):
+        if self._pending_descriptors is not None and not isinstance(error, ConnectionError):
             # A user who is not root may have only `ulimit -n` descriptors on their way, over all
             # processes (ETOOMANYREFS). To wait would tie this link to whoever does not read them.
-            self._replace_loan(self._loan)
-        elif error.errno in (errno.ENOBUFS, errno.ENOMEM) and self._retries < _RETRIES:
-            self._retries += 1
-            self._stop_writing()
-            self._retry = self._loop.call_later(_RETRY_S, self._end_pause)
+            self._replace_descriptors_by_bytes(self._pending_descriptors)
+        elif error.errno in (errno.ENOBUFS, errno.ENOMEM) and self._retry_count < _MAX_RETRIES:
+            self._retry_count += 1
+            self._unwatch_writable()
+            self._retry_timer = self._loop.call_later(_RETRY_PAUSE_S, self._retry_write)
         else:
-            self.mute()
-            self._broken(error)
+            self.disable_writing()
+            self._on_broken(error)
 
-    def _replace_loan(self, loan: _Loan) -> None:
-        views = [memoryview(chunk).cast("B") for chunk in loan.encode_without()]
-        replaced = [self._backlog.popleft() for _ in range(loan.chunk_count)]
+    def _replace_descriptors_by_bytes(self, pending: _PendingDescriptors) -> None:
+        """Replace the first message of the backlog by its form without descriptors."""
+        views = [memoryview(chunk).cast("B") for chunk in pending.encode_without()]
+        replaced = [self._backlog.popleft() for _ in range(pending.chunk_count)]
         self._backlog.extendleft(reversed(views))
-        self.unsent += sum(map(len, views)) - sum(map(len, replaced))
-        self._loan = None
+        self.unsent_bytes += sum(map(len, views)) - sum(map(len, replaced))
+        self._pending_descriptors = None
 
-    def _end_pause(self) -> None:
-        self._retry = None
-        self._writable()
+    def _retry_write(self) -> None:
+        self._retry_timer = None
+        self._on_writable()
 
-    def _await_room(self) -> None:
-        if not self._writes and self._retry is None:
-            self._loop.add_writer(self._socket.fileno(), self._writable)
-            self._writes = True
+    def _watch_writable(self) -> None:
+        if not self._is_watching_writable and self._retry_timer is None:
+            self._loop.add_writer(self._socket.fileno(), self._on_writable)
+            self._is_watching_writable = True
 
-    def _stop_writing(self) -> None:
-        if self._writes:
-            self._writes = False
+    def _unwatch_writable(self) -> None:
+        if self._is_watching_writable:
+            self._is_watching_writable = False
             self._loop.remove_writer(self._socket.fileno())
 
-    def _writable(self) -> None:
+    def _on_writable(self) -> None:
+        """Write more of the backlog, and call `on_drained` once it is empty."""
         try:
-            if self._drain():
-                self._await_room()
+            if self._write_backlog():
+                self._watch_writable()
                 return
         except Exception as error:  # noqa: BLE001 - the link ends
-            self.mute()
-            self._broken(error)
-        self._stop_writing()
-        self._room()
+            self.disable_writing()
+            self._on_broken(error)
+        self._unwatch_writable()
+        self._on_drained()
 
-    def write_last(self, data: bytes) -> None:
-        """Try to write one small message after `mute`, unless that has cut another one off."""
-        if not self._is_mid_message:
-            with suppress(OSError):
-                self._send(data)
+    # -- receiving ----------------------------------------------------------------------------
 
-    def mute(self) -> None:
-        """Drop what has not left, and all that is written from now on."""
-        self._is_mute = True
-        self._backlog.clear()
-        self._loan = None
-        self.unsent = 0
-        self._stop_writing()
-        if self._retry is not None:
-            self._retry.cancel()
+    def receive_into(self, buffer: memoryview) -> int:
+        """Receive bytes into `buffer`, and return their number, which is 0 at the stream's end.
 
-    # receiving
-
-    def receive(self, room: memoryview) -> int:
-        """How much came; 0: that was all of it. Raises OSError (BlockingIOError: nothing now) and `WireError`."""
-        count, ancillary, flags, _ = self._receive([room], _ANCILLARY, _CLOEXEC)
+        Raises `BlockingIOError` if nothing has arrived, another `OSError`, or `WireError`.
+        """
+        byte_count, ancillary, flags, _ = self._recvmsg_into([buffer], _ANCILLARY_BYTES, _CLOEXEC)
         if ancillary or flags & _TRUNCATED:
             for _, _, data in ancillary:
-                self._arrived.extend(array.array("i", data[: len(data) - len(data) % 4]))
+                whole_bytes = len(data) - len(data) % _DESCRIPTOR_BYTES
+                self._received_descriptors.extend(array.array("i", data[:whole_bytes]))
             if flags & _TRUNCATED:
                 # The kernel drops the descriptors for which this process has no room.
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-            if len(self._arrived) > 2 * MAX_DESCRIPTORS:
+            if len(self._received_descriptors) > 2 * MAX_DESCRIPTORS:
                 raise WireError("descriptors", f"more than {MAX_DESCRIPTORS} at once")
-        return int(count)
+        return int(byte_count)
 
-    def descriptors(self, count: int) -> Iterator[int]:
-        """The oldest `count` that came: each is the caller's once it has it. Raises `WireError` when there are fewer."""
-        if count > len(self._arrived):
-            raise WireError("descriptors", f"{count} announced, {len(self._arrived)} came")
+    def take_descriptors(self, count: int) -> Iterator[int]:
+        """Yield the oldest `count` descriptors that have arrived. The caller owns each it gets.
+
+        Raises `WireError` if there are fewer.
+        """
+        available = len(self._received_descriptors)
+        if count > available:
+            raise WireError("descriptors", f"{count} announced, {available} came")
         for _ in range(count):
-            yield self._arrived.popleft()
+            yield self._received_descriptors.popleft()
 
-    # ends
+    # -- closing ------------------------------------------------------------------------------
 
     def close(self) -> None:
+        """Drop the backlog, and close the socket and the descriptors that nobody has taken."""
         self._loop.remove_reader(self._socket.fileno())
-        self.mute()
-        while self._arrived:
-            os.close(self._arrived.pop())
+        self.disable_writing()
+        while self._received_descriptors:
+            os.close(self._received_descriptors.pop())
         self._close_socket()
 
     def _close_socket(self) -> None:
         if self._lock.acquire(False):
             self._socket.close()
             self._lock.release()
-        else:  # a thread writes now
+        else:  # Another thread is in `write_now`.
             self._loop.call_soon(self._close_socket)

@@ -1,13 +1,14 @@
-"""Messages on a byte stream: what the local lane writes, and how it is taken apart again. No I/O.
+"""Frames messages for the byte stream of a unix socket, and takes the stream apart again.
 
-    12 bytes    three little-endian numbers: bytes of part 0, count of the other parts, file descriptors
-    8 each      the size of every other part; `SHARED` is set where a `HANDLE` stands in its place: which of the
-                descriptors that come along, where in its memory, how many bytes
-    the rest    part 0, then the other parts, as they are
+    12 bytes    three little-endian numbers: the size of part 0, the number of other parts, and
+                the number of file descriptors that come along
+    8 each      the size of each other part. `HANDLE_FLAG` is set if the part is a `HANDLE`
+    the rest    part 0 and then the other parts, as they are
 
-The parts are those of `wire.frames`. Small messages are received many at a time into one space that all links of
-a process share. A message that holds a large part, or more than the space, is received into memory of its own:
-nothing of it is copied again, and nothing of it is more than was announced.
+The parts are those of `wire.frames`. Small messages are received many at a time, into a scratch
+buffer that all links of a process share. A message with a large part, or one that is too large for
+the scratch buffer, is received into memory of its own, which has the announced size. Its large
+parts are not copied again. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,136 +22,183 @@ from runtime.transport.memory import allocate
 from runtime.wire.frames import Buffer, FrameLimits
 
 PREFIX = struct.Struct("<III")
-SHARED = 1 << 63
-"""In the size of a part: it is a handle."""
-LARGE = 64 * 1024
-"""From that size on a part is written from where it lies and received into memory of its own."""
-SPACE = 4 * 1024 * 1024
-"""Bytes of the shared space; more than any table of sizes."""
 HANDLE = struct.Struct("<IQQ")
+"""Stands for a part in shared memory: the index of its descriptor, its offset and its size."""
+HANDLE_FLAG = 1 << 63
+"""The bit in the size of a part which says that the part is a handle."""
+LARGE_PART_BYTES = 64 * 1024
+"""A part of at least this size is written without a copy, and received into its own memory."""
+SCRATCH_BYTES = 4 * 1024 * 1024
+"""The size of the scratch buffer, which holds the largest table of sizes."""
 
-_ALIGNED = 64
-_NOTHING = memoryview(b"")
-_TURN = 64 * 1024
-"""Small messages are received so much at a time: others have their turn."""
+_PREFIX_BYTES = PREFIX.size
+_SIZE_BYTES = 8
+_ALIGNMENT = 64
+_EMPTY = memoryview(b"")
+_RECEIVE_BYTES = 64 * 1024
+"""How much is received into the scratch buffer at a time, so that other links get their turn."""
 
 
-def new_space() -> memoryview:
-    """Not resident until it is used."""
-    return memoryview(mmap.mmap(-1, SPACE))
+def make_scratch() -> memoryview:
+    """Return a new scratch buffer, whose pages take no memory until they are used."""
+    return memoryview(mmap.mmap(-1, SCRATCH_BYTES))
 
 
-def encode(parts: Sequence[Buffer], shared: frozenset[int], descriptors: int) -> list[Buffer]:
-    """What to write for the parts of one message, the small ones joined. `shared`: which are handles."""
+def encode(
+    parts: Sequence[Buffer], handle_indexes: frozenset[int], descriptor_count: int
+) -> list[Buffer]:
+    """Return the chunks to write for one message. Consecutive small parts are joined in a chunk."""
     sizes: list[int] = []
-    count = len(parts) - 1
-    first = small = bytearray(PREFIX.size + 8 * count)
-    chunks: list[Buffer] = [first]
+    other_count = len(parts) - 1
+    first_chunk = bytearray(_PREFIX_BYTES + _SIZE_BYTES * other_count)
+    chunks: list[Buffer] = [first_chunk]
+    open_chunk = first_chunk
     for index, part in enumerate(parts):
         view = part if type(part) is bytes else memoryview(part).cast("B")
-        sizes.append(len(view) | SHARED if index in shared else len(view))
-        if len(view) < LARGE:
-            small += view
+        size = len(view)
+        if size < LARGE_PART_BYTES:
+            open_chunk += view
         else:
-            small = bytearray()
-            chunks += view, small
-    struct.pack_into(f"<III{count}Q", first, 0, sizes[0], count, descriptors, *sizes[1:])
+            open_chunk = bytearray()
+            chunks += (view, open_chunk)
+        if index in handle_indexes:
+            size |= HANDLE_FLAG
+        sizes.append(size)
+    layout = f"<III{other_count}Q"
+    struct.pack_into(layout, first_chunk, 0, sizes[0], other_count, descriptor_count, *sizes[1:])
     return list(filter(len, chunks))
 
 
 class StreamDecoder:
-    """Takes the messages of one stream apart: receive into `room()`, say how much came when asking for the `next`
-    message, and ask again until there is none. `space` is shared: all that is done without a pause."""
+    """Takes the messages of one stream apart.
 
-    def __init__(self, space: memoryview, limits: FrameLimits) -> None:
-        self.descriptors = 0
-        """That belong to the last message."""
-        self.shared: list[int] = []
+    Receive into `get_buffer()`, pass the number of bytes to `next_message`, and call that again
+    until it returns None. Do all of this without a pause, since other decoders use `scratch` too.
+    """
+
+    def __init__(self, scratch: memoryview, limits: FrameLimits) -> None:
+        self.descriptor_count = 0
+        """How many descriptors belong to the last message."""
+        self.handle_indexes: list[int] = []
         """Which parts of the last message are handles."""
-        self._space = space
         self._limits = limits
-        self._at = self._end = 0
-        self._rest = b""
-        self._own, self._lengths, self._filled = _NOTHING, list[int](), 0
-        """Memory of a message that is too large for the space."""
 
-    def room(self) -> memoryview:
-        """Where the next bytes go."""
-        if self._lengths:
-            return self._own[self._filled :]
-        self._at, self._end = 0, len(self._rest)
+        # The bytes of the scratch buffer from `_start` to `_end` are received and not decoded.
+        self._scratch = scratch
+        self._start = 0
+        self._end = 0
+        self._leftover = b""
+        """The beginning of an incomplete message, kept while others use the scratch buffer."""
+
+        # A large message is received into memory of its own.
+        self._large_message = _EMPTY
+        self._large_part_sizes: list[int] = []
+        self._large_received_bytes = 0
+
+    def get_buffer(self) -> memoryview:
+        """Return the memory into which the next bytes are to be received."""
+        if self._large_part_sizes:
+            return self._large_message[self._large_received_bytes :]
+        self._start = 0
+        self._end = len(self._leftover)
         if self._end:
-            self._space[: self._end] = self._rest
-            self._rest = b""
-        return self._space[self._end : self._end + _TURN]
+            self._scratch[: self._end] = self._leftover
+            self._leftover = b""
+        return self._scratch[self._end : self._end + _RECEIVE_BYTES]
 
-    def next(self, came: int = 0) -> list[Buffer] | None:
-        """The parts of the next message; None when there is none yet. `came`: bytes received since the last
-        time. Raises `WireError`."""
-        if self._lengths:
-            return self._next_own(came)
-        at, end = self._at, self._end + came
+    def next_message(self, new_bytes: int = 0) -> list[Buffer] | None:
+        """Return the parts of the next message, or None if it is incomplete. Raises `WireError`.
+
+        `new_bytes` is the number of bytes that were received since the last call.
+        """
+        if self._large_part_sizes:
+            return self._continue_large_message(new_bytes)
+        start = self._start
+        end = self._end + new_bytes
         self._end = end
-        start = at + 12
-        if start > end:
-            return self._keep() if at < end else None
-        head, count, self.descriptors = PREFIX.unpack_from(self._space, at)
-        if count == 0 and start + head <= end:
-            self._at = start + head
-            if self.shared:
-                self.shared = []
-            return [self._space[start : start + head].tobytes()]
-        return self._parts(start, head, count)
+        prefix_end = start + _PREFIX_BYTES
+        if prefix_end > end:
+            if start < end:
+                self._save_leftover()
+            return None
+        head_size, other_count, self.descriptor_count = PREFIX.unpack_from(self._scratch, start)
 
-    def _keep(self) -> list[Buffer] | None:
-        """Wait for more. Others use the space meanwhile."""
-        self._rest = self._space[self._at : self._end].tobytes()
-        self._at = self._end = 0
-        return None
+        # Most messages have one part, and are here in full.
+        head_end = prefix_end + head_size
+        if other_count == 0 and head_end <= end:
+            self._start = head_end
+            if self.handle_indexes:
+                self.handle_indexes = []
+            return [self._scratch[prefix_end:head_end].tobytes()]
+        return self._decode_parts(prefix_end, head_size, other_count)
 
-    def _parts(self, start: int, head: int, count: int) -> list[Buffer] | None:
+    def _save_leftover(self) -> None:
+        """Copy an incomplete message out of the scratch buffer, which others use meanwhile."""
+        self._leftover = self._scratch[self._start : self._end].tobytes()
+        self._start = 0
+        self._end = 0
+
+    def _decode_parts(
+        self, table_start: int, head_size: int, other_count: int
+    ) -> list[Buffer] | None:
+        """Decode a message that has several parts or is incomplete, from its table of sizes on."""
         limits = self._limits
-        if not 0 < head <= limits.batch_bytes:
-            raise WireError("oversized header", f"{head} bytes, at most {limits.batch_bytes}")
-        if count > limits.buffers:
-            raise WireError("buffer count", f"{count}, at most {limits.buffers}")
-        table = start + 8 * count
-        if table > self._end:
-            return self._keep()
-        lengths, self.shared = [head, *struct.unpack_from(f"<{count}Q", self._space, start)], []
-        for index, size in enumerate(lengths):
-            if size == SHARED + HANDLE.size:
-                self.shared.append(index)
-                lengths[index] = HANDLE.size
+        if not 0 < head_size <= limits.batch_bytes:
+            raise WireError("oversized header", f"{head_size} bytes, at most {limits.batch_bytes}")
+        if other_count > limits.buffers:
+            raise WireError("buffer count", f"{other_count}, at most {limits.buffers}")
+        parts_start = table_start + _SIZE_BYTES * other_count
+        if parts_start > self._end:
+            self._save_leftover()
+            return None
+
+        sizes = [head_size, *struct.unpack_from(f"<{other_count}Q", self._scratch, table_start)]
+        self.handle_indexes = []
+        for index, size in enumerate(sizes):
+            if size == HANDLE_FLAG + HANDLE.size:
+                self.handle_indexes.append(index)
+                sizes[index] = HANDLE.size
             elif size > limits.buffer_bytes:
                 raise WireError("oversized buffer", f"{size} bytes, at most {limits.buffer_bytes}")
-        stop = table + sum(lengths)
-        self._at = min(stop, self._end)
-        came = self._space[table : self._at]
-        if max(lengths) < LARGE and stop - table < SPACE // 2:
-            if table + len(came) < stop:
-                self._at = start - PREFIX.size
-                return self._keep()
-            return _carve(lengths, came)
-        first = -head % _ALIGNED  # so that the buffers begin where tensors may
-        self._own, self._lengths = allocate(first + sum(lengths))[first:], lengths
-        self._own[: len(came)] = came
-        return self._next_own(len(came))
+        total_size = sum(sizes)
+        self._start = min(parts_start + total_size, self._end)
+        received = self._scratch[parts_start : self._start]
 
-    def _next_own(self, came: int) -> list[Buffer] | None:
-        """`came`: bytes that were received into the message's own memory."""
-        self._filled += came
-        if self._filled < len(self._own):
+        # A small message is completed in the scratch buffer.
+        if max(sizes) < LARGE_PART_BYTES and total_size < SCRATCH_BYTES // 2:
+            if len(received) < total_size:
+                self._start = table_start - _PREFIX_BYTES
+                self._save_leftover()
+                return None
+            return _split_parts(sizes, received)
+
+        padding = -head_size % _ALIGNMENT  # The first buffer then begins where a tensor may.
+        self._large_message = allocate(padding + total_size)[padding:]
+        self._large_part_sizes = sizes
+        self._large_message[: len(received)] = received
+        return self._continue_large_message(len(received))
+
+    def _continue_large_message(self, new_bytes: int) -> list[Buffer] | None:
+        """Count `new_bytes` of the large message, and return its parts if it is complete now."""
+        self._large_received_bytes += new_bytes
+        if self._large_received_bytes < len(self._large_message):
             return None
-        parts = _carve(self._lengths, self._own)
-        self._own, self._lengths, self._filled = _NOTHING, [], 0
+        parts = _split_parts(self._large_part_sizes, self._large_message)
+        self._large_message = _EMPTY
+        self._large_part_sizes = []
+        self._large_received_bytes = 0
         return parts
 
 
-def _carve(lengths: list[int], memory: memoryview) -> list[Buffer]:
-    """The parts. Small ones are copied, lest one of them keeps all the others in memory."""
-    made: list[Buffer] = []
-    for length in lengths:
-        part, memory = memory[:length], memory[length:]
-        made.append(part if length >= LARGE else bytearray(part))
-    return made
+def _split_parts(sizes: list[int], memory: memoryview) -> list[Buffer]:
+    """Cut `memory` into parts. Small ones are copied, so that they keep no large ones alive."""
+    parts: list[Buffer] = []
+    offset = 0
+    for size in sizes:
+        part = memory[offset : offset + size]
+        offset += size
+        if size >= LARGE_PART_BYTES:
+            parts.append(part)
+        else:
+            parts.append(bytearray(part))
+    return parts

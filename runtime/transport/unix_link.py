@@ -1,12 +1,15 @@
-"""One end of a link over a unix socket: the records that wait to leave, and those that come in.
+"""Sends and receives the records of one link over a unix socket.
 
-The first record of a pass of the loop leaves at once, those after it as one message, and so do those that are sent
-while we receive. Records that the kernel has no room for wait as they are; nothing is copied for that.
+The first record in a pass of the loop leaves at once. Later records leave as one message, and so do
+those that are sent while a link receives. Records for which the kernel has no room wait without
+being copied.
 
-Buffers in shared memory do not go through the socket: the descriptor of the memory comes with the message, and the
-receiver says RELEASED when it needs it no longer. Both ends count the descriptors that have passed: so each has a number.
-That message wakes two loops, so it is sent once in `_RELEASE_S` at most. Meanwhile the newest number rides with whatever
-leaves anyway; to hear a number twice does no harm.
+Buffers in shared memory do not go through the socket. The descriptor of their segment comes with
+the message, and the receiver sends RELEASED when it no longer needs the segment. Both ends count
+the descriptors that have passed, which gives each loan a number.
+
+A RELEASED wakes two loops, so it is sent at most once in `_RELEASE_INTERVAL_S`. In between, the
+newest number is piggybacked on whatever leaves anyway. A number that arrives twice does no harm.
 """
 
 from __future__ import annotations
@@ -21,57 +24,66 @@ from functools import partial
 
 from runtime.errors import MisuseError, WireError
 from runtime.transport import shared_memory
-from runtime.transport.base import Buffer, Receiver, Record, TrafficClass
+from runtime.transport.base import CONNECTION_LOST, Buffer, Receiver, Record, TrafficClass
 from runtime.transport.failures import describe_rejection, report_failure
-from runtime.transport.link_timer import Timed
+from runtime.transport.link_timer import LinkTimer
 from runtime.transport.outbox import Outbox
+from runtime.transport.segments import SegmentUse, SharedSegment, compute_offset, find_segment_use
 from runtime.transport.settings import SocketSettings
-from runtime.transport.unix_connection import MAX_DESCRIPTORS, Pipe
-from runtime.transport.unix_framing import HANDLE, PREFIX, StreamDecoder, encode, new_space
+from runtime.transport.unix_connection import MAX_DESCRIPTORS, UnixConnection
+from runtime.transport.unix_framing import HANDLE, PREFIX, StreamDecoder, encode, make_scratch
 from runtime.wire import frames
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_MOMENT_S = 0.0001
-_RELEASE_S = 0.005
-_SMALL_BYTES = 4096
+_BURST_GAP_S = 0.0001
+"""A record that follows another within this time is part of a burst, which is batched."""
+_RELEASE_INTERVAL_S = 0.005
+_MAX_SEND_NOW_BYTES = 4096
+"""The largest header for `send_now`, which a unix socket takes whole or not at all."""
 
 
 class UnixHub:
-    """What the links of a transport share: who we are, whom to tell, which of them are to be written."""
+    """The state that the links of one transport share, and the batching of their writes.
+
+    `on_link_message` gets the messages that make or end a link, and `on_link_ended` each link that
+    has ended.
+    """
 
     def __init__(
         self,
         peer: str,
         settings: SocketSettings,
         receiver: Receiver,
-        handshake: Callable[[UnixLink, frames.RecordBatch], None],
-        forget: Callable[[UnixLink], None],
+        on_link_message: Callable[[UnixLink, frames.RecordBatch], None],
+        on_link_ended: Callable[[UnixLink], None],
     ) -> None:
-        """`handshake` is told of messages about the link itself, `forget` when one has ended."""
         self.peer = peer
         self.settings = settings
-        self.received = receiver.on_record
-        self.lost = receiver.on_link_lost
-        self.handshake, self.forget = handshake, forget
-        self.counts = defaultdict[str, int](int)  # counts in half the time of a `Counter`
+        self.on_record = receiver.on_record
+        self.on_link_lost = receiver.on_link_lost
+        self.on_link_message = on_link_message
+        self.on_link_ended = on_link_ended
+        self.counts = defaultdict[str, int](int)  # It counts in half the time of a `Counter`.
         self.rejected: Counter[str] = Counter()
         self.linger_s = settings.linger_s
-        self.space = new_space()
+        self.scratch = make_scratch()
         self.loop = asyncio.get_running_loop()
         self.corked = False
-        """Records wait for the end of this pass, or until what came in is dealt with."""
-        self.dirty: list[UnixLink] = []
+        """Whether records wait, for the end of this pass or until a link has received."""
+        self.dirty_links: list[UnixLink] = []
+        """The links whose records wait because of `corked`."""
         self._corked_for_pass = False
-        self._sent_at = 0.0
+        self._last_send_at = 0.0
 
-    def is_lone(self) -> bool:
-        """May a record leave at once? Not if another one has a moment ago: then it waits for the end of this pass, and so do
-        those after it."""
-        before, self._sent_at = self._sent_at, self.loop.time()
-        if self._sent_at - before >= _MOMENT_S:
+    def claim_immediate_send(self) -> bool:
+        """Return whether a record may leave at once. In a burst, cork all links for this pass."""
+        previous_send_at = self._last_send_at
+        self._last_send_at = self.loop.time()
+        if self._last_send_at - previous_send_at >= _BURST_GAP_S:
             return True
-        self.corked = self._corked_for_pass = True
+        self.corked = True
+        self._corked_for_pass = True
         self.loop.call_soon(self._uncork)
         return False
 
@@ -80,25 +92,27 @@ class UnixHub:
         self.flush_dirty()
 
     def flush_dirty(self) -> None:
+        """Write the records that were held back, and uncork unless a burst goes on."""
         self.corked = self._corked_for_pass
-        if self.dirty:
-            dirty, self.dirty = self.dirty, []
-            for link in dirty:
+        if self.dirty_links:
+            links = self.dirty_links
+            self.dirty_links = []
+            for link in links:
                 link.dirty = False
                 link.flush()
 
     def reject(self, link: UnixLink, error: WireError) -> None:
-        """End a link for what came by it."""
+        """End a link because of what its peer has sent. Each reason is logged once."""
         self.rejected[error.reason] += 1
         if self.rejected[error.reason] == 1:
             text = "%s: dropped the connection of %s: %s (others like it are only counted)"
-            _log.warning(text, self.peer, link.peer or "a stranger", error)
-        link.say(frames.BYE, str(error))
+            logger.warning(text, self.peer, link.peer or "a stranger", error)
+        link.send_link_message(frames.BYE, str(error))
         link.end(describe_rejection(error))
 
 
-class UnixLink(Timed):
-    """One end of a link. Implements `base.Link`."""
+class UnixLink(LinkTimer):
+    """One end of a `Link` over a unix socket."""
 
     delivers_after_death = True
 
@@ -110,71 +124,108 @@ class UnixLink(Timed):
         self.traffic_class = traffic_class
         self.outbound = outbound
         self.up = False
-        """Both sides know each other: records may flow."""
-        self.ended = self.closing = self.dirty = False
-        self.pipe: Pipe | None = None
+        """Whether the HELLO has passed, so that records may flow."""
+        self.closing = False
+        self.ended = False
+        self.dirty = False
+        """Whether the link is among the hub's `dirty_links`."""
+        self.connection: UnixConnection | None = None
         self._hub = hub
-        self._early = settings.batch_bytes
+        self._batch_bytes = settings.batch_bytes
         self._limits = settings.limits
         self._outbox = Outbox(settings.batch_bytes, settings.limits)
-        self._decoder = StreamDecoder(hub.space, settings.limits)
-        self._lent: dict[int, shared_memory.SegmentUse] = {}
-        """Memory of ours that the other end uses, by number."""
-        self._sent_descriptors = self._got_descriptors = 0
-        self._released: deque[bytes] = deque()
-        """Memory of the other end's that we need no longer; below 0: it may not be used again."""
-        self._tells = False
+        self._decoder = StreamDecoder(hub.scratch, settings.limits)
         self._has_received = False
-        self._rider = b""
-        """The newest of them, as a message. Threads may lose or repeat it: all are told in their time."""
 
-    # sending
+        # Shared memory that this end has lent.
+        self._lent: dict[int, SegmentUse] = {}
+        """The segments that the other end still uses, by the number of the loan."""
+        self._sent_descriptor_count = 0
+
+        # Shared memory that this end has borrowed.
+        self._received_descriptor_count = 0
+        self._pending_releases: deque[bytes] = deque()
+        """The encoded numbers of the loans that are over, for the next RELEASED."""
+        self._release_is_scheduled = False
+        self._piggyback = b""
+        """A RELEASED with the newest number, which goes in front of the next message.
+
+        Threads may lose or repeat it. That is harmless, since all pending releases are sent later.
+        """
+
+    # -- sending ------------------------------------------------------------------------------
 
     def send(self, record: Record, ordered: bool = True) -> None:
+        """Write or queue a record. Raises `MisuseError` if the peer would not accept its size."""
         header, buffers = record
         size = len(header)
-        if buffers or size > self._early:
+        if buffers or size > self._batch_bytes:
             try:
                 size = frames.check_record(record, self._limits)
             except WireError as error:
                 raise MisuseError(f"too large to be sent to {self.peer}: {error}") from None
         if self.closing or self.ended:
             return
-        outbox, hub, pipe = self._outbox, self._hub, self.pipe
-        free = self.up and pipe is not None and not (hub.corked or outbox.queued or pipe.unsent)
-        if free and (size >= self._early or hub.is_lone()):
-            self._write_records(pipe, (record,), size)  # type: ignore[arg-type]
-            return
+        outbox = self._outbox
+        hub = self._hub
+        connection = self.connection
+
+        # A record with nothing ahead of it skips the outbox.
+        if self.up and connection is not None:
+            must_wait = hub.corked or outbox.queued_bytes or connection.unsent_bytes
+            if not must_wait and (size >= self._batch_bytes or hub.claim_immediate_send()):
+                self._write_records(connection, (record,), size)
+                return
+
         outbox.put(record, size)
-        if outbox.queued >= self._early or (not hub.corked and hub.is_lone()):
+        batch_is_full = outbox.queued_bytes >= self._batch_bytes
+        if batch_is_full or (not hub.corked and hub.claim_immediate_send()):
             self.flush()
         elif not self.dirty:
             self.dirty = True
-            hub.dirty.append(self)
+            hub.dirty_links.append(self)
 
     def send_now(self, record: Record) -> bool:
+        """Write a small record from any thread. Return False if that is not possible now."""
         header, buffers = record
-        pipe = self.pipe
-        if buffers or len(header) > _SMALL_BYTES or not self.up or self.closing or pipe is None:
+        connection = self.connection
+        if buffers or len(header) > _MAX_SEND_NOW_BYTES:
             return False
-        rider, self._rider = self._rider, b""
-        return pipe.write_now(rider + _framed(*frames.encode_batch((record,))))
+        if not self.up or self.closing or connection is None:
+            return False
+        piggyback = self._piggyback
+        self._piggyback = b""
+        return connection.write_now(piggyback + _add_prefix(*frames.encode_batch((record,))))
 
     def flush(self) -> None:
-        """Write what waits, as far as the kernel takes it."""
-        outbox, pipe = self._outbox, self.pipe
-        if not self.up or pipe is None:
+        """Write the queued records, as far as the kernel takes them. Then finish a `close`."""
+        outbox = self._outbox
+        connection = self.connection
+        if not self.up or connection is None:
             return
-        while outbox.queued and not pipe.unsent:
+        while outbox.queued_bytes and not connection.unsent_bytes:
             records, size = outbox.take()
-            self._write_records(pipe, records, size)
+            self._write_records(connection, records, size)
         if self.closing and not self.count_queued_bytes():
-            self.say(frames.BYE, "closed by the peer")
+            self.send_link_message(frames.BYE, "closed by the peer")
             self.drop()
 
-    def _write_records(self, pipe: Pipe, records: Sequence[Record], size: int) -> None:
+    def send_link_message(self, kind: int, *texts: str) -> None:
+        """Write a HELLO or a BYE, unless another message is being written."""
+        if self.connection is not None and not self.connection.unsent_bytes:
+            self._write_message(self.connection, frames.encode_texts(texts, kind))
+
+    def count_queued_bytes(self) -> int:
+        if self.connection is None:
+            return self._outbox.queued_bytes
+        return self._outbox.queued_bytes + self.connection.unsent_bytes
+
+    def _write_records(
+        self, connection: UnixConnection, records: Sequence[Record], size: int
+    ) -> None:
+        """Write `records`, which have `size` bytes, as one message, and count them."""
         try:
-            self._write(pipe, frames.encode_batch(records))
+            self._write_message(connection, frames.encode_batch(records))
         except Exception as error:  # noqa: BLE001 - the link ends
             self.stop_sending(error)
             return
@@ -183,66 +234,65 @@ class UnixLink(Timed):
         counts["records_out"] += len(records)
         counts["bytes_out"] += size
 
-    def _write(self, pipe: Pipe, parts: list[Buffer]) -> None:
-        rider, self._rider = self._rider, b""
+    def _write_message(self, connection: UnixConnection, parts: list[Buffer]) -> None:
+        """Write one message. A part that lies in shared memory travels as a handle."""
+        piggyback = self._piggyback
+        self._piggyback = b""
         if len(parts) == 1:
-            pipe.write(rider + _framed(parts[0]))
+            connection.write(piggyback + _add_prefix(parts[0]))
             return
-        lent: dict[shared_memory.SharedSegment, shared_memory.SegmentUse] = {}
+
+        uses: dict[SharedSegment, SegmentUse] = {}
         handles: dict[int, bytes] = {}
         for index, part in enumerate(parts):
-            shown = shared_memory.find_segment_use(part)
-            if shown is None or shown.memory.fd < 0:
+            use = find_segment_use(part)
+            if use is None or use.segment.fd < 0:
                 continue
-            if shown.memory in lent or len(lent) < MAX_DESCRIPTORS:
-                lent[shown.memory] = shown
-                place = list(lent).index(shown.memory)
-                handles[index] = HANDLE.pack(place, shared_memory.offset_of(part, shown), len(part))
-        chunks = _encode(rider, parts, handles, len(lent))
-        if not lent:
-            pipe.put(chunks)
+            if use.segment in uses or len(uses) < MAX_DESCRIPTORS:
+                uses[use.segment] = use
+                descriptor_index = list(uses).index(use.segment)
+                handles[index] = HANDLE.pack(descriptor_index, compute_offset(part, use), len(part))
+        chunks = _encode_with_handles(piggyback, parts, handles, len(uses))
+        if not uses:
+            connection.write_chunks(chunks)
             return
-        for shown in lent.values():
-            self._lent[self._sent_descriptors] = shown
-            self._sent_descriptors += 1
-        encode_without = partial(self._encode_without_descriptors, rider, parts, len(lent))
-        pipe.lend(chunks, [memory.fd for memory in lent], encode_without)
+
+        for use in uses.values():
+            self._lent[self._sent_descriptor_count] = use
+            self._sent_descriptor_count += 1
+        fallback = partial(self._encode_without_descriptors, piggyback, parts, len(uses))
+        connection.write_with_descriptors(chunks, [segment.fd for segment in uses], fallback)
 
     def _encode_without_descriptors(
-        self, rider: bytes, parts: list[Buffer], count: int
+        self, piggyback: bytes, parts: list[Buffer], count: int
     ) -> list[Buffer]:
         """Encode the last message with its bytes, since its `count` descriptors have not passed."""
         for _ in range(count):
-            self._sent_descriptors -= 1
-            del self._lent[self._sent_descriptors]
-        return _encode(rider, parts, {}, 0)
+            self._sent_descriptor_count -= 1
+            del self._lent[self._sent_descriptor_count]
+        return _encode_with_handles(piggyback, parts, {}, 0)
 
-    def say(self, kind: int, *texts: str) -> None:
-        """Write a message about the link itself, unless another one is being written."""
-        records = [_text_record(text) for text in texts]
-        if self.pipe is not None and not self.pipe.unsent:
-            self._write(self.pipe, frames.encode_batch(records, kind))
+    # -- receiving ----------------------------------------------------------------------------
 
-    def count_queued_bytes(self) -> int:
-        return self._outbox.queued + (self.pipe.unsent if self.pipe is not None else 0)
-
-    # receiving
-
-    def readable(self) -> bool:
-        """Receive once, and hand on what is complete. False when nothing came."""
-        hub, decoder, pipe = self._hub, self._decoder, self.pipe
-        assert pipe is not None
-        hub.corked = True
+    def receive(self) -> bool:
+        """Read the socket once, and handle each complete message. Return False if nothing came."""
+        hub = self._hub
+        decoder = self._decoder
+        connection = self.connection
+        assert connection is not None
+        hub.corked = True  # The answers to all that comes now leave together.
         try:
-            count = pipe.receive(decoder.room())
-            if count:
+            byte_count = connection.receive_into(decoder.get_buffer())
+            if byte_count:
                 self._has_received = True
-                parts = decoder.next(count)
+                parts = decoder.next_message(byte_count)
                 while parts is not None:
-                    self._take(pipe, parts)
-                    parts = decoder.next() if not self.ended else None
+                    self._handle_message(connection, parts)
+                    if self.ended:
+                        break
+                    parts = decoder.next_message()
             else:
-                self.end("connection lost")
+                self.end(CONNECTION_LOST)
         except (BlockingIOError, InterruptedError):
             return False
         except ConnectionError as error:
@@ -256,108 +306,120 @@ class UnixLink(Timed):
         return True
 
     def _describe_reset(self, error: ConnectionError) -> str:
-        if self.outbound and not self._has_received:  # see `listener.Acceptor`
+        """Return why the peer may have reset the connection."""
+        if self.outbound and not self._has_received:  # See `unix_listener.Acceptor`.
             return (
                 f"{self.peer} has not accepted the connection. If it has too many open files, "
                 "raise `ulimit -n`"
             )
         return f"connection lost: {error}"
 
-    def _fail(self, error: Exception) -> None:
-        """End the link for a fault of this process, and tell the other end why."""
-        reason = report_failure(self._hub.peer, self, error)
-        try:
-            self.say(frames.BYE, reason)
-        finally:
-            self.end(reason)
-
-    def _take(self, pipe: Pipe, parts: list[Buffer]) -> None:
-        if self._decoder.shared:
-            self._open(pipe, parts)
+    def _handle_message(self, connection: UnixConnection, parts: list[Buffer]) -> None:
+        """Decode one message, and give its records to the receiver. Raises `WireError`."""
+        if self._decoder.handle_indexes:
+            self._resolve_handles(connection, parts)
         batch = frames.decode_batch(parts, self._limits)
         if batch.kind == frames.RELEASED and self.up:
-            self._take_back(batch)
+            self._handle_released(batch)
             return
         if batch.kind != frames.DATA or not self.up:
-            self._hub.handshake(self, batch)
+            self._hub.on_link_message(self, batch)
             return
-        counts, received = self._hub.counts, self._hub.received
+        counts = self._hub.counts
         counts["messages_in"] += 1
         counts["records_in"] += len(batch.records)
         counts["bytes_in"] += sum(map(len, parts))
+        on_record = self._hub.on_record
         for record in batch.records:
             if self.closing or self.ended:
                 break
             try:
-                received(self, record)
+                on_record(self, record)
             except Exception as error:  # noqa: BLE001 - the link ends
                 self._fail(error)
 
-    # shared memory
+    # -- shared memory ------------------------------------------------------------------------
 
-    def _open(self, pipe: Pipe, parts: list[Buffer]) -> None:
-        """Put the bytes that they stand for in the place of handles. Raises `WireError`."""
+    def _resolve_handles(self, connection: UnixConnection, parts: list[Buffer]) -> None:
+        """Replace each handle in `parts` by the bytes that it stands for. Raises `WireError`."""
         views = []
-        for descriptor in pipe.descriptors(self._decoder.descriptors):
-            released = partial(self._release, self._got_descriptors)
-            self._got_descriptors += 1
-            views.append(shared_memory.receive(descriptor, released))
-        for index in self._decoder.shared:
-            place, offset, size = HANDLE.unpack(parts[index])
-            if place >= len(views) or offset + size > len(views[place]):
-                raise WireError("malformed handle", f"{size} bytes at {offset} of {place}")
-            parts[index] = views[place][offset : offset + size]
+        for descriptor in connection.take_descriptors(self._decoder.descriptor_count):
+            on_released = partial(self._queue_release, self._received_descriptor_count)
+            self._received_descriptor_count += 1
+            views.append(shared_memory.map_received(descriptor, on_released))
+        for index in self._decoder.handle_indexes:
+            view_index, offset, size = HANDLE.unpack(parts[index])
+            if view_index >= len(views) or offset + size > len(views[view_index]):
+                raise WireError("malformed handle", f"{size} bytes at {offset} of {view_index}")
+            parts[index] = views[view_index][offset : offset + size]
 
-    def _release(self, number: int, again: bool) -> None:
-        """On any thread, wherever the collector runs."""
-        said = struct.pack("<q", number if again else -number - 1)
-        self._released.append(said)
-        self._rider = _release_message(said)
-        if not self._tells:
-            self._tells = True
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._hub.loop.call_soon_threadsafe(self._tell_released)
+    def _queue_release(self, number: int, reusable: bool) -> None:
+        """Arrange to tell the peer that a loan is over. The collector calls this, on any thread."""
+        if not reusable:
+            number = -number - 1
+        encoded = struct.pack("<q", number)
+        self._pending_releases.append(encoded)
+        self._piggyback = _encode_released(encoded)
+        if not self._release_is_scheduled:
+            self._release_is_scheduled = True
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                self._hub.loop.call_soon_threadsafe(self._send_releases)
 
-    def _tell_released(self) -> None:
-        self._tells = False  # whoever appends after this line calls us again
-        if self._released and self.up and self.pipe is not None:
-            self._tells, self._rider = True, b""
-            self._hub.loop.call_later(_RELEASE_S, self._tell_released)
-            numbers = [self._released.popleft() for _ in range(len(self._released))]
-            self.pipe.write(_release_message(b"".join(numbers)))
+    def _send_releases(self) -> None:
+        """Send the pending releases, and if there were any, look for more after the interval."""
+        # A thread that adds a release after this line schedules another call.
+        self._release_is_scheduled = False
+        if self._pending_releases and self.up and self.connection is not None:
+            self._release_is_scheduled = True
+            self._piggyback = b""
+            self._hub.loop.call_later(_RELEASE_INTERVAL_S, self._send_releases)
+            count = len(self._pending_releases)
+            numbers = [self._pending_releases.popleft() for _ in range(count)]
+            self.connection.write(_encode_released(b"".join(numbers)))
 
-    def _take_back(self, batch: frames.RecordBatch) -> None:
-        text = batch.records[0].header if len(batch.records) == 1 else b""
-        if not text or len(text) % 8:
-            raise WireError("malformed release", f"{len(text)} bytes")
-        for number in struct.unpack(f"<{len(text) // 8}q", text):
-            shown = self._lent.pop(max(number, -number - 1), None)
-            if shown is not None and number < 0:
-                shown.memory.again = False
+    def _handle_released(self, batch: frames.RecordBatch) -> None:
+        """End the loans that a RELEASED names. Raises `WireError` if it is malformed."""
+        encoded = batch.records[0].header if len(batch.records) == 1 else b""
+        if not encoded or len(encoded) % 8:
+            raise WireError("malformed release", f"{len(encoded)} bytes")
+        for number in struct.unpack(f"<{len(encoded) // 8}q", encoded):
+            reusable = number >= 0
+            loan_number = number if reusable else -number - 1
+            use = self._lent.pop(loan_number, None)
+            if use is not None and not reusable:
+                use.segment.reusable = False
 
-    # life
+    # -- lifecycle ----------------------------------------------------------------------------
 
-    def set_up(self) -> None:
-        """The other end has said who it is."""
+    def bring_up(self) -> None:
+        """Let records flow, now that the HELLO has passed."""
         self.up = True
-        if not self.closing:
+        if not self.closing:  # The timer of a closing link limits its linger time.
             self.stop_timer()
         self.flush()
 
     def stop_sending(self, error: Exception) -> None:
         """Give up what waits to leave, since a write has failed with `error`."""
-        assert self.pipe is not None
-        self.pipe.mute()
+        assert self.connection is not None
+        self.connection.disable_writing()
         self._outbox.clear()
         if isinstance(error, ConnectionError):
             return  # The other end has closed. What it has sent is still to be read.
         reason = report_failure(self._hub.peer, self, error)
-        bye = frames.encode_batch([_text_record(reason)], frames.BYE)
-        self.pipe.write_last(_framed(*bye))
-        # Not at once: whoever is sending a call now has yet to note that it went by this link.
+        self.connection.write_last(_add_prefix(*frames.encode_texts([reason], frames.BYE)))
+        # End it later: the code that is sending a call has yet to note which link that took.
         self._hub.loop.call_soon(self.end, reason)
 
+    def _fail(self, error: Exception) -> None:
+        """End the link for a fault of this process, and tell the other end why."""
+        reason = report_failure(self._hub.peer, self, error)
+        try:
+            self.send_link_message(frames.BYE, reason)
+        finally:
+            self.end(reason)
+
     def close(self) -> None:
+        """Send what is queued and end the link, at the latest after the linger time."""
         if self.closing or self.ended:
             return
         self.closing = True
@@ -369,45 +431,46 @@ class UnixLink(Timed):
             self.drop()
 
     def end(self, reason: str) -> None:
-        """The link is lost."""
-        if not self.ended:
-            silent = self.closing or not (self.outbound or self.up)
-            self.drop()
-            if not silent:
-                self._hub.lost(self, reason)
-
-    def drop(self) -> None:
-        """End without telling the receiver."""
+        """End the link, and tell the receiver that it is lost, if the receiver is using it."""
         if self.ended:
             return
-        self.ended, self.up = True, False
+        is_in_use = (self.outbound or self.up) and not self.closing
+        self.drop()
+        if is_in_use:
+            self._hub.on_link_lost(self, reason)
+
+    def drop(self) -> None:
+        """End the link without telling the receiver."""
+        if self.ended:
+            return
+        self.ended = True
+        self.up = False
         self.stop_timer()
-        pipe, self.pipe = self.pipe, None
-        if pipe is not None:
-            pipe.close()
-        for shown in self._lent.values():  # the other end may go on reading them
-            shown.memory.again = False
+        connection = self.connection
+        self.connection = None
+        if connection is not None:
+            connection.close()
+        for use in self._lent.values():  # The other end may go on reading these segments.
+            use.segment.reusable = False
         self._lent.clear()
         self._outbox.clear()
-        self._hub.forget(self)
+        self._hub.on_link_ended(self)
 
 
-def _encode(
-    rider: bytes, parts: list[Buffer], handles: dict[int, bytes], descriptors: int
+def _encode_with_handles(
+    piggyback: bytes, parts: list[Buffer], handles: dict[int, bytes], descriptor_count: int
 ) -> list[Buffer]:
     """Return the chunks of a message, in which `handles` take the place of some parts."""
-    written = [handles.get(index, part) for index, part in enumerate(parts)]
-    first, *others = encode(written, frozenset(handles), descriptors)
-    return [rider + first, *others]
+    written_parts = [handles.get(index, part) for index, part in enumerate(parts)]
+    first_chunk, *other_chunks = encode(written_parts, frozenset(handles), descriptor_count)
+    return [piggyback + first_chunk, *other_chunks]
 
 
-def _text_record(text: str) -> Record:
-    return Record(text.encode("utf-8", "replace")[:4096])
-
-
-def _framed(part: Buffer) -> bytes:
+def _add_prefix(part: Buffer) -> bytes:
+    """Return the bytes of a message that has only this one part."""
     return PREFIX.pack(len(part), 0, 0) + part
 
 
-def _release_message(numbers: bytes) -> bytes:
-    return _framed(*frames.encode_batch([Record(numbers)], frames.RELEASED))
+def _encode_released(numbers: bytes) -> bytes:
+    """Return the bytes of a RELEASED message for the encoded loan `numbers`."""
+    return _add_prefix(*frames.encode_batch([Record(numbers)], frames.RELEASED))

@@ -1,4 +1,4 @@
-"""Unix sockets that hand out their connections as plain sockets, which can carry descriptors."""
+"""Accepts the connections of unix sockets as plain sockets, which can carry descriptors."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from runtime.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
-_TURN_ACCEPTS = 64
-_RETRIES = 10
-_RETRY_S = 0.2
+_ACCEPTS_PER_TURN = 64
+_MAX_RETRIES = 10
+_RETRY_PAUSE_S = 0.2
 
 
 class Acceptor:
@@ -41,7 +41,7 @@ class Acceptor:
         self._path = listening.getsockname()
         self._listen = listen
         self._on_connection = on_connection
-        self._failures = 0
+        self._failure_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._watch()
 
@@ -57,7 +57,8 @@ class Acceptor:
         self._loop.add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
-        for _ in range(_TURN_ACCEPTS):
+        """Accept the connections that wait, up to a limit for this turn of the loop."""
+        for _ in range(_ACCEPTS_PER_TURN):
             try:
                 connection, _ = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -67,18 +68,19 @@ class Acceptor:
                 if _is_readable(self._socket):
                     self._pause(error)
                 return
-            self._failures = 0
+            self._failure_count = 0
             connection.setblocking(False)
             self._on_connection(connection)
 
     def _pause(self, error: OSError) -> None:
-        self._loop.remove_reader(self._socket)  # or the loop would spin
-        self._failures += 1
-        if self._failures <= _RETRIES:
-            self._timer = self._loop.call_later(_RETRY_S, self._watch)
+        """Stop accepting for a moment. After too many failures in a row, replace the socket."""
+        self._loop.remove_reader(self._socket)  # Otherwise the loop would spin.
+        self._failure_count += 1
+        if self._failure_count <= _MAX_RETRIES:
+            self._timer = self._loop.call_later(_RETRY_PAUSE_S, self._watch)
             return
         logger.error("cannot accept connections at %s: %s", self._path, limits.explain(error))
-        self._failures = 0
+        self._failure_count = 0
         self._socket.close()
         self._listen_again()
 
@@ -86,7 +88,7 @@ class Acceptor:
         try:
             self._socket = self._listen()
         except (OSError, ConfigError):  # Connections are refused meanwhile.
-            self._timer = self._loop.call_later(_RETRY_S, self._listen_again)
+            self._timer = self._loop.call_later(_RETRY_PAUSE_S, self._listen_again)
         else:
             self._watch()
 
@@ -98,7 +100,7 @@ def _is_readable(listening: socket.socket) -> bool:
 
 
 class UnixListener:
-    """Listens at `path`. See `Acceptor` for `on_connection`."""
+    """Listens at `path`, and passes each connection to `on_connection` as `Acceptor` does."""
 
     def __init__(self, path: str, on_connection: Callable[[socket.socket], None]) -> None:
         self._path = path
@@ -115,6 +117,7 @@ class UnixListener:
             self._acceptor.close()
 
     def _listen(self) -> socket.socket:
+        """Return a new listening socket, in place of any file at its path."""
         with suppress(FileNotFoundError):
             os.unlink(self._path)
         listening = socket.socket(socket.AF_UNIX)
@@ -129,7 +132,7 @@ class UnixListener:
 
 
 async def wait_until_readable(connection: socket.socket) -> None:
-    """Return when something has arrived or the peer has closed, without reading it."""
+    """Wait until something has arrived or the peer has closed, without reading it."""
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(connection, readable.set)

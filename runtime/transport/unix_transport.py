@@ -1,9 +1,11 @@
-"""The local lane: links between the processes of one host, over unix sockets. A round trip by ZeroMQ has four hand-overs
-between threads more.
+"""Implements the links between the processes of one host, over unix sockets.
 
-A process that listens at "ipc:///path" has a socket at "/path.u" besides (mode 0600; processes of other users are
-turned away). The dialler says HELLO (who it is, whom it wants, which traffic_class), and records follow at once: a path is that of one
-start of one process. A BYE ends a link, and so does the end of the connection.
+A round trip over ZeroMQ has four more hand-overs between threads, and cannot pass shared memory.
+
+A process that listens at "ipc:///path" also has a socket at "/path.u". Its mode is 0600, and
+processes of other users are refused. The dialler sends HELLO with its id, the id of the peer that
+it wants, and the traffic class. Records follow at once, without a WELCOME, because a path belongs
+to one start of one process. A link ends with a BYE, or with its connection.
 """
 
 from __future__ import annotations
@@ -27,20 +29,25 @@ from runtime.transport.base import (
     TransportStatistics,
     copy_buffers,
 )
-from runtime.transport.failures import FailedLink, report_failure
+from runtime.transport.failures import FailedLink, describe_bye, report_failure
 from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool
-from runtime.transport.unix_connection import Pipe
+from runtime.transport.unix_connection import UnixConnection
 from runtime.transport.unix_link import UnixHub, UnixLink
 from runtime.transport.unix_listener import Acceptor
 from runtime.wire import frames
 
-_BACKLOG = 1024
-_LANES = {str(int(traffic_class)): traffic_class for traffic_class in TrafficClass}
+_LISTEN_BACKLOG = 1024
+_TRAFFIC_CLASSES_BY_NUMBER = {str(member.value): member for member in TrafficClass}
+"""The traffic classes as a HELLO writes them."""
 
 
 class UnixTransport:
-    """One process's access to the others of its host."""
+    """One process's access to the other processes of its host.
+
+    `address` is an ipc address for which `derive_unix_path` gives a path. `pool` is the shared
+    memory for large buffers, and is closed with the transport.
+    """
 
     def __init__(
         self,
@@ -49,7 +56,6 @@ class UnixTransport:
         pool: SharedMemoryPool | None = None,
         settings: SocketSettings | None = None,
     ) -> None:
-        """`address`: one with a `derive_unix_path`. `pool`: for large buffers; it is closed here."""
         self.peer = peer
         self._address = address
         self._pool = pool
@@ -57,131 +63,74 @@ class UnixTransport:
         self._hub: UnixHub | None = None
         self._acceptor: Acceptor | None = None
         self._links: set[UnixLink] = set()
-        self._by_peer: dict[tuple[str, TrafficClass], UnixLink] = {}
-        self._gone = asyncio.Event()
-        """Set whenever a link has ended."""
+        self._outbound_links: dict[tuple[str, TrafficClass], UnixLink] = {}
+        self._link_ended = asyncio.Event()
+        """Is set whenever a link has ended."""
         self._closed = False
 
     async def start(self, receiver: Receiver) -> None:
-        """Listen. Raises `ConfigError`."""
-        settings = self._settings
-        hub = self._hub = UnixHub(self.peer, settings, receiver, self._handshake, self._forget)
+        """Begin to accept links. Raises `ConfigError` if the socket cannot be bound."""
+        hub = UnixHub(self.peer, self._settings, receiver, self._on_link_message, self._forget)
+        self._hub = hub
         if self._pool is not None:
-            self._pool.watch(hub.loop)
+            self._pool.free_idle_periodically(hub.loop)
         listen = functools.partial(_listen, self._address)
         listening = await asyncio.to_thread(listen)
-        self._acceptor = Acceptor(listening, listen, functools.partial(self._meet, hub))
+        self._acceptor = Acceptor(listening, listen, functools.partial(self._accept_link, hub))
 
     def connect(
         self, peer: str, address: Address, traffic_class: TrafficClass = TrafficClass.RPC
     ) -> Link | None:
-        """A new outbound link, or the living one to that peer on that traffic_class. None when nobody is there now."""
+        """Return the open outbound link to `peer` for that traffic class, or dial a new one.
+
+        Return None if no unix socket takes the connection now.
+        """
         if self._closed:
             raise Closed(f"the transport of {self.peer} is closed")
         if self._hub is None:
             raise MisuseError(f"the transport of {self.peer} is not started")
-        link = self._by_peer.get((peer, traffic_class))
+        link = self._outbound_links.get((peer, traffic_class))
         path = derive_unix_path(address)
         if path is None or (link is not None and not link.closing):
             return link
+
         link = UnixLink(self._hub, peer, traffic_class, outbound=True)
         try:
-            pipe = self._attach(link, _connected(path))
+            connection = self._attach(link, _connect_socket(path))
         except OSError as error:
             if not limits.is_reached(error):
                 return None
             # ZeroMQ would meet the same limit, and could not name it.
-            return FailedLink(self.peer, peer, traffic_class, error, self._hub.lost)
-        self._by_peer[peer, traffic_class] = link
-        self._greet(link, pipe)
+            return FailedLink(self.peer, peer, traffic_class, error, self._hub.on_link_lost)
+        self._outbound_links[peer, traffic_class] = link
+        self._send_hello(link, connection)
         return link
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
-        """See `base.Transport`."""
-        return copy_buffers(buffers) if self._pool is None else self._pool.stage(buffers, broadcast)
-
-    # making links
-
-    def _greet(self, link: UnixLink, pipe: Pipe) -> None:
-        """Connected: say who we are. Records may follow at once: the path is that of one start of one process."""
-        if pipe.user() != os.geteuid():
-            reason = f"the socket of {link.peer} belongs to another user ({pipe.user()})"
-            link.expect(0, lambda: link.end(reason))
-            return
-        link.say(frames.HELLO, self.peer, link.peer, str(int(link.traffic_class)))
-        link.set_up()
-
-    def _attach(self, link: UnixLink, made: socket.socket) -> Pipe:
-        """Give `link` its socket. Raises `OSError`, and closes the socket then."""
-        try:
-            pipe = Pipe(made, readable=link.readable, room=link.flush, broken=link.stop_sending)
-        except OSError:
-            made.close()
-            raise
-        link.pipe = pipe
-        self._links.add(link)
-        return pipe
-
-    def _meet(self, hub: UnixHub, made: socket.socket) -> None:
-        """Make a link of a connection that was accepted."""
-        link = UnixLink(hub, "", TrafficClass.RPC, outbound=False)
-        try:
-            pipe = self._attach(link, made)
-        except OSError as error:
-            report_failure(self.peer, link, error)
-            return
-        if pipe.user() != os.geteuid():
-            hub.reject(link, WireError("other user", f"uid {pipe.user()}"))
-            return
-        late = WireError("no hello", f"within {self._settings.connect_s:g} s")
-        link.expect(self._settings.connect_s, functools.partial(hub.reject, link, late))
-
-    def _handshake(self, link: UnixLink, batch: frames.RecordBatch) -> None:
-        """A message about the link itself."""
-        if not link.up:
-            self._hello(link, batch)
-        elif batch.kind == frames.BYE:
-            link.end(frames.decode_texts(batch, 1)[0][:1000] or "closed by the peer")
-        else:
-            raise WireError("unexpected message", f"kind {batch.kind} on a link that is up")
-
-    def _hello(self, link: UnixLink, batch: frames.RecordBatch) -> None:
-        if batch.kind != frames.HELLO:
-            raise WireError("no hello", f"kind {batch.kind} came first")
-        peer, wanted, traffic_class = frames.decode_texts(batch, 3)
-        if wanted != self.peer:
-            raise WireError("wrong peer", f"{wanted} was wanted, this is {self.peer}")
-        if traffic_class not in _LANES:
-            raise WireError("malformed handshake", f"traffic_class {traffic_class!r}")
-        link.peer, link.traffic_class = peer, _LANES[traffic_class]
-        link.set_up()
-
-    def _forget(self, link: UnixLink) -> None:
-        self._links.discard(link)
-        if self._by_peer.get((link.peer, link.traffic_class)) is link:
-            del self._by_peer[link.peer, link.traffic_class]
-        self._gone.set()
-
-    # end
+        """Copy the buffers of one record, as `Transport.stage` describes."""
+        if self._pool is None:
+            return copy_buffers(buffers)
+        return self._pool.stage(buffers, broadcast)
 
     async def close(self, linger: float = 1.0) -> None:
-        """Flush for at most `linger` seconds, then end everything. Idempotent."""
-        hub, closed, self._closed = self._hub, self._closed, True
-        if closed or hub is None:
+        """Send what is queued for at most `linger` seconds, and end all links. It is idempotent."""
+        was_closed = self._closed
+        self._closed = True
+        if was_closed or self._hub is None:
             return
         if self._acceptor is not None:
             self._acceptor.close()
             await asyncio.to_thread(_unlink, str(derive_unix_path(self._address)))
-        hub.linger_s = linger
+        self._hub.linger_s = linger
         for link in list(self._links):
             link.close()
         try:
             async with asyncio.timeout(linger):
                 while self._links:
-                    self._gone.clear()
-                    await self._gone.wait()
+                    self._link_ended.clear()
+                    await self._link_ended.wait()
         except TimeoutError:
-            pass  # what is left of the links ends now, as was asked
+            pass  # The time is up, and the remaining links end now.
         finally:
             for link in list(self._links):
                 link.drop()
@@ -189,53 +138,131 @@ class UnixTransport:
                 await asyncio.to_thread(self._pool.close)
 
     def statistics(self) -> TransportStatistics:
+        """Return the number of links, and the counts since the start."""
         if self._hub is None:
             return TransportStatistics(0, {})
-        links = sum(link.outbound or link.up for link in self._links)
-        return TransportStatistics(links, dict(self._hub.rejected), **self._hub.counts)
+        link_count = sum(link.outbound or link.up for link in self._links)
+        return TransportStatistics(link_count, dict(self._hub.rejected), **self._hub.counts)
+
+    # -- making links -------------------------------------------------------------------------
+
+    def _attach(self, link: UnixLink, sock: socket.socket) -> UnixConnection:
+        """Give `link` its socket. Raises `OSError`, and closes the socket then."""
+        try:
+            connection = UnixConnection(
+                sock, on_readable=link.receive, on_drained=link.flush, on_broken=link.stop_sending
+            )
+        except OSError:
+            sock.close()
+            raise
+        link.connection = connection
+        self._links.add(link)
+        return connection
+
+    def _send_hello(self, link: UnixLink, connection: UnixConnection) -> None:
+        """Send the HELLO of a new outbound link and bring it up, if its peer is of this user."""
+        peer_uid = connection.read_peer_uid()
+        if peer_uid != os.geteuid():
+            reason = f"the socket of {link.peer} belongs to another user ({peer_uid})"
+            # End it later, since the caller of `connect` does not know the link yet.
+            link.start_timeout(0, lambda: link.end(reason))
+            return
+        link.send_link_message(frames.HELLO, self.peer, link.peer, str(link.traffic_class.value))
+        link.bring_up()
+
+    def _accept_link(self, hub: UnixHub, sock: socket.socket) -> None:
+        """Make a link of a connection that was accepted, and wait for its HELLO."""
+        link = UnixLink(hub, "", TrafficClass.RPC, outbound=False)
+        try:
+            connection = self._attach(link, sock)
+        except OSError as error:
+            report_failure(self.peer, link, error)
+            return
+        peer_uid = connection.read_peer_uid()
+        if peer_uid != os.geteuid():
+            hub.reject(link, WireError("other user", f"uid {peer_uid}"))
+            return
+        timeout_s = self._settings.connect_s
+        no_hello = WireError("no hello", f"within {timeout_s:g} s")
+        link.start_timeout(timeout_s, functools.partial(hub.reject, link, no_hello))
+
+    def _on_link_message(self, link: UnixLink, batch: frames.RecordBatch) -> None:
+        """Handle a link's HELLO or its BYE. Raises `WireError` for any other message."""
+        if not link.up:
+            self._handle_hello(link, batch)
+        elif batch.kind == frames.BYE:
+            link.end(describe_bye(batch))
+        else:
+            raise WireError("unexpected message", f"kind {batch.kind} on a link that is up")
+
+    def _handle_hello(self, link: UnixLink, batch: frames.RecordBatch) -> None:
+        """Check the first message of an inbound link, and bring the link up."""
+        if batch.kind != frames.HELLO:
+            raise WireError("no hello", f"kind {batch.kind} came first")
+        peer, wanted_peer, class_number = frames.decode_texts(batch, 3)
+        if wanted_peer != self.peer:
+            raise WireError("wrong peer", f"{wanted_peer} was wanted, this is {self.peer}")
+        if class_number not in _TRAFFIC_CLASSES_BY_NUMBER:
+            raise WireError("malformed handshake", f"traffic class {class_number!r}")
+        link.peer = peer
+        link.traffic_class = _TRAFFIC_CLASSES_BY_NUMBER[class_number]
+        link.bring_up()
+
+    def _forget(self, link: UnixLink) -> None:
+        """Remove a link that has ended from the transport's tables."""
+        self._links.discard(link)
+        if self._outbound_links.get((link.peer, link.traffic_class)) is link:
+            del self._outbound_links[link.peer, link.traffic_class]
+        self._link_ended.set()
 
 
 def _listen(address: Address) -> socket.socket:
-    made, path = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), str(derive_unix_path(address))
+    """Return a listening socket at the unix path of `address`. Raises `ConfigError`."""
+    path = str(derive_unix_path(address))
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        made.setblocking(False)
-        os.fchmod(made.fileno(), 0o600)  # of the file to be made
+        sock.setblocking(False)
+        os.fchmod(sock.fileno(), 0o600)  # `bind` makes the file with this mode.
         try:
-            made.bind(path)
+            sock.bind(path)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-            _remove_stale(address, path)
-            made.bind(path)
-        made.listen(_BACKLOG)
+            _remove_stale_socket(address, path)
+            sock.bind(path)
+        sock.listen(_LISTEN_BACKLOG)
     except OSError as error:
-        made.close()
+        sock.close()
         raise ConfigError(f"cannot bind {address}: {path}: {error}") from None
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
-def _remove_stale(address: Address, path: str) -> None:
+def _remove_stale_socket(address: Address, path: str) -> None:
+    """Remove the file that a dead process has left. Raises `ConfigError` if a process listens."""
     try:
-        _connected(path).close()
+        _connect_socket(path).close()
     except ConnectionRefusedError:
-        os.unlink(path)  # left behind by a dead process
+        os.unlink(path)
     else:
         raise ConfigError(f"cannot bind {address}: another process listens there")
 
 
-def _connected(path: str) -> socket.socket:
-    """Unix sockets connect at once. Raises OSError, BlockingIOError where too many wait to be accepted."""
-    made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+def _connect_socket(path: str) -> socket.socket:
+    """Return a non-blocking socket that is connected to `path`, which takes no waiting.
+
+    Raises `OSError`. That is a `BlockingIOError` if too many connections wait to be accepted.
+    """
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        made.setblocking(False)
-        made.connect(path)
+        sock.setblocking(False)
+        sock.connect(path)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 def _unlink(path: str) -> None:

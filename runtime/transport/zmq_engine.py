@@ -1,12 +1,16 @@
-"""The engine of one ROUTER socket: receives and sends what there is, turn by turn. Knows no zmq (see `sockets`).
+"""Sends and receives the messages of one ROUTER socket, on the event loop.
 
-A socket's FD is edge-triggered: it fires when libzmq has news, which every call into it may swallow. So after each
-send and each receive we ask for what is there, and go on until there is nothing, at most for `turn_s`: then the loop
-gets its turn, and with it the other sockets. The bound one takes messages from its connections in turn, so that small
-ones of the control traffic_class wait for one piece of a large buffer at most. The first record of a pass of the loop leaves at
-once (a lone call must not wait for the loop), those after it leave as one message per link, and so do those sent
-while we receive. A link whose peer does not keep up gets EAGAIN, keeps its records and tries again when the socket has
-news. What messages mean, and when links begin and end, is `router`'s business.
+The descriptor of a ZeroMQ socket is edge-triggered, and any call into the socket may swallow its
+signal. So the engine polls the socket after each send and receive, and goes on until nothing is
+left. After `turn_s` it yields to the loop, and thereby to the other sockets. The bound socket reads
+its connections in turn, so a control message waits for at most one piece of a large buffer.
+
+The first record in a pass of the loop leaves at once, since a lone call must not wait for the loop.
+Later records leave as one message for each link, and so do those that are sent while the engine
+receives. A link whose peer does not keep up gets EAGAIN. It keeps its records, and tries again when
+the socket signals.
+
+`zmq_router` decides when links begin and end. Only `zmq_socket` calls the library.
 """
 
 from __future__ import annotations
@@ -20,22 +24,25 @@ from runtime.base import limits
 from runtime.errors import WireError
 from runtime.transport.base import Receiver, Record
 from runtime.transport.failures import report_failure
-from runtime.transport.pieces import Arrivals
+from runtime.transport.pieces import Reassembler
+from runtime.transport.segments import SegmentWriter
 from runtime.transport.settings import SocketSettings
-from runtime.transport.shared_memory import SegmentWriter, SharedMemoryPool
+from runtime.transport.shared_memory import SharedMemoryPool
 from runtime.transport.zmq_link import ZmqLink
 from runtime.transport.zmq_socket import RouterSocket
 from runtime.wire import frames
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_CARRIERS = frozenset({frames.DATA, frames.LOOSE, frames.SPLIT, frames.PIECE})
-_NUDGE_S = 0.002
-_SILENT_S = 60.0
+_RECORD_KINDS = frozenset({frames.DATA, frames.UNORDERED, frames.SPLIT, frames.PIECE})
+"""The kinds of messages that carry records. The others make or end a link."""
+_RECHECK_S = 0.002
+"""How often the engine checks whether ZeroMQ has let go of large buffers, or has room again."""
+_REJECTION_LOG_INTERVAL_S = 60.0
 
 
-class Hub:
-    """What the routers of a transport share: who we are, whom to tell, what is counted."""
+class ZmqHub:
+    """The state that the routers of one transport share: its id, its receiver and its counts."""
 
     def __init__(
         self,
@@ -46,297 +53,318 @@ class Hub:
     ) -> None:
         self.peer = peer
         self.settings = settings
-        self._receiver = receiver
-        self._pool = pool
-        self.received = receiver.on_record
-        self.lost = receiver.on_link_lost
+        self.on_record = receiver.on_record
+        self.on_link_lost = receiver.on_link_lost
         self.counts: Counter[str] = Counter()
         self.rejected: Counter[str] = Counter()
-        self._silent_until: dict[str, float] = {}
-        self.refused = 0
-        """Connections that are about to end for their key, and are counted."""
-        self.gone = asyncio.Event()
-        """Set whenever a link has ended."""
+        self.link_ended = asyncio.Event()
+        """Is set whenever a link has ended."""
+        self._receiver = receiver
+        self._pool = pool
+        self._next_log_at: dict[str, float] = {}
+        """When a rejection may be logged again, by its reason."""
+        self._refused_key_count = 0
+        """How many connections were counted for their key, and have not been seen to end yet."""
 
     def reserve(self, header: bytes, sizes: list[int]) -> SegmentWriter | None:
-        """Return shared memory for the large buffers of a record, if the receiver passes it on."""
+        """Return shared memory for the large buffers of a record, if the receiver relays it."""
         if self._pool is None or not self._receiver.is_relayed(header):
             return None
         return self._pool.reserve(sizes, broadcast=True)
 
-    def count_rejected(self, who: str, error: WireError) -> None:
-        """Logged once a minute for each reason."""
+    def count_rejected(self, sender: str, error: WireError) -> None:
+        """Count a connection that was rejected, and log each reason at most once a minute."""
         self.rejected[error.reason] += 1
         now = asyncio.get_running_loop().time()
-        if now >= self._silent_until.get(error.reason, now):
-            self._silent_until[error.reason] = now + _SILENT_S
+        if now >= self._next_log_at.get(error.reason, now):
+            self._next_log_at[error.reason] = now + _REJECTION_LOG_INTERVAL_S
             text = "%s: dropped the connection of %s: %s (%d like it so far; logged once a minute)"
-            _log.warning(text, self.peer, who, error, self.rejected[error.reason])
+            logger.warning(text, self.peer, sender, error, self.rejected[error.reason])
 
-    def refuse(self, source: str) -> None:
-        """Somebody at that IP address has a key that is not allowed."""
-        self.refused += 1
-        self.count_rejected(source, WireError("unknown key", "it is not one of this job's"))
+    def count_refused_key(self, ip_address: str) -> None:
+        """Count a client whose key is not allowed."""
+        self._refused_key_count += 1
+        self.count_rejected(ip_address, WireError("unknown key", "it is not one of this job's"))
 
-    def count_silent(self, endpoint: str) -> None:
-        """A connection has ended that never said who it is."""
-        if self.refused:
-            self.refused -= 1
+    def count_silent_connection(self, endpoint: str) -> None:
+        """Count a connection that has ended without a handshake, unless its key was counted."""
+        if self._refused_key_count:
+            self._refused_key_count -= 1
         else:
             error = WireError("no handshake", "it did not, or could not, say who it is")
             self.count_rejected(f"a stranger who came to {endpoint}", error)
 
 
-class Engine(ABC):
-    """One ROUTER socket and its links by routing id."""
+class SocketEngine(ABC):
+    """Moves messages between one ROUTER socket and the links that run over it."""
 
-    strangers = False
-    """Whether messages of unknown connections are looked at."""
+    accepts_new_connections = False
+    """Whether messages from connections without a link are read."""
 
-    def __init__(self, hub: Hub, socket: RouterSocket) -> None:
+    def __init__(self, hub: ZmqHub, socket: RouterSocket) -> None:
         self.hub = hub
         self.settings = hub.settings
         self.socket = socket
         self.links: dict[bytes, ZmqLink | None] = {}
-        """None: a connection that we dropped and ignore from now on."""
+        """The links by routing id. None stands for a dropped connection, which is ignored."""
         self.loop = asyncio.get_running_loop()
-        self._dirty: list[ZmqLink] = []
-        self.blocked: set[ZmqLink] = set()
-        self._pumping = False
-        self._flush_handle: asyncio.Handle | None = None
-        self._nudge_handle: asyncio.TimerHandle | None = None
-        self._again_handle: asyncio.Handle | None = None
+        self.blocked_links: set[ZmqLink] = set()
+        self._dirty_links: list[ZmqLink] = []
+        self._is_pumping = False
+        self._poll_handle: asyncio.Handle | None = None
+        self._recheck_handle: asyncio.TimerHandle | None = None
+        self._pump_handle: asyncio.Handle | None = None
 
     def start(self) -> None:
+        """Begin to watch the socket."""
         self.loop.add_reader(self.socket.fd, self.pump)
         self.pump()
 
     def stop(self, linger_s: float) -> None:
+        """End all links, and close the socket, which has `linger_s` to write what it holds."""
         self.loop.remove_reader(self.socket.fd)
-        for handle in (self._flush_handle, self._nudge_handle, self._again_handle):
+        for handle in (self._poll_handle, self._recheck_handle, self._pump_handle):
             if handle is not None:
                 handle.cancel()
-        for link in self.living():
-            link.clear()
+        for link in self.list_links():
+            link.mark_ended()
         self.socket.close(linger_s)
 
-    def living(self) -> list[ZmqLink]:
+    def list_links(self) -> list[ZmqLink]:
+        """Return the links that have not ended."""
         return [link for link in self.links.values() if link is not None]
 
-    # receiving
+    # -- what a router decides ----------------------------------------------------------------
+
+    @abstractmethod
+    def end(self, link: ZmqLink, reason: str) -> None:
+        """End a link, and tell the receiver that it is lost."""
+
+    @abstractmethod
+    def on_link_message(
+        self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch
+    ) -> None:
+        """Handle a message that should make or end a link. Raises `WireError` for any other.
+
+        `link` is None for a new connection.
+        """
+
+    @abstractmethod
+    def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
+        """End a connection because of what it has sent."""
+
+    @abstractmethod
+    def on_connection_lost(self, link: ZmqLink, reason: str) -> None:
+        """Handle the end of a link's connection, whose last messages may be unread."""
+
+    @abstractmethod
+    def on_flushed(self, link: ZmqLink) -> None:
+        """Go on with a link that has handed all it can to ZeroMQ."""
+
+    @abstractmethod
+    def on_turn_end(self, drained: bool) -> None:
+        """Finish a turn of `pump`. If `drained`, the socket has nothing left to read."""
+
+    # -- receiving ----------------------------------------------------------------------------
 
     def pump(self) -> None:
         """Receive and send until there is nothing to do, or this turn is over."""
-        again, self._again_handle = self._again_handle, None
-        if again is not None:
-            again.cancel()
-        time = self.loop.time
-        until, alone = time() + self.settings.turn_s, True
-        self._pumping = True
+        if self._pump_handle is not None:
+            self._pump_handle.cancel()
+            self._pump_handle = None
+        now = self.loop.time
+        turn_ends_at = now() + self.settings.turn_s
+        is_first_message = True
+        self._is_pumping = True
         while True:
-            # The answers to the first message do not wait for the others.
-            while self._receive() and not alone and time() < until:
+            # The answers to the first message do not wait for the other messages.
+            while self._receive_message() and not is_first_message and now() < turn_ends_at:
                 pass
-            alone = False
-            if self._dirty:
+            is_first_message = False
+            if self._dirty_links:
                 self._flush_dirty()
-            if not self.socket.readable() and not self._retry_blocked():
+            if not self.socket.poll_readable() and not self._retry_blocked():
                 break
-            if time() >= until:
-                self._again_handle = self.loop.call_soon(self.pump)
+            if now() >= turn_ends_at:
+                self._pump_handle = self.loop.call_soon(self.pump)
                 break
-        self._pumping = False
-        self.turn_over(drained=self._again_handle is None)
+        self._is_pumping = False
+        self.on_turn_end(drained=self._pump_handle is None)
 
     def pump_soon(self) -> None:
-        if self._again_handle is None:
-            self._again_handle = self.loop.call_soon(self.pump)
+        """Run `pump` in the next pass of the loop."""
+        if self._pump_handle is None:
+            self._pump_handle = self.loop.call_soon(self.pump)
 
-    def _receive(self) -> bool:
-        """Take one message; False when there is none."""
+    def _receive_message(self) -> bool:
+        """Receive and handle one message. Return False if there is none."""
         message = self.socket.receive()
         if message is None:
             return False
         route, parts = message
         link = self.links.get(route)
-        if link is None and (route in self.links or not self.strangers):
-            return True  # dropped before
+        if link is None and (route in self.links or not self.accepts_new_connections):
+            return True  # The connection was dropped before.
         try:
             batch = frames.decode_batch(parts, self.settings.limits)
-            if batch.kind in _CARRIERS and link is not None and link.up:
+            if batch.kind in _RECORD_KINDS and link is not None and link.up:
                 counts = self.hub.counts
                 counts["messages_in"] += 1
                 counts["bytes_in"] += sum(map(len, parts))
-                if link.arrivals is None and batch.kind in (frames.SPLIT, frames.PIECE):
-                    link.arrivals = Arrivals(self.settings.limits, self.hub.reserve)
-                records = link.arrivals.take(batch) if link.arrivals else batch.records
-                self.deliver(link, records)
+                if link.reassembler is None and batch.kind in (frames.SPLIT, frames.PIECE):
+                    link.reassembler = Reassembler(self.settings.limits, self.hub.reserve)
+                records = link.reassembler.accept(batch) if link.reassembler else batch.records
+                self._deliver(link, records)
             else:
-                self.handshake(link, route, batch)
+                self.on_link_message(link, route, batch)
         except WireError as error:
             self.reject(link, route, error)
         except Exception as error:  # noqa: BLE001 - it ends this connection, and no other
             if link is None:
                 self.reject(link, route, WireError("failed handshake", limits.explain(error)))
             else:
-                self.fail(link, error)
+                self._fail(link, error)
         return True
 
-    def deliver(self, link: ZmqLink, records: list[Record]) -> None:
+    def _deliver(self, link: ZmqLink, records: list[Record]) -> None:
+        """Give `records` to the receiver, as long as their link is open."""
         self.hub.counts["records_in"] += len(records)
-        received = self.hub.received
+        on_record = self.hub.on_record
         for record in records:
             if link.closing or link.ended:
                 return
             try:
-                received(link, record)
+                on_record(link, record)
             except Exception as error:  # noqa: BLE001 - it ends this link, and no other
-                self.fail(link, error)
+                self._fail(link, error)
 
-    def fail(self, link: ZmqLink, error: Exception) -> None:
+    def _fail(self, link: ZmqLink, error: Exception) -> None:
         """End a link for a fault of this process, and tell the other end why."""
         reason = report_failure(self.hub.peer, link, error)
-        self.say(link.route, frames.BYE, reason)
+        self.send_link_message(link.route, frames.BYE, reason)
         link.flushed = True
         self.end(link, reason)
 
-    @abstractmethod
-    def end(self, link: ZmqLink, reason: str) -> None:
-        """Tell the receiver that the link is lost."""
-
-    @abstractmethod
-    def handshake(self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch) -> None:
-        """A message about a link came in. `link`: None from a stranger. May raise `WireError`."""
-
-    @abstractmethod
-    def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
-        """End a connection for what it sent."""
-
-    @abstractmethod
-    def connection_lost(self, link: ZmqLink, reason: str) -> None: ...
-
-    @abstractmethod
-    def flushed(self, link: ZmqLink) -> None:
-        """ZeroMQ has taken all that the link could send."""
-
-    @abstractmethod
-    def turn_over(self, drained: bool) -> None:
-        """`drained`: nothing is left to be read."""
-
-    # sending
+    # -- sending ------------------------------------------------------------------------------
 
     def flush_soon(self, link: ZmqLink) -> None:
-        if self.look_soon() and not link.blocked:
+        """Flush `link` now if it is the first in this pass of the loop, and else at its end."""
+        if self.schedule_poll() and not link.blocked:
             self.flush(link)
         else:
             link.dirty = True
-            self._dirty.append(link)
+            self._dirty_links.append(link)
 
-    def look_soon(self) -> bool:
-        """Flush at the end of this pass, and see what came: any call into the socket may have swallowed the
-        FD's news. True when nobody asked for that in this pass before."""
-        if self._flush_handle is not None or self._pumping:
+    def schedule_poll(self) -> bool:
+        """Have the socket flushed and polled after this pass. Return False if that is arranged.
+
+        Every call into the socket needs this, since it may swallow the descriptor's signal.
+        """
+        if self._poll_handle is not None or self._is_pumping:
             return False
-        self._flush_handle = self.loop.call_soon(self._flush_and_look)
+        self._poll_handle = self.loop.call_soon(self._flush_and_poll)
         return True
 
-    def _flush_and_look(self) -> None:
-        self._flush_handle = None
+    def _flush_and_poll(self) -> None:
+        self._poll_handle = None
         self._flush_dirty()
-        if self.socket.readable() or self.blocked:
+        if self.socket.poll_readable() or self.blocked_links:
             self.pump()
 
     def _flush_dirty(self) -> None:
-        dirty, self._dirty = self._dirty, []
-        for link in dirty:
+        links = self._dirty_links
+        self._dirty_links = []
+        for link in links:
             link.dirty = False
             if not link.blocked:
                 self.flush(link)
 
     def flush(self, link: ZmqLink) -> None:
         """Hand the link's records to ZeroMQ, as far as it takes them."""
-        departures = link.departures
-        while departures.queued and link.up:
-            if link.unsent > self.settings.high_water:
-                link.reap()
-            if link.unsent > self.settings.high_water or not self._open(link):
-                self.block(link)
+        send_queue = link.send_queue
+        while send_queue.queued_bytes and link.up:
+            if link.tracked_bytes > self.settings.high_water_bytes:
+                link.forget_sent_buffers()
+            if link.tracked_bytes > self.settings.high_water_bytes or not self._begin_message(link):
+                self.mark_blocked(link)
                 return
             try:
-                message = departures.message()
-                trackers = self.socket.finish(message.parts)
+                message = send_queue.take_message()
+                trackers = self.socket.finish_message(message.parts)
             except Exception as error:  # noqa: BLE001 - it ends this link, and no other
                 self._stop_sending(link, error)
                 return
-            for tracker, length in trackers:
-                link.trackers.append((tracker, length))
-                link.unsent += length
-                self._nudge()
+            for tracker, size in trackers:
+                link.trackers.append((tracker, size))
+                link.tracked_bytes += size
+                self._schedule_recheck()
             counts = self.hub.counts
             counts["messages_out"] += 1
-            counts["records_out"] += message.records
+            counts["records_out"] += message.record_count
             counts["bytes_out"] += message.size
         if link.blocked:
             link.blocked = False
-            self.blocked.discard(link)
-        self.flushed(link)
+            self.blocked_links.discard(link)
+        self.on_flushed(link)
+
+    def _begin_message(self, link: ZmqLink) -> bool:
+        """Begin a message to the link's peer. Return False if ZeroMQ is full or the peer gone."""
+        try:
+            return self.socket.begin_message(link.route)
+        except ConnectionError as error:
+            self.on_connection_lost(link, f"connection lost: {error}")
+            return False
 
     def _stop_sending(self, link: ZmqLink, error: Exception) -> None:
         """Give up the message that was begun, and with it the link."""
-        self.socket.abort()
+        self.socket.abort_message()
         link.up = False
-        link.departures.clear()
-        self.blocked.discard(link)
-        # Not at once: whoever is sending a call now has yet to note that it went by this link.
-        self.loop.call_soon(self.fail, link, error)
+        link.send_queue.clear()
+        self.blocked_links.discard(link)
+        # Fail it later: the code that is sending a call has yet to note which link that took.
+        self.loop.call_soon(self._fail, link, error)
 
-    def _open(self, link: ZmqLink) -> bool:
-        """Begin a message to the link's peer; False when its pipe is full, or the link is gone."""
-        try:
-            return self.socket.begin(link.route)
-        except ConnectionError as error:
-            self.connection_lost(link, f"connection lost: {error}")
-            return False
-
-    def block(self, link: ZmqLink) -> None:
+    def mark_blocked(self, link: ZmqLink) -> None:
+        """Note that ZeroMQ takes no more of a link's messages, and arrange to try again."""
         if link.up:
             link.blocked = True
-            self.blocked.add(link)
-            self._nudge()
+            self.blocked_links.add(link)
+            self._schedule_recheck()
 
     def _retry_blocked(self) -> bool:
-        """True when some of them could send again (and the socket is to be asked again)."""
-        if not self.blocked:
+        """Flush the blocked links. Return whether one has got through, which calls for a poll."""
+        if not self.blocked_links:
             return False
-        before = len(self.blocked)
-        for link in list(self.blocked):
+        count_before = len(self.blocked_links)
+        for link in list(self.blocked_links):
             self.flush(link)
-        return len(self.blocked) < before
+        return len(self.blocked_links) < count_before
 
-    def _nudge(self) -> None:
-        """Look again in a moment: nothing tells when ZeroMQ has let go of a buffer."""
-        if self._nudge_handle is None:
-            self._nudge_handle = self.loop.call_later(_NUDGE_S, self._on_nudge)
+    def _schedule_recheck(self) -> None:
+        """Check the links again in a moment, since ZeroMQ gives no signal for a freed buffer."""
+        if self._recheck_handle is None:
+            self._recheck_handle = self.loop.call_later(_RECHECK_S, self._recheck)
 
-    def _on_nudge(self) -> None:
-        self._nudge_handle = None
-        waiting = False
+    def _recheck(self) -> None:
+        """Forget the buffers that have left, send more, and go on checking while any wait."""
+        self._recheck_handle = None
+        buffers_are_held = False
         for link in self.links.values():
             if link is not None and link.trackers:
-                link.reap()
-                waiting = waiting or bool(link.trackers)
+                link.forget_sent_buffers()
+                buffers_are_held = buffers_are_held or bool(link.trackers)
         self.pump()
-        if waiting or self.blocked:
-            self._nudge()
+        if buffers_are_held or self.blocked_links:
+            self._schedule_recheck()
 
-    def say(self, route: bytes, kind: int, *texts: str) -> bool:
-        """Send a message about the link itself; False when the peer's pipe is full or gone."""
-        self.look_soon()
-        records = [Record(text.encode("utf-8", "replace")[:4096]) for text in texts]
+    def send_link_message(self, route: bytes, kind: int, *texts: str) -> bool:
+        """Send a HELLO, WELCOME or BYE. Return False if ZeroMQ is full or the peer is gone."""
+        self.schedule_poll()
+        parts = frames.encode_texts(texts, kind)
         try:
-            if not self.socket.begin(route):
+            if not self.socket.begin_message(route):
                 return False
         except ConnectionError:
             return False
-        self.socket.finish(frames.encode_batch(records, kind))
+        self.socket.finish_message(parts)
         return True

@@ -1,4 +1,4 @@
-"""One end of a link over ZeroMQ: its state, the records that wait to leave, what ZeroMQ still holds of them."""
+"""Holds one end of a link over ZeroMQ: its state, and the records that wait to leave."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ from typing import Protocol
 from runtime.errors import MisuseError, WireError
 from runtime.transport.address import Address
 from runtime.transport.base import Record, TrafficClass
-from runtime.transport.link_timer import Timed
-from runtime.transport.pieces import Arrivals, Departures
+from runtime.transport.link_timer import LinkTimer
+from runtime.transport.pieces import Reassembler, SendQueue
 from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_socket import Tracker
 from runtime.wire import frames
 
 
 class LinkOwner(Protocol):
-    """The socket that a link goes by. See `router`."""
+    """What a link needs of the router that it belongs to. See `zmq_engine` and `zmq_router`."""
 
     settings: SocketSettings
 
     def flush(self, link: ZmqLink) -> None: ...
     def flush_soon(self, link: ZmqLink) -> None: ...
-    def look_soon(self) -> bool: ...
+    def schedule_poll(self) -> bool: ...
     def close_link(self, link: ZmqLink) -> None: ...
 
 
-class ZmqLink(Timed):
-    """One end of a link. Implements `base.Link`."""
+class ZmqLink(LinkTimer):
+    """One end of a `Link` over ZeroMQ. Only the dialling end has an `address`."""
 
-    delivers_after_death = False
+    delivers_after_death = False  # A thread of ZeroMQ writes the messages, and dies with us.
 
     def __init__(
         self,
@@ -37,75 +37,89 @@ class ZmqLink(Timed):
         peer: str,
         route: bytes,
         traffic_class: TrafficClass,
-        endpoint: Address | None = None,
+        address: Address | None = None,
     ) -> None:
         self.peer = peer
         self.traffic_class = traffic_class
-        self.outbound = endpoint is not None
+        self.outbound = address is not None
         self.route = route
-        self.where = endpoint.endpoint if endpoint is not None else ""
-        """Where it leads to, as ZeroMQ and messages say it."""
-        self.encrypted = endpoint is not None and bool(endpoint.key)
-        self.up = endpoint is None
-        """Both sides know each other: records may flow."""
-        self.ended = False
-        self.closing = False
-        self.dirty = False
-        self.blocked = False
-        self.connected = False
-        self.flushed = False
-        """ZeroMQ has all of it, and is to be given time to write it."""
+        """The routing id by which the ROUTER socket knows the connection."""
+        self.endpoint = address.endpoint if address is not None else ""
+        """The address that was dialled, without its key."""
+        self.encrypted = address is not None and bool(address.key)
         self.fd = -1
-        self.unsent = 0
-        """Bytes of large buffers that ZeroMQ still holds."""
+        """The descriptor by which the socket's monitor knows the connection."""
+
+        self.connected = False
+        """Whether the monitor has reported that the dial has reached a listener."""
+        self.up = address is None
+        """Whether the handshake is done, so that records may flow."""
+        self.closing = False
+        self.flushed = False
+        """Whether ZeroMQ has the link's last message, and needs time to write it."""
+        self.draining: tuple[str, float] | None = None
+        """Once the connection is gone: why, and until when its last messages are still read."""
+        self.ended = False
+
+        self.send_queue = SendQueue(router.settings)
+        self.dirty = False
+        """Whether the link is to be flushed at the end of this pass of the loop."""
+        self.blocked = False
+        """Whether ZeroMQ takes no more of the link's messages for now."""
         self.trackers: deque[tuple[Tracker, int]] = deque()
-        self.departures = Departures(router.settings)
-        self.arrivals: Arrivals | None = None
-        """Made when the first record comes in parts."""
-        self.leaving: tuple[str, float] | None = None
-        """The connection is gone: why, and until when what came by it is still read."""
+        """The large buffers that ZeroMQ still holds, with their sizes."""
+        self.tracked_bytes = 0
+        """The sum of those sizes."""
+        self.reassembler: Reassembler | None = None
+        """It is made when the first split record arrives."""
         self._router = router
-        self._early = router.settings.batch_bytes
+        self._batch_bytes = router.settings.batch_bytes
 
     def send(self, record: Record, ordered: bool = True) -> None:
+        """Queue a record. Raises `MisuseError` if it is larger than the peer would accept."""
         header, buffers = record
         size = len(header)
-        if buffers or size > self._early:
+        if buffers or size > self._batch_bytes:
             try:
                 size = frames.check_record(record, self._router.settings.limits)
             except WireError as error:
                 raise MisuseError(f"too large to be sent to {self.peer}: {error}") from None
         if self.closing or self.ended:
             return
-        self.departures.put(record, size, ordered)
-        if self.departures.queued >= self._early and not self.blocked and self.up:
+        self.send_queue.put(record, size, ordered)
+        if self.send_queue.queued_bytes >= self._batch_bytes and not self.blocked and self.up:
             self._router.flush(self)
-            self._router.look_soon()
+            self._router.schedule_poll()
         elif not self.dirty:
             self._router.flush_soon(self)
 
     def send_now(self, record: Record) -> bool:
-        return False
+        return False  # A ZeroMQ socket belongs to one thread.
 
     def count_queued_bytes(self) -> int:
-        self.reap()
-        return self.departures.queued + self.unsent
+        self.forget_sent_buffers()
+        return self.send_queue.queued_bytes + self.tracked_bytes
 
     def close(self) -> None:
         if not self.closing and not self.ended:
             self.closing = True
             self._router.close_link(self)
 
-    def reap(self) -> None:
-        """Forget the large buffers that ZeroMQ has let go of."""
-        while self.trackers and self.trackers[0][0].done:
-            self.unsent -= self.trackers.popleft()[1]
+    def forget_sent_buffers(self) -> None:
+        """Stop tracking the large buffers that ZeroMQ has let go of."""
+        while self.trackers:
+            tracker, size = self.trackers[0]
+            if not tracker.done:
+                return
+            self.trackers.popleft()
+            self.tracked_bytes -= size
 
-    def clear(self) -> None:
-        """The link has ended."""
-        self.up, self.ended = False, True
-        self.departures.clear()
-        self.arrivals = None
+    def mark_ended(self) -> None:
+        """Mark the link as ended, and drop all that it holds."""
+        self.up = False
+        self.ended = True
+        self.send_queue.clear()
+        self.reassembler = None
         self.trackers.clear()
-        self.unsent = 0
+        self.tracked_bytes = 0
         self.stop_timer()

@@ -1,16 +1,22 @@
-"""The routers of a process: how links over ZeroMQ are made, used and ended. Knows no zmq (see `sockets`).
+"""Makes and ends the links that run over ZeroMQ.
 
-A process has one bound ROUTER socket, which peers dial, and one that dials for each traffic_class in use. Answers go back on
-the link that a question came by, so two peers that dial each other have two links and nothing to sort out. Every dial
-has routing ids of its own, on both sides (ours is "<peer id>#<traffic_class>.<n>"): libzmq ignores a second connection with an
-id that it has, and would abort the process if we named two connections alike.
+A process has one bound ROUTER socket, which peers dial, and one dialling socket for each traffic
+class in use. An answer goes back on the link by which its call came. So two peers that dial each
+other have two links, and no conflict to resolve.
 
-The making of a link. The dialler says HELLO (who it is, whom it wants, the traffic_class), the other side answers WELCOME (who it
-is) or BYE (why not). Records wait until then: a link that never came up has delivered nothing. A BYE also ends a
-link, and so does the end of the connection, which the socket's monitor reports by its file descriptor; the
-descriptor of a link is known from the message that made it. Events of the monitor are older than the message that is read
-after them, but what the dead peer had sent may still lie in the socket: a link is ended once that is drained.
-A dialler that closes waits for a BYE in return, for what libzmq has not read when a connection ends can be lost.
+Every dial has new routing ids on both sides, and the dialler's is "<peer id>#<traffic class>.<n>".
+libzmq ignores a second connection with an id that it knows, and aborts the process if we give two
+connections the same name.
+
+The handshake: the dialler sends HELLO with its id, the id of the peer that it wants, and the
+traffic class. The other side answers WELCOME with its id, or BYE with the reason for refusing.
+Records wait until then, so a link that never came up has delivered nothing.
+
+A link ends with a BYE, or with its connection. The socket's monitor reports a connection's end by
+its file descriptor, which is known from the message that made the link. An event of the monitor is
+older than any message that is read after it. But what a dead peer has sent may still lie in the
+socket, so its link is ended only when the socket is drained. A dialler that closes a link waits for
+a BYE in return, because what libzmq has not read when a connection ends can be lost.
 """
 
 from __future__ import annotations
@@ -21,26 +27,26 @@ from abc import abstractmethod
 from runtime.base import limits
 from runtime.errors import WireError
 from runtime.transport.address import Address
-from runtime.transport.base import TrafficClass
-from runtime.transport.failures import describe_rejection
-from runtime.transport.zmq_engine import Engine, Hub
+from runtime.transport.base import CONNECTION_LOST, TrafficClass
+from runtime.transport.failures import describe_bye, describe_rejection
+from runtime.transport.zmq_engine import SocketEngine, ZmqHub
 from runtime.transport.zmq_link import ZmqLink
 from runtime.transport.zmq_socket import ACCEPTED, CONNECTED, DISCONNECTED, RouterSocket
 from runtime.wire import frames
 
-_LANES = {traffic_class.name: traffic_class for traffic_class in TrafficClass}
-_DRAIN_S = 0.25
+_TRAFFIC_CLASSES_BY_NAME = {traffic_class.name: traffic_class for traffic_class in TrafficClass}
+_DRAIN_TIMEOUT_S = 0.25
+"""How long a lost connection's messages are still read, if the socket never runs empty."""
 
 
-class LinkRouter(Engine):
-    """What both sides of a link have in common: its mate, its end, the monitor of the socket."""
+class LinkRouter(SocketEngine):
+    """What the bound and the dialling side share: closing links, and noticing lost connections."""
 
-    def __init__(self, hub: Hub, socket: RouterSocket) -> None:
+    def __init__(self, hub: ZmqHub, socket: RouterSocket) -> None:
         super().__init__(hub, socket)
-        self.by_fd: dict[int, bytes] = {}
+        self.routes_by_fd: dict[int, bytes] = {}
         self.linger_s = self.settings.linger_s
-        self._leaving = False
-        """Some links are."""
+        self._has_draining_links = False
 
     def start(self) -> None:
         super().start()
@@ -51,276 +57,311 @@ class LinkRouter(Engine):
         self.loop.remove_reader(self.socket.monitor_fd)
         super().stop(linger_s)
 
+    # -- ending links -------------------------------------------------------------------------
+
     def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
-        assert link is not None, "messages of strangers are not looked at"
+        assert link is not None, "messages of unknown connections are not read"
         self.hub.count_rejected(link.peer, error)
-        self.say(route, frames.BYE, str(error))
+        self.send_link_message(route, frames.BYE, str(error))
         link.flushed = True
         self.end(link, describe_rejection(error))
 
-    def _said_bye(self, link: ZmqLink, batch: frames.RecordBatch) -> None:
+    def _handle_bye(self, link: ZmqLink, batch: frames.RecordBatch) -> None:
+        """End a link that is up for the peer's BYE. Raises `WireError` for another message."""
         if batch.kind != frames.BYE:
             raise WireError("unexpected message", f"kind {batch.kind} on a link that is up")
-        if not link.outbound:  # all was read: a dialler that closes may disconnect
-            self.say(link.route, frames.BYE, "")
-        self.end(link, frames.decode_texts(batch, 1)[0][:1000] or "closed by the peer")
-
-    def flushed(self, link: ZmqLink) -> None:
-        if not link.closing or not link.up:
-            return
-        if not link.flushed and not self.say(link.route, frames.BYE, "closed by the peer"):
-            self.block(link)
-            return
-        link.flushed = True
         if not link.outbound:
-            self.drop(link)  # the dialler disconnects when it has read all, until then we ignore it
-
-    # ends
+            # This tells a closing dialler that all was read, so that it may disconnect.
+            self.send_link_message(link.route, frames.BYE, "")
+        self.end(link, describe_bye(batch))
 
     def close_link(self, link: ZmqLink) -> None:
-        """Flush and end; at the latest after the linger time."""
+        """Send what a link has queued and end it, at the latest after the linger time."""
         link.stop_timer()
         link.timer = self.loop.call_later(self.linger_s, self.drop, link)
         if link.up:
-            self.look_soon()
+            self.schedule_poll()
             self.flush(link)
-        elif not link.departures.queued:
+        elif not link.send_queue.queued_bytes:
             self.drop(link)
 
-    def drop(self, link: ZmqLink) -> None:
-        """Forget a link without telling the receiver."""
-        if link.ended:
+    def on_flushed(self, link: ZmqLink) -> None:
+        """Send the BYE of a closing link, now that its records have left."""
+        if not link.closing or not link.up:
             return
-        link.clear()
-        self.blocked.discard(link)
-        self.forget(link)
-        self.hub.gone.set()
-
-    @abstractmethod
-    def forget(self, link: ZmqLink) -> None: ...
+        if not link.flushed:
+            was_sent = self.send_link_message(link.route, frames.BYE, "closed by the peer")
+            if not was_sent:
+                self.mark_blocked(link)
+                return
+        link.flushed = True
+        if not link.outbound:
+            # The dialler disconnects when it has read all. Until then its messages are ignored.
+            self.drop(link)
 
     def end(self, link: ZmqLink, reason: str) -> None:
-        """The link is lost."""
+        """End a link, and tell the receiver that it is lost, unless the receiver has closed it."""
         if link.ended:
             return
-        silent = link.closing
+        was_closing = link.closing
         self.drop(link)
-        if not silent:
-            self.hub.lost(link, reason)
+        if not was_closing:
+            self.hub.on_link_lost(link, reason)
 
-    def connection_lost(self, link: ZmqLink, reason: str) -> None:
-        """The connection is gone; what came by it is still to be read."""
-        if not link.ended and link.leaving is None:
-            link.leaving = reason, self.loop.time() + _DRAIN_S
-            self._leaving = True
-            link.departures.clear()
+    def drop(self, link: ZmqLink) -> None:
+        """End a link without telling the receiver."""
+        if link.ended:
+            return
+        link.mark_ended()
+        self.blocked_links.discard(link)
+        self.forget(link)
+        self.hub.link_ended.set()
+
+    @abstractmethod
+    def forget(self, link: ZmqLink) -> None:
+        """Remove a link that has ended from the router's tables."""
+
+    def on_connection_lost(self, link: ZmqLink, reason: str) -> None:
+        """Have the link ended when the last messages of its connection are read."""
+        if not link.ended and link.draining is None:
+            link.draining = (reason, self.loop.time() + _DRAIN_TIMEOUT_S)
+            self._has_draining_links = True
+            link.send_queue.clear()
             self.pump_soon()
 
-    def turn_over(self, drained: bool) -> None:
-        leaving = [link for link in self.living() if link.leaving] if self._leaving else []
-        self._leaving = bool(leaving)
-        for link in leaving:
-            reason, deadline = link.leaving or ("", 0.0)
+    def on_turn_end(self, drained: bool) -> None:
+        """End the links without a connection whose messages are read, or whose time is up."""
+        if not self._has_draining_links:
+            return
+        draining = [(link, link.draining) for link in self.list_links() if link.draining]
+        self._has_draining_links = bool(draining)
+        for link, (reason, deadline) in draining:
             if drained or self.loop.time() >= deadline:
                 self.end(link, reason)
 
-    # the monitor
+    # -- the monitor --------------------------------------------------------------------------
 
     def read_monitor(self) -> None:
-        while (event := self.socket.event()) is not None:
-            self.on_event(*event)
+        """Handle all events that the socket's monitor has."""
+        while (event := self.socket.receive_event()) is not None:
+            self.on_monitor_event(*event)
 
-    def on_event(self, kind: int, fd: int, endpoint: str) -> None:
+    def on_monitor_event(self, kind: int, fd: int, endpoint: str) -> None:
+        """Handle the end of a connection. The subclasses handle the other events."""
         if kind != DISCONNECTED:
             return
-        route = self.by_fd.pop(fd, None)
+        route = self.routes_by_fd.pop(fd, None)
         if route is None:
             return
         link = self.links.get(route)
         if link is not None:
-            self.connection_lost(link, "connection lost")
+            self.on_connection_lost(link, CONNECTION_LOST)
         else:
             self.links.pop(route, None)
 
-    def bind_fd(self, route: bytes, fd: int) -> None:
-        """From now on the end of connection `fd` is the end of what is at `route`."""
-        if self.by_fd.get(fd, route) != route:  # taken by a new connection: the old one has ended
-            self.on_event(DISCONNECTED, fd, "")
+    def watch_connection(self, route: bytes, fd: int) -> None:
+        """Record that the connection `fd` is that of `route`, so that its end is noticed."""
+        if self.routes_by_fd.get(fd, route) != route:
+            # A new connection has this descriptor, so the one that had it before has ended.
+            self.on_monitor_event(DISCONNECTED, fd, "")
         if fd >= 0:
-            self.by_fd[fd] = route
+            self.routes_by_fd[fd] = route
 
 
 class BoundRouter(LinkRouter):
-    """The bound socket: links that others make."""
+    """The router of the bound socket, which accepts the links that other processes dial."""
 
-    strangers = True
+    accepts_new_connections = True
 
-    def __init__(self, hub: Hub, socket: RouterSocket) -> None:
+    def __init__(self, hub: ZmqHub, socket: RouterSocket) -> None:
         super().__init__(hub, socket)
-        self._peers: dict[tuple[str, TrafficClass], ZmqLink] = {}
-        self._alive: set[int] = set()
-        self._silent: set[int] = set()
-        """Connections over tcp:// that no message has come by: libzmq has not authenticated them, as far as we know."""
+        self._links_by_peer: dict[tuple[str, TrafficClass], ZmqLink] = {}
+        self._open_fds: set[int] = set()
+        self._silent_fds: set[int] = set()
+        """The tcp:// connections that have sent no message, and so may not be authenticated."""
 
-    def handshake(self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch) -> None:
+    def on_link_message(
+        self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch
+    ) -> None:
+        """Handle the HELLO of a new connection, or the BYE of a link."""
         if link is not None:
-            self._said_bye(link, batch)
-            return
-        if batch.kind == frames.BYE:
-            self._turn_away(route, "")  # its hello was lost with the connection before this one
-            return
-        if batch.kind != frames.HELLO:
+            self._handle_bye(link, batch)
+        elif batch.kind == frames.BYE:
+            self._refuse(route, "")  # Its HELLO was lost with the connection before this one.
+        elif batch.kind == frames.HELLO:
+            self._handle_hello(route, batch)
+        else:
             raise WireError("no hello", f"kind {batch.kind} came first")
-        peer, wanted, name = frames.decode_texts(batch, 3)
-        traffic_class = _LANES.get(name)
+
+    def _handle_hello(self, route: bytes, batch: frames.RecordBatch) -> None:
+        """Check a HELLO, make its link, and answer WELCOME. Raises `WireError` to refuse it."""
+        peer, wanted_peer, class_name = frames.decode_texts(batch, 3)
+        traffic_class = _TRAFFIC_CLASSES_BY_NAME.get(class_name)
         if traffic_class is None:
-            raise WireError("malformed handshake", f"traffic_class {name!r}")
-        if wanted != self.hub.peer:
-            raise WireError("wrong peer", f"{wanted} was wanted, this is {self.hub.peer}")
-        self.read_monitor()
-        before = self._peers.get((peer, traffic_class))
-        if before is not None and before.leaving is None:
+            raise WireError("malformed handshake", f"traffic class {class_name!r}")
+        if wanted_peer != self.hub.peer:
+            raise WireError("wrong peer", f"{wanted_peer} was wanted, this is {self.hub.peer}")
+
+        self.read_monitor()  # The peer's earlier connection may just have ended.
+        earlier_link = self._links_by_peer.get((peer, traffic_class))
+        if earlier_link is not None and earlier_link.draining is None:
             raise WireError("duplicate peer", f"{peer} has a link here")
-        link = self.links[route] = ZmqLink(self, peer, route, traffic_class)
-        if not self._answer(route, frames.WELCOME, self.hub.peer):
-            link.closing = True  # gone again: nobody needs to hear of this link
-            self.connection_lost(link, "connection lost")
+
+        link = ZmqLink(self, peer, route, traffic_class)
+        self.links[route] = link
+        if not self._answer_new_connection(route, frames.WELCOME, self.hub.peer):
+            link.closing = True  # The peer is gone again, and the receiver need not hear of it.
+            self.on_connection_lost(link, CONNECTION_LOST)
             return
-        self._peers[peer, traffic_class] = link
-        link.fd = self.socket.descriptor()
+        self._links_by_peer[peer, traffic_class] = link
+        link.fd = self.socket.get_sender_fd()
 
     def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
         if link is not None:
             super().reject(link, route, error)
             return
         self.hub.count_rejected(repr(route), error)
-        self._turn_away(route, str(error))
+        self._refuse(route, str(error))
 
-    def _turn_away(self, route: bytes, why: str) -> None:
-        if self._answer(route, frames.BYE, why):
+    def _refuse(self, route: bytes, reason: str) -> None:
+        """Answer a new connection with BYE, and ignore it from now on."""
+        if self._answer_new_connection(route, frames.BYE, reason):
             self.links[route] = None
 
-    def _answer(self, route: bytes, kind: int, text: str) -> bool:
-        """Say that to the sender of the last message, a stranger; from now on the end of its connection is noticed. False
-        when that has ended. Its descriptor may be that of a new connection already, but then libzmq knows the
-        route no more, once it has looked."""
+    def _answer_new_connection(self, route: bytes, kind: int, text: str) -> bool:
+        """Answer the last message's sender, and watch its connection. Return False if that ended.
+
+        The descriptor of an ended connection may already belong to a new one. But libzmq then no
+        longer knows the route once it has been polled, so that sending fails.
+        """
         self.read_monitor()
-        self.socket.readable()
-        fd = self.socket.descriptor()
-        if fd not in self._alive or not self.say(route, kind, text):
+        self.socket.poll_readable()
+        fd = self.socket.get_sender_fd()
+        if fd not in self._open_fds or not self.send_link_message(route, kind, text):
             return False
-        self.bind_fd(route, fd)
+        self.watch_connection(route, fd)
         return True
 
     def forget(self, link: ZmqLink) -> None:
-        if self._peers.get((link.peer, link.traffic_class)) is link:
-            del self._peers[link.peer, link.traffic_class]
-        if self.by_fd.get(link.fd) == link.route:
-            self.links[link.route] = None  # still connected: ignored until it is not
+        if self._links_by_peer.get((link.peer, link.traffic_class)) is link:
+            del self._links_by_peer[link.peer, link.traffic_class]
+        if self.routes_by_fd.get(link.fd) == link.route:
+            self.links[link.route] = None  # The connection is ignored until it ends.
         else:
             self.links.pop(link.route, None)
 
-    def on_event(self, kind: int, fd: int, endpoint: str) -> None:
+    def on_monitor_event(self, kind: int, fd: int, endpoint: str) -> None:
+        """Track the open connections, and count those that end without having sent anything."""
         if kind == ACCEPTED:
-            self._alive.add(fd)
+            self._open_fds.add(fd)
             if endpoint.startswith("tcp:"):
-                self._silent.add(fd)
-        else:
-            self._alive.discard(fd)
-            if fd in self._silent:
-                self._silent.discard(fd)
-                self.hub.count_silent(endpoint)
-            super().on_event(kind, fd, endpoint)
+                self._silent_fds.add(fd)
+            return
+        self._open_fds.discard(fd)
+        if fd in self._silent_fds:
+            self._silent_fds.discard(fd)
+            self.hub.count_silent_connection(endpoint)
+        super().on_monitor_event(kind, fd, endpoint)
 
-    def bind_fd(self, route: bytes, fd: int) -> None:
-        self._silent.discard(fd)
-        super().bind_fd(route, fd)
+    def watch_connection(self, route: bytes, fd: int) -> None:
+        self._silent_fds.discard(fd)
+        super().watch_connection(route, fd)
 
 
 class DiallingRouter(LinkRouter):
-    """A socket that connects: links that we make, all for one traffic_class."""
+    """The router of a dialling socket, which makes this process's links of one traffic class."""
 
-    def __init__(self, hub: Hub, socket: RouterSocket, traffic_class: TrafficClass) -> None:
+    def __init__(self, hub: ZmqHub, socket: RouterSocket, traffic_class: TrafficClass) -> None:
         super().__init__(hub, socket)
-        self._lane = traffic_class
-        self._dials = 0
+        self._traffic_class = traffic_class
+        self._dial_count = 0
 
     def dial(self, peer: str, address: Address) -> ZmqLink:
+        """Connect to `address` and send HELLO. Return the link, which is not up yet."""
         endpoint = address.endpoint
-        for link in self.living():
-            if link.where == endpoint:
-                # One that is being closed, or of a process that was at this address before. libzmq ends
-                # connections by address, so the old one must go first.
+        for link in self.list_links():
+            if link.endpoint == endpoint:
+                # This link is closing, or leads to a process that had the address before. It must
+                # go first, because libzmq ends connections by their address.
                 self.end(link, f"replaced: {endpoint} is {peer} now")
-        self._dials += 1
-        route = b"%d" % self._dials
-        link = ZmqLink(self, peer, route, self._lane, address)
+
+        self._dial_count += 1
+        route = b"%d" % self._dial_count
+        link = ZmqLink(self, peer, route, self._traffic_class, address)
         self.links[route] = link
-        self.look_soon()
+        self.schedule_poll()
         try:
-            name = f"{self.hub.peer}#{self._lane.value}.{self._dials}"
-            self.socket.connect(address, route, name.encode())
+            own_routing_id = f"{self.hub.peer}#{self._traffic_class.value}.{self._dial_count}"
+            self.socket.connect(address, route, own_routing_id.encode())
         except ConnectionError as error:
             self.loop.call_soon(self.end, link, f"cannot connect to {endpoint}: {error}")
             return link
-        self.say(route, frames.HELLO, self.hub.peer, peer, self._lane.name)
-        link.expect(self.settings.connect_s, functools.partial(self._give_up, link))
+        self.send_link_message(route, frames.HELLO, self.hub.peer, peer, self._traffic_class.name)
+        link.start_timeout(self.settings.connect_s, functools.partial(self._give_up_dial, link))
         return link
 
-    def link_to(self, peer: str) -> ZmqLink | None:
-        for link in self.living():
+    def find_link(self, peer: str) -> ZmqLink | None:
+        """Return the link to `peer`, unless there is none or it is closing."""
+        for link in self.list_links():
             if link.peer == peer and not link.closing:
                 return link
         return None
 
-    def _give_up(self, link: ZmqLink) -> None:
+    def _give_up_dial(self, link: ZmqLink) -> None:
         self.end(link, self._explain_silence(link))
 
     def _explain_silence(self, link: ZmqLink) -> str:
-        """Say why a link has not come up. libzmq tells nothing of the errors that it meets."""
+        """Return why a link may not have come up. libzmq does not report the errors it meets."""
         seconds = f"{self.settings.connect_s:g} s"
         if link.connected:
             keys = "other keys, or " if link.encrypted else ""
             causes = f"it may have {keys}too many open files: `ulimit -n`"
-            return f"no answer from {link.where} within {seconds} ({causes})"
+            return f"no answer from {link.endpoint} within {seconds} ({causes})"
         try:
             limits.check_descriptors(1)
         except OSError as error:
             return f"{self.hub.peer} cannot connect: {limits.explain(error)}"
-        return f"connection refused: nobody listens at {link.where} ({seconds})"
+        return f"connection refused: nobody listens at {link.endpoint} ({seconds})"
 
-    def handshake(self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch) -> None:
-        assert link is not None, "messages of strangers are not looked at"
+    def on_link_message(
+        self, link: ZmqLink | None, route: bytes, batch: frames.RecordBatch
+    ) -> None:
+        """Handle the answer to a HELLO, or the BYE of a link that is up."""
+        assert link is not None, "messages of unknown connections are not read"
         if link.up:
-            self._said_bye(link, batch)
+            self._handle_bye(link, batch)
         elif batch.kind == frames.BYE:
-            self.end(link, f"refused: {frames.decode_texts(batch, 1)[0]}")
-        elif batch.kind != frames.WELCOME:
-            raise WireError("no welcome", f"kind {batch.kind} came first")
-        elif frames.decode_texts(batch, 1)[0] != link.peer:
-            raise WireError("wrong peer", f"{link.where} is {frames.decode_texts(batch, 1)[0]}")
+            (reason,) = frames.decode_texts(batch, 1)
+            self.end(link, f"refused: {reason}")
+        elif batch.kind == frames.WELCOME:
+            self._handle_welcome(link, batch)
         else:
-            self._up(link, self.socket.descriptor())
+            raise WireError("no welcome", f"kind {batch.kind} came first")
 
-    def _up(self, link: ZmqLink, fd: int) -> None:
+    def _handle_welcome(self, link: ZmqLink, batch: frames.RecordBatch) -> None:
+        """Bring the link up, and send what has waited. Raises `WireError` for the wrong peer."""
+        (peer,) = frames.decode_texts(batch, 1)
+        if peer != link.peer:
+            raise WireError("wrong peer", f"{link.endpoint} is {peer}")
         link.up = True
-        link.fd = fd
-        self.bind_fd(link.route, fd)
-        if not link.closing:
+        link.fd = self.socket.get_sender_fd()
+        self.watch_connection(link.route, link.fd)
+        if not link.closing:  # The timer of a closing link limits its linger time.
             link.stop_timer()
         self.flush(link)
 
     def forget(self, link: ZmqLink) -> None:
         self.links.pop(link.route, None)
-        if self.by_fd.get(link.fd) == link.route:
-            del self.by_fd[link.fd]
-        self.socket.disconnect(link.where, self.linger_s if link.flushed else 0.0)
-        self.look_soon()
+        if self.routes_by_fd.get(link.fd) == link.route:
+            del self.routes_by_fd[link.fd]
+        linger_s = self.linger_s if link.flushed else 0.0
+        self.socket.disconnect(link.endpoint, linger_s)
+        self.schedule_poll()
 
-    def on_event(self, kind: int, fd: int, endpoint: str) -> None:
+    def on_monitor_event(self, kind: int, fd: int, endpoint: str) -> None:
         if kind != CONNECTED:
-            super().on_event(kind, fd, endpoint)
+            super().on_monitor_event(kind, fd, endpoint)
             return
-        for link in self.living():
-            if link.where == endpoint:
+        for link in self.list_links():
+            if link.endpoint == endpoint:
                 link.connected = True

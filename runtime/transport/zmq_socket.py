@@ -1,4 +1,4 @@
-"""One ROUTER socket with its monitor, as plain calls that never block."""
+"""Wraps one ROUTER socket and its monitor in calls that never block."""
 
 from __future__ import annotations
 
@@ -20,75 +20,96 @@ from runtime.transport.address import Address, parse
 from runtime.transport.base import Buffer
 from runtime.transport.settings import SocketSettings
 
-ACCEPTED, CONNECTED, DISCONNECTED = range(3)
-"""What a monitor tells about a connection."""
+# The events that a monitor reports about a connection.
+ACCEPTED = 0
+CONNECTED = 1
+DISCONNECTED = 2
 
-_NOBLOCK, _MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
-_EVENTS, _POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
+# These are plain ints, because the operators of zmq's flag enums cost more than the calls.
+_NOBLOCK = int(zmq.NOBLOCK)
+_SEND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
+_EVENTS = int(zmq.EVENTS)
+_POLLIN = int(zmq.POLLIN)
+
+# ACCEPT_FAILED is not monitored: without free descriptors it comes 100,000 times a second.
 _EVENT_KINDS = {
     int(zmq.EVENT_ACCEPTED): ACCEPTED,
     int(zmq.EVENT_CONNECTED): CONNECTED,
     int(zmq.EVENT_DISCONNECTED): DISCONNECTED,
 }
-# Not ACCEPT_FAILED: without free descriptors there are 100,000 a second.
 _EVENT_MASK = sum(_EVENT_KINDS)
+
 _SOCKET_DESCRIPTORS = 3
-"""Those of a socket, and of the two ends of its monitor."""
+"""A socket takes one descriptor, and each end of its monitor another."""
 _COLLECTOR_DESCRIPTORS = 16
-"""More than pyzmq's collector opens, with the context that it has to itself."""
+"""A bound on the descriptors that pyzmq's garbage collector opens, with its own context."""
 
 
 class Tracker(Protocol):
-    """Of a large buffer that was handed to ZeroMQ."""
+    """Follows a large buffer that was handed to ZeroMQ without a copy."""
 
     @property
     def done(self) -> bool:
-        """ZeroMQ has let go of it."""
+        """Return whether ZeroMQ has let go of the buffer."""
         ...
 
 
 class RouterSocket:
-    """One ROUTER socket and its monitor. No call blocks."""
+    """One ROUTER socket and its monitor. No call blocks.
+
+    The constructor raises `OSError` or `zmq.ZMQError` if the process has too many open files.
+    """
 
     def __init__(self, context: zmq.Context[Any], settings: SocketSettings) -> None:
-        """Raises `OSError` or `zmq.ZMQError` if the process has too many open files."""
-        # First, or a socket that is half made would keep the context from ending.
+        # Check first, because a socket that is half made would keep the context from ending.
         limits.check_descriptors(_SOCKET_DESCRIPTORS)
-        made = self._socket = context.socket(zmq.ROUTER)
+        socket = context.socket(zmq.ROUTER)
+        self._socket = socket
         self._settings = settings
-        made.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        made.setsockopt(zmq.LINGER, int(settings.linger_s * 1000))
-        made.setsockopt(zmq.SNDHWM, settings.pipe_messages)
-        made.setsockopt(zmq.RCVHWM, settings.unread_messages)
-        made.setsockopt(zmq.MAXMSGSIZE, settings.limits.buffer_bytes)
-        made.setsockopt(zmq.HANDSHAKE_IVL, int(settings.connect_s * 1000))
-        made.setsockopt(zmq.RECONNECT_IVL, 10)
-        made.setsockopt(zmq.RECONNECT_IVL_MAX, 100)
-        made.setsockopt(zmq.BACKLOG, 1024)
-        news = f"inproc://monitor-{id(self)}"
-        made.monitor(news, _EVENT_MASK)
+        socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+        socket.setsockopt(zmq.LINGER, int(settings.linger_s * 1000))
+        socket.setsockopt(zmq.SNDHWM, settings.unsent_messages)
+        socket.setsockopt(zmq.RCVHWM, settings.unread_messages)
+        socket.setsockopt(zmq.MAXMSGSIZE, settings.limits.buffer_bytes)
+        socket.setsockopt(zmq.HANDSHAKE_IVL, int(settings.connect_s * 1000))
+        socket.setsockopt(zmq.RECONNECT_IVL, 10)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, 100)
+        socket.setsockopt(zmq.BACKLOG, 1024)
+
+        monitor_address = f"inproc://monitor-{id(self)}"
+        socket.monitor(monitor_address, _EVENT_MASK)
         self._monitor = context.socket(zmq.PAIR)
-        # libzmq's thread waits where there is no room, with a lock that `close` needs: a flood of connections while the
-        # loop is busy would be the end.
+        # The monitor's queue has no limit. If it were full, libzmq's thread would wait while it
+        # holds a lock that `close` needs, and a flood of connections could hang the process.
         self._monitor.setsockopt(zmq.RCVHWM, 0)
-        self._monitor.connect(news)
-        self._apart = settings.apart_bytes
-        self._first: zmq.Frame | None = None
-        self._ahead: tuple[bytes, list[Buffer], zmq.Frame | None] | None = None
-        # Past pyzmq's checks for other kinds of sockets, which take as long as the call itself.
-        self._send = functools.partial(zmq.backend.Socket.send, made)
-        self._recv, self._get = made.recv, made.getsockopt
-        self.fd = int(made.getsockopt(zmq.FD))
+        self._monitor.connect(monitor_address)
+
+        self._zero_copy_bytes = settings.zero_copy_bytes
+        self._last_frame: zmq.Frame | None = None
+        """The first part of the last message, which knows the connection that it came by."""
+        self._read_ahead: tuple[bytes, list[Buffer], zmq.Frame | None] | None = None
+        """The route, the parts and the first frame of a message that `disconnect` had to read."""
+        # This skips pyzmq's checks for other kinds of sockets, which take as long as the call.
+        self._send = functools.partial(zmq.backend.Socket.send, socket)
+        self._recv = socket.recv
+        self._get_option = socket.getsockopt
+        self.fd = int(socket.getsockopt(zmq.FD))
         self.monitor_fd = int(self._monitor.getsockopt(zmq.FD))
 
-    def readable(self) -> bool:
-        """Is there a message? Also takes in the news that the FD stands for."""
-        return self._ahead is not None or bool(int(self._get(_EVENTS)) & _POLLIN)
+    # -- receiving ----------------------------------------------------------------------------
+
+    def poll_readable(self) -> bool:
+        """Return whether a message waits. This also consumes the signal of the descriptor."""
+        return self._read_ahead is not None or bool(int(self._get_option(_EVENTS)) & _POLLIN)
 
     def receive(self) -> tuple[bytes, list[Buffer]] | None:
-        """The routing id and the parts of the next message, or None. Parts are writable, but for the first."""
-        if self._ahead is not None:
-            (route, parts, self._first), self._ahead = self._ahead, None
+        """Return the routing id and the parts of the next message, or None if there is none.
+
+        All parts but the first are writable.
+        """
+        if self._read_ahead is not None:
+            route, parts, self._last_frame = self._read_ahead
+            self._read_ahead = None
             return route, parts
         recv = self._recv
         try:
@@ -96,86 +117,113 @@ class RouterSocket:
         except zmq.Again:
             return None
         frame: zmq.Frame = recv(_NOBLOCK, copy=False)
-        self._first = frame
+        self._last_frame = frame
         parts = [frame.bytes]
         while frame.more:
             frame = recv(_NOBLOCK, copy=False)
             view = frame.buffer
-            # Small parts share a block of libzmq's and may be unaligned: a copy costs less than that.
-            parts.append(view if len(view) >= self._apart else bytearray(view))
+            if len(view) >= self._zero_copy_bytes:
+                parts.append(view)
+            else:
+                # Small parts share a block of libzmq's, and may be unaligned. A copy costs less.
+                parts.append(bytearray(view))
         return route, parts
 
-    def descriptor(self) -> int:
-        """File descriptor of the connection that the last message came by; -1 if that is unknown."""
+    def get_sender_fd(self) -> int:
+        """Return the descriptor of the connection that the last message came by, or else -1."""
+        if self._last_frame is None:
+            return -1
         try:
-            return int(self._first.get(zmq.SRCFD)) if self._first is not None else -1
+            return int(self._last_frame.get(zmq.SRCFD))
         except (zmq.ZMQError, TypeError):
             return -1
 
-    def begin(self, route: bytes) -> bool:
-        """Begin a message; False when its pipe is full. Raises ConnectionError when there is no such
-        connection (any more)."""
+    def receive_event(self) -> tuple[int, int, str] | None:
+        """Return the kind, the descriptor and the endpoint of the monitor's next event, or None."""
         try:
-            self._send(route, _MORE)
+            head, endpoint = self._monitor.recv_multipart(_NOBLOCK)
+        except zmq.Again:
+            return None
+        zmq_kind, fd = struct.unpack("=hi", head)
+        return _EVENT_KINDS.get(zmq_kind & 0xFFFF, -1), fd, endpoint.decode("utf-8", "replace")
+
+    # -- sending ------------------------------------------------------------------------------
+
+    def begin_message(self, route: bytes) -> bool:
+        """Begin a message to `route`. Return False if ZeroMQ's queue for it is full.
+
+        Raises `ConnectionError` if there is no such connection.
+        """
+        try:
+            self._send(route, _SEND_MORE)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:
             raise ConnectionError(str(error)) from None
         return True
 
-    def finish(self, parts: list[Buffer]) -> list[tuple[Tracker, int]]:
-        """The rest of the message. Large parts are not copied: a tracker and size for each of them."""
-        if len(parts) == 1 and len(parts[0]) < self._apart:
+    def finish_message(self, parts: list[Buffer]) -> list[tuple[Tracker, int]]:
+        """Send the parts of the message. Return a tracker and the size for each uncopied part."""
+        min_bytes = self._zero_copy_bytes
+        if len(parts) == 1 and len(parts[0]) < min_bytes:
             self._send(parts[0], _NOBLOCK)
             return []
-        # What may fail comes before the first part is sent: see `abort`.
-        prepared = [part if len(part) < self._apart else _make_frame(part) for part in parts]
+        # All that may fail is done before the first part is sent. See `abort_message`.
+        prepared = [part if len(part) < min_bytes else _make_frame(part) for part in parts]
         for part in prepared[:-1]:
-            self._send(part, _MORE)
+            self._send(part, _SEND_MORE)
         self._send(prepared[-1], _NOBLOCK)
         frames = [part for part in prepared if isinstance(part, zmq.Frame)]
         return [(frame.tracker, len(frame)) for frame in frames if frame.tracker is not None]
 
-    def abort(self) -> None:
+    def abort_message(self) -> None:
         """End the message under way with an empty part, for which its receiver ends the link."""
         self._send(b"", _NOBLOCK)
 
-    def event(self) -> tuple[int, int, str] | None:
-        """The next event of the monitor: (kind, file descriptor, endpoint)."""
-        try:
-            head, endpoint = self._monitor.recv_multipart(_NOBLOCK)
-        except zmq.Again:
-            return None
-        kind, value = struct.unpack("=hi", head)
-        return _EVENT_KINDS.get(kind & 0xFFFF, -1), value, endpoint.decode("utf-8", "replace")
+    # -- binding ------------------------------------------------------------------------------
 
     def bind(self, address: Address) -> Address:
-        """Raises `ConfigError`. Gives the address with the port that was found, and our key. ipc:// comes first:
-        what tcp:// asks of its clients is asked of all that are bound after it."""
+        """Bind `address`, and return it with its actual port and our key. Raises `ConfigError`.
+
+        Bind ipc:// first: what tcp:// demands of its clients also holds for every later bind.
+        """
         if address.scheme == "ipc":
             _refuse_if_in_use(address)
-            self._bind(address.endpoint)
+            self._bind_endpoint(address.endpoint)
             os.chmod(address.target, 0o600)
             return address
-        self._guard(address)
-        low, high = ports = self._settings.ports or (0, 0)
-        if address.port or not any(ports):
-            self._bind(address.endpoint if address.port else address.endpoint[:-1] + "*")
+
+        self._restrict_clients(address)
+        lowest_port, highest_port = self._settings.ports or (0, 0)
+        if address.port:
+            self._bind_endpoint(address.endpoint)
+        elif lowest_port or highest_port:
+            self._bind_in_range(address, lowest_port, highest_port)
         else:
-            some = random.sample(range(low, high + 1), high + 1 - low)
-            if not any(self._bind_free(address._replace(port=port).endpoint) for port in some):
-                text = f"cannot bind {address.target}: none of the {len(some)} ports"
-                raise ConfigError(f"{text} {low} to {high} is free (all were tried)")
+            self._bind_endpoint(address.endpoint.removesuffix("0") + "*")
+
         bound = parse(str(self._socket.get_string(zmq.LAST_ENDPOINT)).rstrip("\0"))
         keys = self._settings.security
-        return bound._replace(key=keys.public if keys is not None else b"")
+        public_key = keys.public if keys is not None else b""
+        return bound._replace(key=public_key)
 
-    def _bind(self, endpoint: str) -> None:
-        if not self._bind_free(endpoint):
+    def _bind_in_range(self, address: Address, lowest: int, highest: int) -> None:
+        """Bind a free port from `lowest` to `highest`, trying them in random order."""
+        ports = random.sample(range(lowest, highest + 1), highest + 1 - lowest)
+        for port in ports:
+            if self._try_to_bind(address._replace(port=port).endpoint):
+                return
+        raise ConfigError(
+            f"cannot bind {address.target}: none of the {len(ports)} ports "
+            f"{lowest} to {highest} is free (all were tried)"
+        )
+
+    def _bind_endpoint(self, endpoint: str) -> None:
+        if not self._try_to_bind(endpoint):
             raise ConfigError(f"cannot bind {endpoint}: {os.strerror(errno.EADDRINUSE)}")
 
-    def _bind_free(self, endpoint: str) -> bool:
-        """False when somebody else has it."""
+    def _try_to_bind(self, endpoint: str) -> bool:
+        """Bind `endpoint`. Return False if it is in use, and raise `ConfigError` otherwise."""
         try:
             self._socket.bind(endpoint)
         except zmq.ZMQError as error:
@@ -184,64 +232,78 @@ class RouterSocket:
             raise ConfigError(f"cannot bind {endpoint}: {error}") from None
         return True
 
-    def _guard(self, address: Address) -> None:
-        """Whom the next bind lets in."""
-        version = 6 if ":" in address.target else 4
-        self._socket.setsockopt(zmq.IPV6, int(version == 6))
-        keys, everyone = self._settings.security, self._settings.accept_from
+    def _restrict_clients(self, address: Address) -> None:
+        """Set the keys and the IP addresses that the next bind demands of its clients."""
+        is_ipv6 = ":" in address.target
+        self._socket.setsockopt(zmq.IPV6, int(is_ipv6))
+        keys = self._settings.security
         if keys is not None:
             self._socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
             self._socket.setsockopt(zmq.CURVE_SERVER, 1)
             self._socket.setsockopt(zmq.ZAP_DOMAIN, b"job")
-            # Without an Authenticator nobody gets in, where libzmq would let in everybody.
+            # With this, a missing `Authenticator` admits nobody. By default it admits everybody.
             self._socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
-        some = [source for source in everyone if (":" in source) == (version == 6)]
-        if everyone and not some:  # no filter at all would let in everybody
-            found = ", ".join(everyone)
+
+        accept_from = self._settings.accept_from
+        sources = [source for source in accept_from if (":" in source) == is_ipv6]
+        if accept_from and not sources:  # A socket without any filter would admit everybody.
+            version = 6 if is_ipv6 else 4
             raise ConfigError(
-                f"cannot bind {address.endpoint}: nobody could connect, of {found} none is IPv{version}"
+                f"cannot bind {address.endpoint}: nobody could connect, "
+                f"of {', '.join(accept_from)} none is IPv{version}"
             )
-        for source in some:
+        for source in sources:
+            without_zone, _, _ = source.partition("%")
             try:
-                self._socket.setsockopt(zmq.TCP_ACCEPT_FILTER, source.partition("%")[0].encode())
+                self._socket.setsockopt(zmq.TCP_ACCEPT_FILTER, without_zone.encode())
             except zmq.ZMQError as error:
                 raise ConfigError(f"accept_from has {source!r}, no IP address: {error}") from None
 
-    def connect(self, address: Address, route: bytes, name: bytes) -> None:
-        """`route`: what we call the connection; `name`: what the other side does. Both must be new."""
-        made, keys = self._socket, self._settings.security
-        made.setsockopt(zmq.ROUTING_ID, name)
-        made.setsockopt(zmq.CONNECT_ROUTING_ID, route)
-        made.setsockopt(zmq.IPV6, int(address.scheme == "tcp" and ":" in address.target))
+    # -- connecting ---------------------------------------------------------------------------
+
+    def connect(self, address: Address, route: bytes, own_routing_id: bytes) -> None:
+        """Dial `address`. Raises `ConnectionError`.
+
+        This side knows the connection as `route`, and the other side as `own_routing_id`. Neither
+        may have been used before.
+        """
+        socket = self._socket
+        keys = self._settings.security
+        socket.setsockopt(zmq.ROUTING_ID, own_routing_id)
+        socket.setsockopt(zmq.CONNECT_ROUTING_ID, route)
+        socket.setsockopt(zmq.IPV6, int(address.scheme == "tcp" and ":" in address.target))
         if address.key and keys is not None:
-            made.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
-            made.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
-            made.setsockopt(zmq.CURVE_SERVERKEY, address.key)
+            socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
+            socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
+            socket.setsockopt(zmq.CURVE_SERVERKEY, address.key)
         else:
-            made.setsockopt(zmq.CURVE_SERVER, 0)  # what turns CURVE off again
+            socket.setsockopt(zmq.CURVE_SERVER, 0)  # This turns CURVE off after an earlier dial.
         try:
-            made.connect(address.endpoint)
+            socket.connect(address.endpoint)
         except zmq.ZMQError as error:
             raise ConnectionError(str(error)) from None
 
     def disconnect(self, endpoint: str, linger_s: float) -> None:
-        """End all connections to `endpoint`; what was sent there has `linger_s` to be written."""
+        """End all connections to `endpoint`. What was sent there has `linger_s` to be written."""
         self._socket.setsockopt(zmq.LINGER, int(linger_s * 1000))
-        if self._ahead is None and (message := self.receive()) is not None:
-            # To ask for events makes libzmq begin to read a message. If that is of this connection, it cannot go on
-            # reading after the disconnect, and aborts the process (libzmq issue 3485).
-            self._ahead = (*message, self._first)
-        with contextlib.suppress(zmq.ZMQError):  # there was none
+        # A poll makes libzmq begin to read a message. If that came by this connection, libzmq
+        # cannot read on after the disconnect, and aborts the process (libzmq issue 3485).
+        if self._read_ahead is None:
+            message = self.receive()
+            if message is not None:
+                self._read_ahead = (*message, self._last_frame)
+        with contextlib.suppress(zmq.ZMQError):  # There was no such connection.
             self._socket.disconnect(endpoint)
 
     def close(self, linger_s: float) -> None:
+        """Close the monitor and the socket, which has `linger_s` to write what it holds."""
         self._socket.disable_monitor()
         self._monitor.close(linger=0)
         self._socket.close(linger=int(linger_s * 1000))
 
 
 def _make_frame(part: Buffer) -> zmq.Frame:
-    """Return a frame that shows `part` and has a tracker, or else one with a copy.
+    """Return a tracked frame that refers to `part`, or else a frame with a copy of it.
 
     pyzmq starts a thread and a context for the first frame that is not copied, and libzmq aborts
     the process if it gets no descriptors for those.
@@ -255,13 +317,13 @@ def _make_frame(part: Buffer) -> zmq.Frame:
 
 
 def _refuse_if_in_use(address: Address) -> None:
-    """libzmq takes a path away from whoever listens there; we do not."""
+    """Raise `ConfigError` if a process listens at an ipc path, which libzmq would take from it."""
     with plain_socket.socket(plain_socket.AF_UNIX, plain_socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
             probe.connect(address.target)
         except (FileNotFoundError, ConnectionRefusedError):
-            return  # nothing there, or left behind by a dead process
+            return  # There is no file, or a dead process has left it behind.
         except OSError as error:
             raise ConfigError(f"cannot bind {address}: {error}") from None
     raise ConfigError(f"cannot bind {address}: another process listens there")

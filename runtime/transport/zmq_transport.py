@@ -1,12 +1,13 @@
-"""Links over ZeroMQ: the one module that knows zmq.
+"""Implements the transport over ZeroMQ, which reaches peers on any host.
 
-`RouterSocket` is one ROUTER socket with its monitor, as plain calls that never block. What is said over it and
-when is decided in `transport.router`; `ZmqTransport` puts the two together. `zmq.asyncio` is not used: it costs
-ten times what the socket itself does. The context is made by `start`, so a process that only forks others never has one.
+`ZmqTransport` owns the context, and gives each ROUTER socket (`zmq_socket`) a router
+(`zmq_router`). `zmq.asyncio` is not used, since it costs ten times as much as the socket itself.
+The context is made by `start`, so a process that only forks others never has one.
 
-tcp:// is encrypted by CURVE, and `Authenticator` lets in nobody but clients whose keys are known; ipc:// needs neither,
-its files are in a folder of the user's own. libzmq copies a socket's options when it binds or connects, so one socket
-does both. What that keeps out, and what it does not, is said in `docs/security.md`.
+tcp:// is encrypted with CURVE, and `Authenticator` admits only clients whose keys are known. ipc://
+needs neither, since its files lie in a folder of the user's own. libzmq copies a socket's options
+when it binds or connects, so one socket serves both schemes. `docs/security.md` says what this
+keeps out, and what it does not.
 """
 
 from __future__ import annotations
@@ -35,73 +36,83 @@ from runtime.transport.failures import FailedLink
 from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool
-from runtime.transport.zmq_engine import Hub
-from runtime.transport.zmq_router import BoundRouter, DiallingRouter
+from runtime.transport.zmq_engine import ZmqHub
+from runtime.transport.zmq_router import BoundRouter, DiallingRouter, LinkRouter
 from runtime.transport.zmq_socket import RouterSocket
 
-# Plain ints: the operators of zmq's flag enums cost more than the calls that they are for.
-_NOBLOCK, _MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
-_PEER_ID_BYTES = 200
-_BLOCK_BYTES = 31 * 1024 * 1024
-"""glibc learns from blocks of up to 32 MiB. The pages of this one are never touched."""
-_ZAP_TURN, _ZAP_PAUSE_S = 20, 0.01
-"""So many handshakes are let through at once, and the pause after them: at most 2,000 a second."""
+_NOBLOCK = int(zmq.NOBLOCK)
+_MAX_PEER_ID_BYTES = 200
+_GLIBC_BLOCK_BYTES = 31 * 1024 * 1024
+"""glibc adapts to freed blocks of up to 32 MiB. The pages of this block are never touched."""
+_HANDSHAKES_PER_TURN = 20
+_HANDSHAKE_PAUSE_S = 0.01
+"""The pause after a full turn of handshakes, which limits them to 2,000 a second."""
 
 
 def generate_keys() -> Security:
-    """New keys for a job. Only who has them gets in."""
+    """Generate new keys for a job. They admit only processes that have the same keys."""
     public, secret = (z85.decode(key) for key in zmq.curve_keypair())
     return Security(public, secret, frozenset([public]))
 
 
 class Authenticator:
-    """Answers libzmq, for all sockets of a context, whether the owner of a key may connect (ZAP, ZeroMQ RFC 27).
+    """Tells libzmq, for all sockets of a context, whether the owner of a key may connect.
 
-    Who may not is told so and disconnected, counted and logged; nothing that it sends gets this far. Must be there
-    before the first socket."""
+    This is a ZAP handler (ZeroMQ RFC 27), which must exist before the first socket. A client that
+    is refused is disconnected, counted and logged, and nothing that it sends is delivered.
+    """
 
-    def __init__(self, context: zmq.Context[Any], security: Security, hub: Hub) -> None:
+    def __init__(self, context: zmq.Context[Any], security: Security, hub: ZmqHub) -> None:
         self._socket = context.socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.bind("inproc://zeromq.zap.01")
         self._security = security
         self._hub = hub
         self._loop = asyncio.get_running_loop()
-        self._again: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         self._listen()
 
-    def _listen(self) -> None:
-        self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._answer)
-        self._answer()
+    def close(self) -> None:
+        self._stop_listening()
+        self._socket.close()
 
-    def _answer(self) -> None:
-        for _ in range(_ZAP_TURN):
+    def _listen(self) -> None:
+        self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._answer_requests)
+        self._answer_requests()
+
+    def _answer_requests(self) -> None:
+        """Answer the requests that wait, and pause if there are more than one turn's worth."""
+        for _ in range(_HANDSHAKES_PER_TURN):
             try:
                 request = self._socket.recv_multipart(_NOBLOCK)
             except zmq.Again:
                 return
-            _, number, _, source, _, mechanism, *credentials = request
-            admitted = self._security.admits(mechanism, credentials[0] if credentials else b"")
-            if not admitted:
-                self._hub.refuse(source.decode())
-            # 300 would say nothing, but leave the connection open until the time for handshakes is over.
-            status = b"200" if admitted else b"400"
-            self._socket.send_multipart([b"1.0", number, status, b"", b"", b""])
-        self._stop()
-        self._again = self._loop.call_later(_ZAP_PAUSE_S, self._listen)
+            _version, request_id, _domain, ip_address, _identity, mechanism, *credentials = request
+            key = credentials[0] if credentials else b""
+            if self._security.admits(mechanism, key):
+                status = b"200"
+            else:
+                self._hub.count_refused_key(ip_address.decode())
+                # 300 would tell the client nothing, but leave its connection open until the
+                # handshake times out.
+                status = b"400"
+            self._socket.send_multipart([b"1.0", request_id, status, b"", b"", b""])
+        self._stop_listening()
+        self._resume_timer = self._loop.call_later(_HANDSHAKE_PAUSE_S, self._listen)
 
-    def _stop(self) -> None:
+    def _stop_listening(self) -> None:
         self._loop.remove_reader(int(self._socket.getsockopt(zmq.FD)))
-        if self._again is not None:
-            self._again.cancel()
-
-    def close(self) -> None:
-        self._stop()
-        self._socket.close()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
 
 
 class ZmqTransport:
-    """One process's access to the network by ZeroMQ. Implements `base.Transport`."""
+    """A `Transport` over ZeroMQ.
+
+    `address` is one or several addresses. The file of an ipc:// address is made with mode 0600, and
+    removed at the end. For tcp://, port 0 means any port, and missing keys raise `ConfigError`.
+    `pool` takes the buffers that the receiver relays.
+    """
 
     def __init__(
         self,
@@ -110,96 +121,81 @@ class ZmqTransport:
         settings: SocketSettings | None = None,
         pool: SharedMemoryPool | None = None,
     ) -> None:
-        """`address`: ipc:// (the file is made, mode 0600, and removed) or tcp:// (port 0: any), or several. Raises
-        `ConfigError` for tcp:// without keys.
-
-        `pool` takes the buffers that the receiver passes on.
-        """
         size = len(peer.encode("utf-8", "replace"))
-        if not 0 < size <= _PEER_ID_BYTES:
-            raise MisuseError(f"a peer id has 1 to {_PEER_ID_BYTES} bytes, {peer!r} has {size}")
-        self._settings = settings or SocketSettings()
-        self._bound = sorted(parse_all(address), key=lambda one: one.scheme != "ipc")
-        for one in self._bound:
-            if one.scheme not in ("ipc", "tcp"):
-                raise ConfigError(f"sockets have ipc:// and tcp:// addresses, not {one}")
-            self._check_keys(one, one.scheme == "tcp" and self._settings.security is not None)
-        first = self._bound[0]
-        self._folder = os.path.dirname(first.target) if first.scheme == "ipc" else None
-        self._pool = pool
+        if not 0 < size <= _MAX_PEER_ID_BYTES:
+            raise MisuseError(f"a peer id has 1 to {_MAX_PEER_ID_BYTES} bytes, {peer!r} has {size}")
         self.peer = peer
         self.address = address
+        self._settings = settings or SocketSettings()
+        self._pool = pool
+
+        # ipc:// is bound first. See `RouterSocket.bind`.
+        self._own_addresses = sorted(parse_all(address), key=lambda own: own.scheme != "ipc")
+        for own in self._own_addresses:
+            if own.scheme not in ("ipc", "tcp"):
+                raise ConfigError(f"sockets have ipc:// and tcp:// addresses, not {own}")
+            encrypted = own.scheme == "tcp" and self._settings.security is not None
+            self._check_encryption(own, encrypted)
+        first = self._own_addresses[0]
+        self._ipc_folder = os.path.dirname(first.target) if first.scheme == "ipc" else None
+
         self._context: zmq.Context[Any] | None = None
-        self._hub: Hub | None = None
-        self._listener: BoundRouter | None = None
-        self._diallers: dict[TrafficClass, DiallingRouter] = {}
+        self._hub: ZmqHub | None = None
+        self._bound_router: BoundRouter | None = None
+        self._dialling_routers: dict[TrafficClass, DiallingRouter] = {}
         self._authenticator: Authenticator | None = None
         self._closed = False
 
     async def start(self, receiver: Receiver) -> None:
+        """Bind all addresses and begin to receive. Raises `ConfigError` if one cannot be bound."""
         if self._closed or self._hub is not None:
             raise MisuseError(f"the transport of {self.peer} was started before")
-        hub = self._hub = Hub(self.peer, self._settings, receiver, self._pool)
+        hub = ZmqHub(self.peer, self._settings, receiver, self._pool)
+        self._hub = hub
         _keep_freed_memory()
-        context = self._context = zmq.Context(io_threads=1)  # `BoundRouter` relies on its order
+        # `BoundRouter` relies on the order of events that a single I/O thread gives.
+        context: zmq.Context[Any] = zmq.Context(io_threads=1)
+        self._context = context
         if self._settings.security is not None:
             self._authenticator = Authenticator(context, self._settings.security, hub)
-        bound = RouterSocket(context, self._settings)
-        self._listener = BoundRouter(hub, bound)
-        wanted, self._bound = self._bound, []
+        socket = RouterSocket(context, self._settings)
+        self._bound_router = BoundRouter(hub, socket)
+
+        # From here on the list holds only what is bound, whose files are removed at the end.
+        requested_addresses = self._own_addresses
+        self._own_addresses = []
         try:
-            for one in wanted:
-                self._bound.append(await asyncio.to_thread(bound.bind, one))  # touches the disk
+            for requested in requested_addresses:
+                bound = await asyncio.to_thread(socket.bind, requested)  # It touches the disk.
+                self._own_addresses.append(bound)
         except BaseException:
             self._closed = True
-            await self._end(0.0)
+            await self._shut_down(0.0)
             raise
-        self.address = format_all(self._bound)
-        self._listener.start()
+        self.address = format_all(self._own_addresses)
+        self._bound_router.start()
 
     def connect(
         self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
     ) -> Link:
+        """Return the open outbound link to `peer` for that traffic class, or dial a new one."""
         if self._closed:
             raise Closed(f"the transport of {self.peer} is closed")
-        if self._listener is None:
+        if self._bound_router is None:
             raise MisuseError(f"the transport of {self.peer} is not started")
-        way = self.way_to(address)
-        self._check_keys(way, bool(way.key))
-        return self._dial(peer, way, traffic_class)
+        chosen = self.choose_address(address)
+        self._check_encryption(chosen, bool(chosen.key))
+        return self._dial(peer, chosen, traffic_class)
 
-    def way_to(self, address: str) -> Address:
-        """Which of a peer's addresses we take."""
-        return choose_nearest(parse_all(address), self._folder)
-
-    def _check_keys(self, address: Address, encrypted: bool) -> None:
-        """Raises `ConfigError` where something would go unencrypted, or we could not decrypt it."""
-        keys = self._settings.security
-        if encrypted and keys is None:
-            raise ConfigError(f"{address.endpoint} is encrypted, and this process has no keys")
-        if address.scheme == "tcp" and not encrypted and (keys or not self._settings.insecure):
-            who = "this address has no key" if keys else "this process has no keys"
-            raise ConfigError(f"{address.endpoint} is not encrypted: {who}")
-
-    def _dial(self, peer: str, endpoint: Address, traffic_class: TrafficClass) -> Link:
-        dialler = self._diallers.get(traffic_class)
-        if dialler is None:
-            assert self._context is not None
-            assert self._hub is not None
-            try:
-                socket = RouterSocket(self._context, self._settings)
-            except (OSError, zmq.ZMQError) as error:
-                return FailedLink(self.peer, peer, traffic_class, error, self._hub.lost)
-            dialler = self._diallers[traffic_class] = DiallingRouter(
-                self._hub, socket, traffic_class
-            )
-            dialler.start()
-        return dialler.link_to(peer) or dialler.dial(peer, endpoint)
+    def choose_address(self, addresses: str) -> Address:
+        """Return the one of a peer's `addresses` that this process dials."""
+        return choose_nearest(parse_all(addresses), self._ipc_folder)
 
     def stage(self, buffers: Sequence[Buffer], broadcast: bool = False) -> Sequence[Buffer]:
         return copy_buffers(buffers)
 
     async def close(self, linger: float = 1.0) -> None:
+        """Send what is queued for at most `linger` seconds, and end all links. It is idempotent."""
         if self._closed or self._hub is None:
             self._closed = True
             return
@@ -207,55 +203,83 @@ class ZmqTransport:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + linger
         try:
-            for router in self._routers():
+            for router in self._list_routers():
                 router.linger_s = linger
-                for link in router.living():
+                for link in router.list_links():
                     link.close()
             async with asyncio.timeout_at(deadline):
-                while any(router.living() for router in self._routers()):
-                    self._hub.gone.clear()
-                    await self._hub.gone.wait()
+                while any(router.list_links() for router in self._list_routers()):
+                    self._hub.link_ended.clear()
+                    await self._hub.link_ended.wait()
         except TimeoutError:
-            pass  # what is left of the links ends now, as was asked
+            pass  # The time is up, and the remaining links end now.
         finally:
-            await self._end(max(0.0, deadline - loop.time()))
-
-    async def _end(self, linger_s: float) -> None:
-        for router in self._routers():
-            router.stop(linger_s)
-        if self._authenticator is not None:
-            self._authenticator.close()
-        self._listener = None
-        self._diallers.clear()
-        context, self._context = self._context, None
-        if context is not None:
-            paths = [one.target for one in self._bound if one.scheme == "ipc"]
-            await asyncio.to_thread(_terminate, context, paths)
-
-    def _routers(self) -> list[BoundRouter | DiallingRouter]:
-        return [*([self._listener] if self._listener else []), *self._diallers.values()]
+            await self._shut_down(max(0.0, deadline - loop.time()))
 
     def statistics(self) -> TransportStatistics:
         if self._hub is None:
             return TransportStatistics(0, {})
-        links = sum(len(router.living()) for router in self._routers())
-        return TransportStatistics(links, dict(self._hub.rejected), **self._hub.counts)
+        link_count = sum(len(router.list_links()) for router in self._list_routers())
+        return TransportStatistics(link_count, dict(self._hub.rejected), **self._hub.counts)
+
+    def _check_encryption(self, address: Address, encrypted: bool) -> None:
+        """Raise `ConfigError` if TCP would be unencrypted, or if this process lacks the keys."""
+        keys = self._settings.security
+        if encrypted and keys is None:
+            raise ConfigError(f"{address.endpoint} is encrypted, and this process has no keys")
+        if address.scheme == "tcp" and not encrypted and (keys or not self._settings.insecure):
+            cause = "this address has no key" if keys else "this process has no keys"
+            raise ConfigError(f"{address.endpoint} is not encrypted: {cause}")
+
+    def _dial(self, peer: str, address: Address, traffic_class: TrafficClass) -> Link:
+        """Find or dial the link to `peer`. The first link of a traffic class makes its socket."""
+        router = self._dialling_routers.get(traffic_class)
+        if router is None:
+            assert self._context is not None
+            assert self._hub is not None
+            try:
+                socket = RouterSocket(self._context, self._settings)
+            except (OSError, zmq.ZMQError) as error:
+                return FailedLink(self.peer, peer, traffic_class, error, self._hub.on_link_lost)
+            router = DiallingRouter(self._hub, socket, traffic_class)
+            self._dialling_routers[traffic_class] = router
+            router.start()
+        return router.find_link(peer) or router.dial(peer, address)
+
+    async def _shut_down(self, linger_s: float) -> None:
+        """Close all sockets, which have `linger_s` to write what they hold, and end the context."""
+        for router in self._list_routers():
+            router.stop(linger_s)
+        if self._authenticator is not None:
+            self._authenticator.close()
+        self._bound_router = None
+        self._dialling_routers.clear()
+        context = self._context
+        self._context = None
+        if context is not None:
+            paths = [own.target for own in self._own_addresses if own.scheme == "ipc"]
+            await asyncio.to_thread(_terminate_context, context, paths)
+
+    def _list_routers(self) -> list[LinkRouter]:
+        if self._bound_router is None:
+            return list(self._dialling_routers.values())
+        return [self._bound_router, *self._dialling_routers.values()]
 
 
 @functools.cache
 def _keep_freed_memory() -> None:
     """Teach glibc to keep freed blocks, whose page faults cost more than all the rest of receiving.
 
-    glibc gives a large block back to the kernel when it is freed, unless a larger one has been freed
-    before. That holds for the whole process, and must be done only once: a second block would come
-    from the heap of its thread, be filled with zeros, and stay.
+    glibc gives a large block back to the kernel when it is freed, unless a larger one has been
+    freed before. That holds for the whole process, and must be done only once: a second block would
+    come from the heap of its thread, be filled with zeros, and stay.
     """
-    bytes(_BLOCK_BYTES)
+    bytes(_GLIBC_BLOCK_BYTES)
 
 
-def _terminate(context: zmq.Context[Any], paths: list[str]) -> None:
-    """Waits until what was sent is written, at most the linger time of the sockets."""
+def _terminate_context(context: zmq.Context[Any], socket_paths: list[str]) -> None:
+    """End `context`, which waits for the linger time of its sockets, and remove their files."""
     context.term()
-    for path in paths:
+    for path in socket_paths:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)

@@ -6,7 +6,7 @@
 
 Part 0 of a batch of small calls is thus everything: one copy, one C call to take it apart. A single record
 needs not even that: its part 0 is preamble and header (kind `_SINGLE`), and all buffers are its own. The kind says
-whether the batch carries records (`DATA`; `LOOSE`: not in order with others; `SPLIT`, `PIECE`: with large buffers that
+whether the batch carries records (`DATA`; `UNORDERED`: not in order with others; `SPLIT`, `PIECE`: with large buffers that
 travel apart, see `transport.pieces`) or belongs to the making and ending of a link (`HELLO`, `WELCOME`,
 `BYE`), or says which shared memory is free (`RELEASED`); what is in those is the transport's business, what headers mean is `wire.messages`'.
 Everything that comes in is checked against `FrameLimits` before anything is made of it: whatever is wrong is a
@@ -62,7 +62,7 @@ class FrameLimits:
 LIMITS = FrameLimits()
 
 VERSION = 3
-DATA, HELLO, WELCOME, BYE, _SINGLE, LOOSE, SPLIT, PIECE, RELEASED = range(9)
+DATA, HELLO, WELCOME, BYE, _SINGLE, UNORDERED, SPLIT, PIECE, RELEASED = range(9)
 
 _MAGIC = b"PR\xf5"
 _PREAMBLE_BYTES = 8
@@ -209,6 +209,12 @@ def _preamble_error(head: bytes) -> WireError:
     if head[4] not in _PREAMBLES:
         return WireError("kind", str(head[4]))
     return WireError("flags", repr(head[5:8]))
+
+
+def encode_texts(texts: Sequence[str], kind: int) -> list[Buffer]:
+    """Return the parts of a message that makes or ends a link. Long `texts` are cut."""
+    records = [Record(text.encode("utf-8", "replace")[:4096]) for text in texts]
+    return encode_batch(records, kind)
 
 
 def decode_texts(batch: RecordBatch, count: int) -> list[str]:

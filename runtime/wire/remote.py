@@ -211,6 +211,11 @@ def decode_error(
     return RemoteError(*remote) if error is None else error
 
 
+def summarize_remote_error(error: RemoteError) -> str:
+    """Return the type and message of `error`, whatever attributes its original class shadows."""
+    return RemoteError(*_remote_fields(error)).reason
+
+
 def _own_class(name: object) -> type[RuntimeFault] | None:
     found = getattr(runtime.errors, name, None) if type(name) is str else None
     return found if isinstance(found, type) and issubclass(found, RuntimeFault) else None

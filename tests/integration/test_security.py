@@ -119,7 +119,7 @@ async def test_with_the_jobs_public_key_but_another_of_his_own_nobody_is_let_in(
 async def test_whoever_is_asked_for_is_answered_in_order_and_2000_a_second_at_most() -> None:
     refused: list[str] = []
     context = zmq.Context()
-    asked = Authenticator(context, KEYS, SimpleNamespace(refuse=refused.append))  # type: ignore[arg-type]
+    asked = Authenticator(context, KEYS, SimpleNamespace(count_refused_key=refused.append))  # type: ignore[arg-type]
     libzmq = context.socket(zmq.DEALER)
     libzmq.connect("inproc://zeromq.zap.01")
     who = [[b"CURVE", KEYS.public]] * 97 + [
@@ -131,11 +131,11 @@ async def test_whoever_is_asked_for_is_answered_in_order_and_2000_a_second_at_mo
         head = [b"", b"1.0", b"%d" % number, b"job", b"10.0.0.9", b""]
         libzmq.send_multipart([*head, *words])
     began = asyncio.get_running_loop().time()
-    asked._answer()
+    asked._answer_requests()
     answers = [libzmq.recv_multipart(zmq.NOBLOCK) for _ in range(20)]
     assert libzmq.poll(0) == 0, "twenty at once"
-    assert asked._again is not None
-    assert asked._again.when() - began >= 0.01
+    assert asked._resume_timer is not None
+    assert asked._resume_timer.when() - began >= 0.01
     answers += [await asyncio.to_thread(libzmq.recv_multipart) for _ in range(80)]
     assert [(int(number), status) for _, _, number, status, *_ in answers] == [
         (number, b"200" if number < 97 else b"400") for number in range(100)

@@ -71,9 +71,9 @@ runtime.barrier("end")
 kept.clear(), calls.clear()
 del call
 if me.rank == 0:
-    pool = context.get_current().endpoint._transport._local._pool
+    pool = context.get_current().endpoint._transport._unix._pool
     until = time.monotonic() + 5
-    while pool.tidy(0.0) or (used := sum(pool._allowance._cells)):
+    while pool.free_idle(0.0) or (used := sum(pool._account._usage_by_slot)):
         assert time.monotonic() < until, "memory of the dead counts"
         time.sleep(0.01)
     print("nothing is in use")

@@ -296,7 +296,7 @@ def left() -> dict[str, int]:
         "outstanding": found.outstanding,
         "running": found.running,
         "tasks": len(asyncio.all_tasks(here.loop)),
-        "slots": 0 if pool is None else sum(pool._allowance._cells),
+        "slots": 0 if pool is None else sum(pool._account._usage_by_slot),
     }
 
 

@@ -122,7 +122,7 @@ def _batches() -> list[list[bytes]]:
     made = [
         frames.encode_batch([Record(b"x" * 30, [b"y" * 50]), Record(b"z")]),
         frames.encode_batch([Record(msgpack.packb([1, 2, "method", None, b"body"]))]),
-        frames.encode_batch([Record(b"loose")], frames.LOOSE),
+        frames.encode_batch([Record(b"loose")], frames.UNORDERED),
         frames.encode_batch([Record(text), Record(b"large")], frames.SPLIT),
         frames.encode_batch([Record(b"", [b"123456789"])], frames.PIECE),
         frames.encode_batch([Record(b"a reason")], frames.BYE),
@@ -211,7 +211,7 @@ class _Host:
             link.send(record)
             return
         counted, me = self._transport.statistics(), psutil.Process()
-        known = sum(len(router.links) for router in self._transport._routers())
+        known = sum(len(router.links) for router in self._transport._list_routers())
         used = me.memory_info().rss, me.num_fds()
         health = Health(counted.rejected, counted.messages_in, counted.links, known, *used)
         link.send(Record(json.dumps(health).encode()))

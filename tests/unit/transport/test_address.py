@@ -57,7 +57,7 @@ def test_a_process_in_our_own_folder_is_reached_there_any_other_by_the_first_tcp
     assert choose_nearest([ipc], "/run/other") is ipc
 
 
-def test_the_local_lane_is_beside_an_ipc_socket_whose_path_is_short_enough() -> None:
+def test_a_unix_socket_is_beside_an_ipc_socket_whose_path_is_short_enough() -> None:
     assert derive_unix_path(parse("ipc:///run/a")) == "/run/a.u"
     assert derive_unix_path(parse("tcp://h:1")) is None
     assert derive_unix_path(parse("ipc:///" + "x" * 104)) == "/" + "x" * 104 + ".u"

@@ -1,4 +1,4 @@
-"""How much shared memory there is: the bound itself. What is done within it has `test_shared`."""
+"""How much shared memory there is: the bound itself. What is done within it has `test_shared_memory`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Both ways of a host in one transport: the contract with both (with one, `test_sockets` has it), and who is
+"""Both ways of a host in one transport: the contract with both (with one, `test_zmq_transport` has it), and who is
 reached how."""
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ async def test_within_a_host_calls_and_control_have_a_unix_socket_each(peers: Pe
     assert (total.links, total.records_out, total.messages_out) == (2, 2, 2)
 
 
-async def test_without_the_local_lane_there_is_no_socket_for_it(directory: Path) -> None:
+async def test_without_a_unix_socket_there_is_no_socket_for_it(directory: Path) -> None:
     peers = Peers(HostNetwork(directory, local=False))
     a, _ = await peers.start("a.1")
     b, _ = await peers.start("b.1")
@@ -83,7 +83,7 @@ async def test_without_the_local_lane_there_is_no_socket_for_it(directory: Path)
     await peers.close()
 
 
-async def test_one_with_the_local_lane_and_one_without_reach_each_other(directory: Path) -> None:
+async def test_one_with_a_unix_socket_and_one_without_reach_each_other(directory: Path) -> None:
     one, other = Peers(HostNetwork(directory, True)), Peers(HostNetwork(directory, False))
     a, at_a = await one.start("a.1")
     b, at_b = await other.start("b.1")
@@ -117,8 +117,8 @@ async def test_a_link_that_was_cut_is_made_anew(peers: Peers) -> None:
     link.send(Record(b"before"))
     await at_b.until_count(1)
     assert isinstance(link, UnixLink)
-    assert link.pipe is not None
-    link.pipe._socket.shutdown(socket.SHUT_RDWR)
+    assert link.connection is not None
+    link.connection._socket.shutdown(socket.SHUT_RDWR)
     await at_a.until(lambda: at_a.lost)
     await at_b.until(lambda: at_b.lost)
     assert [lost for lost, _ in at_a.lost] == [link]
@@ -137,7 +137,7 @@ async def test_a_local_socket_that_cannot_be_bound_fails_the_start_and_leaves_no
     await transport.close()
 
 
-async def test_a_peer_of_this_host_is_reached_by_the_local_lane_and_of_another_one_by_tcp(
+async def test_a_peer_of_this_host_is_reached_by_a_unix_socket_and_of_another_one_by_tcp(
     directory: Path,
 ) -> None:
     os.mkdir(directory / "there")
@@ -151,7 +151,7 @@ async def test_a_peer_of_this_host_is_reached_by_the_local_lane_and_of_another_o
     near, far = a.connect(b.peer, b.address), a.connect(c.peer, c.address)
     assert isinstance(near, UnixLink)
     assert isinstance(far, ZmqLink)
-    assert far.where.startswith("tcp://127.0.0.1:")
+    assert far.endpoint.startswith("tcp://127.0.0.1:")
     for link in (near, far, a.connect(c.peer, c.address, TrafficClass.CONTROL)):
         link.send(Record(b"x", [bytes(3_000_000)]))
     await at_b.until_count(1)

@@ -11,9 +11,9 @@ def test_what_fits_leaves_at_once() -> None:
     records = [Record(b"%d" % i) for i in range(10)]
     for record in records:
         outbox.put(record, 10)
-    assert (len(outbox), outbox.queued) == (10, 100)
+    assert (len(outbox), outbox.queued_bytes) == (10, 100)
     assert outbox.take() == (records, 100)
-    assert (len(outbox), outbox.queued) == (0, 0)
+    assert (len(outbox), outbox.queued_bytes) == (0, 0)
 
 
 def test_a_batch_ends_before_it_is_too_large() -> None:
@@ -21,7 +21,7 @@ def test_a_batch_ends_before_it_is_too_large() -> None:
     for size in (60, 40, 1, 500, 5):
         outbox.put(Record(b"h"), size)
     assert [outbox.take()[1] for _ in range(4)] == [100, 1, 500, 5]
-    assert not outbox.queued
+    assert not outbox.queued_bytes
 
 
 def test_a_batch_has_no_more_records_or_buffers_than_the_other_side_takes() -> None:
@@ -42,4 +42,4 @@ def test_an_outbox_can_be_emptied() -> None:
     outbox = Outbox(10)
     outbox.put(Record(b"h", [b"x"]), 2)
     outbox.clear()
-    assert (len(outbox), outbox.queued) == (0, 0)
+    assert (len(outbox), outbox.queued_bytes) == (0, 0)

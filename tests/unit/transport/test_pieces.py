@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from runtime.errors import WireError
 from runtime.transport.arena import ArenaTable
-from runtime.transport.pieces import Arrivals, Departures, split
+from runtime.transport.pieces import Reassembler, SendQueue, split
 from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
 from runtime.wire import frames
@@ -31,12 +31,12 @@ _sizes = st.sampled_from([0, 1, 9, 10, 11, 16, 17, 40])
 _records = st.lists(st.tuples(st.booleans(), st.lists(_sizes, max_size=4)), max_size=12)
 
 
-def put(departures: Departures, record: Record, ordered: bool = True) -> None:
-    departures.put(record, frames.check_record(record, LIMITS), ordered)
+def put(send_queue: SendQueue, record: Record, ordered: bool = True) -> None:
+    send_queue.put(record, frames.check_record(record, LIMITS), ordered)
 
 
-def take(arrivals: Arrivals, parts: list[Buffer]) -> Sequence[Record]:
-    return arrivals.take(frames.decode_batch(parts, LIMITS))
+def take(reassembler: Reassembler, parts: list[Buffer]) -> Sequence[Record]:
+    return reassembler.accept(frames.decode_batch(parts, LIMITS))
 
 
 @given(_records, st.randoms(use_true_random=False))
@@ -46,14 +46,14 @@ def test_all_records_come_together_and_ordered_ones_in_order(plan: Plan, draw) -
         b"%d" % n: (ordered, Record(b"%d" % n, [data.randbytes(size) for size in sizes]))
         for n, (ordered, sizes) in enumerate(plan)
     }
-    departures, arrivals = Departures(SETTINGS), Arrivals(LIMITS)
+    send_queue, reassembler = SendQueue(SETTINGS), Reassembler(LIMITS)
     waiting, got = list(sent.values()), []
-    while waiting or departures.queued:
-        if waiting and (not departures.queued or draw.random() < 0.5):
+    while waiting or send_queue.queued_bytes:
+        if waiting and (not send_queue.queued_bytes or draw.random() < 0.5):
             ordered, record = waiting.pop(0)
-            put(departures, record, ordered)
+            put(send_queue, record, ordered)
         else:
-            got += take(arrivals, departures.message().parts)
+            got += take(reassembler, send_queue.take_message().parts)
     assert {r.header: [bytes(b) for b in r.buffers] for r in got} == {
         header: list(record.buffers) for header, (_, record) in sent.items()
     }
@@ -61,12 +61,12 @@ def test_all_records_come_together_and_ordered_ones_in_order(plan: Plan, draw) -
     assert in_order == [header for header, (ordered, _) in sent.items() if ordered]
 
 
-def pass_through(record: Record, arrivals: Arrivals, limits: FrameLimits = LIMITS) -> Record:
-    departures = Departures(replace(SETTINGS, limits=limits))
-    put(departures, record)
+def pass_through(record: Record, reassembler: Reassembler, limits: FrameLimits = LIMITS) -> Record:
+    send_queue = SendQueue(replace(SETTINGS, limits=limits))
+    put(send_queue, record)
     arrived: list[Record] = []
-    while departures.queued:
-        arrived += arrivals.take(frames.decode_batch(departures.message().parts, limits))
+    while send_queue.queued_bytes:
+        arrived += reassembler.accept(frames.decode_batch(send_queue.take_message().parts, limits))
     [whole] = arrived
     return whole
 
@@ -74,7 +74,7 @@ def pass_through(record: Record, arrivals: Arrivals, limits: FrameLimits = LIMIT
 def test_a_record_may_have_more_large_buffers_than_a_header_can_list() -> None:
     limits = FrameLimits(header_bytes=100)
     buffers = [bytes([number]) * SETTINGS.split_bytes for number in range(20)]
-    assert pass_through(Record(b"experts", buffers), Arrivals(limits), limits).buffers == buffers
+    assert pass_through(Record(b"experts", buffers), Reassembler(limits), limits).buffers == buffers
 
 
 @pytest.mark.parametrize("writes", [0, 2, 1000], ids=["no memory", "some memory", "enough"])
@@ -94,8 +94,8 @@ def test_pieces_go_into_shared_memory_as_long_as_there_is_some(
     pool = SharedMemoryPool.from_spec(allowances.make_spec(0))
     data = random.Random(0)
     buffers = [data.randbytes(size) for size in (81, 1, 70)]
-    arrivals = Arrivals(LIMITS, lambda header, sizes: pool.reserve(sizes))
-    arrived = pass_through(Record(b"weights", buffers), arrivals).buffers
+    reassembler = Reassembler(LIMITS, lambda header, sizes: pool.reserve(sizes))
+    arrived = pass_through(Record(b"weights", buffers), reassembler).buffers
     assert arrived == buffers
     assert (find_segment_use(arrived[0]) is not None) == (writes == 1000)
     del arrived
@@ -104,14 +104,14 @@ def test_pieces_go_into_shared_memory_as_long_as_there_is_some(
 
 
 def test_a_small_record_waits_for_one_piece_at_most() -> None:
-    departures, arrivals = Departures(SETTINGS), Arrivals(LIMITS)
-    put(departures, Record(b"large", [bytes(80)]))
-    took = [take(arrivals, departures.message().parts) for _ in range(3)]
-    put(departures, Record(b"answer"), ordered=False)
-    took += [take(arrivals, departures.message().parts) for _ in range(2)]
+    send_queue, reassembler = SendQueue(SETTINGS), Reassembler(LIMITS)
+    put(send_queue, Record(b"large", [bytes(80)]))
+    took = [take(reassembler, send_queue.take_message().parts) for _ in range(3)]
+    put(send_queue, Record(b"answer"), ordered=False)
+    took += [take(reassembler, send_queue.take_message().parts) for _ in range(2)]
     assert [record.header for records in took for record in records] == [b"answer"]
-    while departures.queued:
-        took.append(take(arrivals, departures.message().parts))
+    while send_queue.queued_bytes:
+        took.append(take(reassembler, send_queue.take_message().parts))
     assert [record.header for record in took[-1]] == [b"large"]
 
 
@@ -119,12 +119,12 @@ def test_a_small_record_waits_for_one_piece_at_most() -> None:
 def test_of_garbled_messages_nothing_comes_but_a_wire_error(
     plan: Plan, data: st.DataObject
 ) -> None:
-    departures, arrivals = Departures(SETTINGS), Arrivals(LIMITS)
+    send_queue, reassembler = SendQueue(SETTINGS), Reassembler(LIMITS)
     for number, (ordered, sizes) in enumerate(plan):
-        put(departures, Record(b"%d" % number, [bytes(size) for size in sizes]), ordered)
+        put(send_queue, Record(b"%d" % number, [bytes(size) for size in sizes]), ordered)
     messages = []
-    while departures.queued:
-        messages.append([bytes(part) for part in departures.message().parts])
+    while send_queue.queued_bytes:
+        messages.append([bytes(part) for part in send_queue.take_message().parts])
     for _ in range(data.draw(st.integers(0, 3)) if messages else 0):
         parts = data.draw(st.sampled_from(messages))
         at = data.draw(st.integers(0, len(parts) - 1))
@@ -133,7 +133,7 @@ def test_of_garbled_messages_nothing_comes_but_a_wire_error(
         parts[at] = bytes(whole)
     with contextlib.suppress(WireError):
         for parts in data.draw(st.permutations(messages)):
-            take(arrivals, parts)
+            take(reassembler, parts)
 
 
 def announced(*cuts: tuple[int, int]) -> list[Buffer]:
@@ -167,19 +167,19 @@ def piece(length: int) -> list[Buffer]:
     ],
 )
 def test_what_does_not_fit_has_a_name(reason: str, messages: list[list[Buffer]]) -> None:
-    arrivals = Arrivals(LIMITS)
+    reassembler = Reassembler(LIMITS)
     for message in messages[:-1]:
-        take(arrivals, message)
+        take(reassembler, message)
     with pytest.raises(WireError) as caught:
-        take(arrivals, messages[-1])
+        take(reassembler, messages[-1])
     assert caught.value.reason == reason
 
 
 def test_a_buffer_of_more_than_there_is_memory_for_is_refused() -> None:
-    arrivals = Arrivals(FrameLimits(buffer_bytes=2**62))
-    take(arrivals, announced((0, 2**61)))
+    reassembler = Reassembler(FrameLimits(buffer_bytes=2**62))
+    take(reassembler, announced((0, 2**61)))
     with pytest.raises(WireError, match="no memory"):
-        take(arrivals, piece(1))
+        take(reassembler, piece(1))
 
 
 def test_nothing_is_cut_out_of_a_record_of_small_buffers() -> None:

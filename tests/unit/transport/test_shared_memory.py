@@ -17,7 +17,7 @@ from runtime.transport.shared_memory import (
     SharedMemoryPool,
     copy_privately,
     find_segment_use,
-    receive,
+    map_received,
 )
 
 MIB = 1024 * 1024
@@ -31,21 +31,21 @@ def pool() -> Iterator[SharedMemoryPool]:
     yield made
     gc.collect()
     made.close()
-    assert sum(made._allowance._cells) == 0, "everything was given back"
+    assert sum(made._account._usage_by_slot) == 0, "everything was given back"
     os.close(allowances._fd)
 
 
 def address(buffer: object) -> int:
     shown = find_segment_use(buffer)  # type: ignore[arg-type]
     assert shown is not None
-    return shown.memory.address
+    return shown.segment.address
 
 
 def handed_over(buffer: memoryview, told: Callable[[bool], object]) -> memoryview:
     """As another process has it."""
     shown = find_segment_use(buffer)
     assert shown is not None
-    return receive(os.dup(shown.memory.fd), told)[: len(buffer)]
+    return map_received(os.dup(shown.segment.fd), told)[: len(buffer)]
 
 
 def test_what_is_staged_is_a_copy_and_small_buffers_are_not_shared(pool: SharedMemoryPool) -> None:
@@ -80,15 +80,15 @@ def test_memory_that_is_used_often_stays_private_to_each_receiver(
         assert one[0] == use
         one[-1] = 255
         assert bytes(other) == bytes(staged) == bytes([use]) * size
-        assert find_segment_use(staged).memory.uses == use + 1
+        assert find_segment_use(staged).segment.use_count == use + 1
         del staged, one, other
 
 
 def test_idle_memory_goes_back_to_the_system(pool: SharedMemoryPool) -> None:
     pool.stage([bytes(MIB)])
-    assert pool.tidy(1.0)
-    assert not pool.tidy(0.0)
-    assert sum(pool._allowance._cells) == 0
+    assert pool.free_idle(1.0)
+    assert not pool.free_idle(0.0)
+    assert sum(pool._account._usage_by_slot) == 0
 
 
 def test_all_processes_have_one_bound_and_a_dead_one_counts_no_more() -> None:
@@ -119,8 +119,8 @@ def test_a_broadcast_is_shared_beyond_the_bound_and_not_kept(
     assert [find_segment_use(one) is not None for one in staged] == [True, True, False]
     assert "beyond --arena" in caplog.text
     del staged
-    assert not pool.tidy(1000.0)
-    assert sum(pool._allowance._cells) == 0
+    assert not pool.free_idle(1000.0)
+    assert sum(pool._account._usage_by_slot) == 0
     os.close(allowances._fd)
 
 
@@ -156,7 +156,7 @@ def test_with_few_descriptors_left_the_memory_is_mapped_without_one(
     pool: SharedMemoryPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     staged = pool.stage([b"x" * MIB])[0]
-    monkeypatch.setattr(shared_memory, "_most_descriptors", lambda: 0)
+    monkeypatch.setattr(shared_memory, "_read_descriptor_budget", lambda: 0)
     before = len(os.listdir("/proc/self/fd"))
     view = handed_over(staged, lambda again: None)
     assert len(os.listdir("/proc/self/fd")) == before
@@ -165,4 +165,4 @@ def test_with_few_descriptors_left_the_memory_is_mapped_without_one(
 
 def test_a_descriptor_that_cannot_be_mapped_is_refused() -> None:
     with pytest.raises(WireError, match="no memory"):
-        receive(syscalls.memfd_create("empty"), lambda again: None)
+        map_received(syscalls.memfd_create("empty"), lambda again: None)

@@ -10,35 +10,47 @@ from hypothesis import strategies as st
 
 from runtime.errors import WireError
 from runtime.transport.unix_framing import (
-    LARGE,
+    HANDLE_FLAG,
+    LARGE_PART_BYTES,
     PREFIX,
-    SHARED,
-    SPACE,
+    SCRATCH_BYTES,
     StreamDecoder,
     encode,
-    new_space,
+    make_scratch,
 )
 from runtime.wire.frames import FrameLimits
 
 LIMITS = FrameLimits()
-SIZES = st.sampled_from([0, 1, 7, 5000, LARGE - 1, LARGE, LARGE + 1, 200_000, SPACE + 3])
+SIZES = st.sampled_from(
+    [
+        0,
+        1,
+        7,
+        5000,
+        LARGE_PART_BYTES - 1,
+        LARGE_PART_BYTES,
+        LARGE_PART_BYTES + 1,
+        200_000,
+        SCRATCH_BYTES + 3,
+    ]
+)
 
 
 def decoded(data: bytes, cuts: list[int], space: memoryview) -> list[tuple[list[bytes], int]]:
     """Every message of `data`, which comes in pieces of these sizes, over and over."""
     decoder, found, at, turn = StreamDecoder(space, LIMITS), [], 0, 0
     while at < len(data):
-        room = decoder.room()
+        room = decoder.get_buffer()
         assert len(room) > 0
         piece = data[at : at + min(len(room), cuts[turn % len(cuts)])]
         room[: len(piece)] = piece
         at, turn = at + len(piece), turn + 1
-        parts = decoder.next(len(piece))
+        parts = decoder.next_message(len(piece))
         while parts is not None:
-            found.append(([bytes(part) for part in parts], decoder.descriptors))
-            parts = decoder.next()
+            found.append(([bytes(part) for part in parts], decoder.descriptor_count))
+            parts = decoder.next_message()
         space[: len(piece)] = b"\xee" * len(piece)  # others use it, too
-    assert (decoder._at, decoder._rest, decoder._lengths) == (decoder._end, b"", [])
+    assert (decoder._start, decoder._leftover, decoder._large_part_sizes) == (decoder._end, b"", [])
     return found
 
 
@@ -58,28 +70,28 @@ def test_the_messages_come_out_however_the_stream_is_cut(
         b"".join(encode(parts, frozenset(), number)) for number, parts in enumerate(messages)
     )
     cuts = [max(cut, len(data) // 200) for cut in cuts]
-    found = decoded(data, cuts, new_space())
+    found = decoded(data, cuts, make_scratch())
     assert found == [(parts, number) for number, parts in enumerate(messages)]
 
 
 def test_a_small_message_may_come_byte_by_byte() -> None:
     parts: list[bytes] = [b"head", b"one", b"", b"three"]
     data = b"".join(encode(parts, frozenset(), 0)) * 2
-    assert decoded(data, [1], new_space()) == [(parts, 0)] * 2
+    assert decoded(data, [1], make_scratch()) == [(parts, 0)] * 2
 
 
 def test_large_parts_are_written_from_where_they_lie_and_received_writable() -> None:
-    large = bytearray(LARGE)
+    large = bytearray(LARGE_PART_BYTES)
     chunks = encode([b"h", large, b"s"], frozenset(), 0)
-    assert [len(chunk) for chunk in chunks] == [12 + 16 + 1, LARGE, 1]
+    assert [len(chunk) for chunk in chunks] == [12 + 16 + 1, LARGE_PART_BYTES, 1]
     large[0] = 7
     assert chunks[1][0] == 7
-    decoder, data, parts = StreamDecoder(new_space(), LIMITS), b"".join(chunks), None
+    decoder, data, parts = StreamDecoder(make_scratch(), LIMITS), b"".join(chunks), None
     while parts is None:
-        room = decoder.room()
+        room = decoder.get_buffer()
         piece, data = data[: len(room)], data[len(room) :]
         room[: len(piece)] = piece
-        parts = decoder.next(len(piece))
+        parts = decoder.next_message(len(piece))
     assert data == b""
     view = memoryview(parts[1])
     assert not view.readonly
@@ -88,14 +100,14 @@ def test_large_parts_are_written_from_where_they_lie_and_received_writable() -> 
 
 def test_handles_are_told_apart_from_buffers() -> None:
     data = b"".join(encode([b"h", b"buffer", bytes(20)], frozenset({2}), 0))
-    decoder = StreamDecoder(new_space(), LIMITS)
-    decoder.room()[: len(data)] = data
-    assert decoder.next(len(data)) == [b"h", b"buffer", bytes(20)]
-    assert decoder.shared == [2]
+    decoder = StreamDecoder(make_scratch(), LIMITS)
+    decoder.get_buffer()[: len(data)] = data
+    assert decoder.next_message(len(data)) == [b"h", b"buffer", bytes(20)]
+    assert decoder.handle_indexes == [2]
     plain = b"".join(encode([b"h"], frozenset(), 0))
-    decoder.room()[: len(plain)] = plain
-    assert decoder.next(len(plain)) == [b"h"]
-    assert decoder.shared == []
+    decoder.get_buffer()[: len(plain)] = plain
+    assert decoder.next_message(len(plain)) == [b"h"]
+    assert decoder.handle_indexes == []
 
 
 @pytest.mark.parametrize(
@@ -105,13 +117,13 @@ def test_handles_are_told_apart_from_buffers() -> None:
         (PREFIX.pack(0, 1, 0), "oversized header"),
         (PREFIX.pack(1, LIMITS.buffers + 1, 0), "buffer count"),
         (PREFIX.pack(1, 1, 0) + struct.pack("<Q", LIMITS.buffer_bytes + 1), "oversized buffer"),
-        (PREFIX.pack(1, 1, 0) + struct.pack("<Q", SHARED | 65), "oversized buffer"),
-        (PREFIX.pack(1, 1, 0) + struct.pack("<Q", SHARED), "oversized buffer"),
+        (PREFIX.pack(1, 1, 0) + struct.pack("<Q", HANDLE_FLAG | 65), "oversized buffer"),
+        (PREFIX.pack(1, 1, 0) + struct.pack("<Q", HANDLE_FLAG), "oversized buffer"),
     ],
 )
 def test_what_is_more_than_allowed_is_refused_before_it_comes(data: bytes, phrase: str) -> None:
-    decoder = StreamDecoder(new_space(), LIMITS)
-    decoder.room()[: len(data)] = data
+    decoder = StreamDecoder(make_scratch(), LIMITS)
+    decoder.get_buffer()[: len(data)] = data
     with pytest.raises(WireError) as caught:
-        decoder.next(len(data))
+        decoder.next_message(len(data))
     assert caught.value.reason == phrase

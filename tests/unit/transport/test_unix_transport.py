@@ -23,7 +23,7 @@ from runtime.transport.arena import ArenaTable
 from runtime.transport.base import Link, Record, TrafficClass
 from runtime.transport.settings import SocketSettings
 from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
-from runtime.transport.unix_framing import StreamDecoder, encode, new_space
+from runtime.transport.unix_framing import StreamDecoder, encode, make_scratch
 from runtime.transport.unix_link import UnixLink
 from runtime.transport.unix_transport import UnixTransport
 from runtime.wire import frames
@@ -67,8 +67,8 @@ class LocalNetwork:
         """Bytes of shared memory that somebody uses."""
         gc.collect()
         for pool in self.pools:
-            pool.tidy(0.0)
-        return sum(self.pools[0]._allowance._cells)
+            pool.free_idle(0.0)
+        return sum(self.pools[0]._account._usage_by_slot)
 
     def close(self) -> None:
         os.close(self.allowances._fd)
@@ -175,7 +175,7 @@ async def test_large_buffers_are_copied_once_and_their_memory_is_used_again(
             False,
             True,
         ]
-        addresses.add(find_segment_use(staged[0]).memory.address)
+        addresses.add(find_segment_use(staged[0]).segment.address)
         link.send(Record(b"h", staged))
         del staged
         await inbox.until_count(2)
@@ -208,7 +208,7 @@ async def lent(peers: Peers, count: int) -> tuple[UnixLink, Inbox, Inbox]:
 async def test_a_release_soon_after_another_rides_with_the_next_message(
     shared: LocalNetwork, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    monkeypatch.setattr("runtime.transport.unix_link._RELEASE_S", 60.0)
+    monkeypatch.setattr("runtime.transport.unix_link._RELEASE_INTERVAL_S", 60.0)
     peers = Peers(shared)
     link, at_a, at_b = await lent(peers, 3)
     back = at_b.records.pop()[0]
@@ -220,7 +220,7 @@ async def test_a_release_soon_after_another_rides_with_the_next_message(
     await at_a.until_count(1)
     assert [bytes(buffer) for buffer in at_a.records[0][1].buffers] == data
     assert list(link._lent) == [0]
-    back._tell_released()  # its time has come
+    back._send_releases()  # its time has come
     back.send(Record(b"after it"))
     await at_a.until_count(2)
     assert list(link._lent) == [0], "to hear it again frees nothing else"
@@ -242,15 +242,15 @@ async def test_a_descriptor_passes_once_however_little_the_socket_takes(
 ) -> None:
     peers = Peers(shared)
     link, _, inbox = await connected(peers)
-    pipe = link.pipe
+    pipe = link.connection
 
     def send_little(chunks: list[bytes], descriptors: list[int]) -> int:
-        del pipe._send_with
+        del pipe._send_chunks
         if not taken:
             raise BlockingIOError
-        return int(pipe._send_with([chunks[0][:taken]], descriptors))
+        return int(pipe._send_chunks([chunks[0][:taken]], descriptors))
 
-    pipe._send_with = send_little
+    pipe._send_chunks = send_little
     for byte in (b"x", b"y"):
         link.send(Record(b"h", peers.made[0].stage([byte * MIB])))
     await inbox.until_count(3)
@@ -265,10 +265,10 @@ def fail_writes(link: UnixLink, *outcomes: int) -> None:
     def fail(chunks: list[bytes], descriptors: list[int]) -> int:
         number = left.pop(0)
         if not left:
-            del link.pipe._send_with
+            del link.connection._send_chunks
         raise OSError(number, os.strerror(number))
 
-    link.pipe._send_with = fail
+    link.connection._send_chunks = fail
 
 
 @pytest.mark.parametrize(
@@ -532,18 +532,18 @@ async def test_a_slow_reader_costs_its_sender_what_was_sent_and_nothing_is_lost(
         answered[0].send(Record(b"small"))
     await asyncio.sleep(0)
     assert 62 * MIB < answered[0].count_queued_bytes() <= 64 * (MIB + 10)
-    decoder, headers = StreamDecoder(new_space(), frames.LIMITS), []
+    decoder, headers = StreamDecoder(make_scratch(), frames.LIMITS), []
     while len(headers) < 128:
-        room = decoder.room()
+        room = decoder.get_buffer()
         data = await slow.read(len(room))
         assert data
         room[: len(data)] = data
-        parts = decoder.next(len(data))
+        parts = decoder.next_message(len(data))
         while parts is not None:
             for record in frames.decode_batch(parts).records:
                 headers.append(record.header)
                 assert all(buffer == piece for buffer in record.buffers)
-            parts = decoder.next()
+            parts = decoder.next_message()
     assert headers == [name for number in range(64) for name in (b"%d" % number, b"small")]
     assert answered[0].count_queued_bytes() == 0
     assert b.statistics().records_out == 128
@@ -618,8 +618,8 @@ async def test_no_record_of_a_thread_gets_into_what_the_socket_has_taken_half_of
     peers: Peers,
 ) -> None:
     link, _, at_b = await connected(peers)
-    pipe, said = link.pipe, []
-    keep, send = pipe._keep, pipe._send
+    pipe, said = link.connection, []
+    keep, send = pipe._add_to_backlog, pipe._send
     thread = threading.Thread(target=lambda: said.append(link.send_now(Record(b"thread"))))
 
     def send_half(data: bytes) -> int:
@@ -631,10 +631,10 @@ async def test_no_record_of_a_thread_gets_into_what_the_socket_has_taken_half_of
         until = time.monotonic() + 0.2
         while thread.is_alive() and time.monotonic() < until:
             pass  # the loop must not block, but threads run
-        pipe._keep = keep
+        pipe._add_to_backlog = keep
         keep(*what)
 
-    pipe._send, pipe._keep = send_half, keep_late
+    pipe._send, pipe._add_to_backlog = send_half, keep_late
     await asyncio.sleep(0.001)
     link.send(Record(b"in two parts"))
     await at_b.until_count(2)

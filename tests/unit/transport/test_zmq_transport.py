@@ -127,9 +127,9 @@ async def test_one_transport_is_reached_by_ipc_from_its_folder_and_by_tcp_from_e
         ):  # one socket that dials connects both ways, in turn
             link = made[name][0].connect("b.1", b.address, traffic_class)
             link.send(Record(b"x", [bytes(3_000_000)]))
-            reached[name] = link.where
+            reached[name] = link.endpoint
         itself = made[name][0].connect(f"{name}.1", made[name][0].address)
-        assert itself.where.startswith("ipc:")
+        assert itself.endpoint.startswith("ipc:")
     await at_b.until_count(4)
     assert reached == {"a": ipc.endpoint, "elsewhere/c": tcp.endpoint}
     assert [inbox.lost for _, inbox in made.values()] == [[], [], []]

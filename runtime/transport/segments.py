@@ -1,0 +1,219 @@
+"""Maps segments of shared memory, writes buffers into them, and notices when they are unused.
+
+A *segment* is a memfd that is mapped into this process. All views of one *use* of a segment refer
+to one `SegmentUse` object. When the last view is gone, that object is collected and reports it.
+`shared_memory` decides when segments are made, used again and freed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import mmap
+import os
+from collections.abc import Callable
+
+from runtime.transport.memory import HUGE_PAGE_BYTES
+from runtime.wire.frames import Buffer
+from runtime.wire.gpu_copies import GpuBytes
+
+_BUFFER_ALIGNMENT = 64
+_COPY_STEP_BYTES = 1024 * 1024
+"""How much is copied at a time, so that other threads get the interpreter lock in between."""
+_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
+
+# Python's `mmap` has no names for these.
+_MAP_NORESERVE = 0x4000
+_MAP_FIXED = 0x10
+_MADV_COLLAPSE = 25
+_MAP_FAILED = ctypes.c_size_t(-1).value
+
+# Python's own `mmap` would keep one more descriptor for each mapping. These two calls are short,
+# so they keep the interpreter lock.
+_libc = ctypes.PyDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_size_t
+_libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
+_libc.munmap.argtypes = [ctypes.c_size_t, ctypes.c_size_t]
+# This call gives the lock up, since the kernel may have to compact memory.
+_madvise = ctypes.CDLL(None, use_errno=True).madvise
+_madvise.argtypes = [ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int]
+
+
+class SharedSegment:
+    """A memfd that is mapped into this process.
+
+    The segment owns `fd`, even if the constructor raises `OSError`. `on_unused` is called, on any
+    thread, when nothing is left that was made of the view from `begin_use`.
+    """
+
+    __slots__ = (
+        "address",
+        "fd",
+        "idle_since",
+        "is_in_arena",
+        "on_unused",
+        "reusable",
+        "size",
+        "use_count",
+    )
+
+    def __init__(
+        self, fd: int, size: int, map_flags: int, on_unused: Callable[[SharedSegment], None]
+    ) -> None:
+        try:
+            address = _map_aligned(fd, size, map_flags | _MAP_NORESERVE)
+        except OSError:
+            os.close(fd)
+            raise
+        self.fd = fd
+        """The descriptor, or -1 if it was closed to save descriptors."""
+        self.size = size
+        self.address = address
+        self.on_unused = on_unused
+        self.reusable = True
+        """Whether the segment may be overwritten once it is unused."""
+        self.is_in_arena = True
+        """Whether its size counts towards the host's bound on shared memory."""
+        self.idle_since = 0.0
+        self.use_count = 0
+
+    def make_huge_page(self, offset: int) -> bool:
+        """Have the kernel (6.1 or newer) put the bytes at `offset` into a huge page.
+
+        Return whether it is worth asking for more. This takes about as long as the first copy did.
+        Each receiver then maps and unmaps the page in a ninth of the time.
+        """
+        failed = _madvise(self.address + offset, HUGE_PAGE_BYTES, _MADV_COLLAPSE)
+        return not failed or ctypes.get_errno() == errno.EAGAIN  # EAGAIN is about this page alone.
+
+    def begin_use(self) -> memoryview:
+        """Return a view of the segment. It and all that is made of it keep the segment in use."""
+        use = SegmentUse.from_address(self.address)
+        use.segment = self
+        return memoryview(use).cast("B")[: self.size]
+
+    def close(self) -> None:
+        """Unmap the segment, and close its descriptor."""
+        _libc.munmap(self.address, self.size)
+        if self.fd >= 0:
+            os.close(self.fd)
+
+
+class SegmentUse(ctypes.Array[ctypes.c_char]):
+    """The object behind all views of one use of a segment. It lives as long as they do."""
+
+    _type_ = ctypes.c_char
+    _length_ = 1 << 46  # One type fits all segments. No view reaches beyond its segment's end.
+    segment: SharedSegment
+
+    def __del__(self) -> None:
+        self.segment.on_unused(self.segment)
+
+
+def find_segment_use(buffer: Buffer) -> SegmentUse | None:
+    """Return the use of shared memory in which `buffer` lies, or None if it lies in none."""
+    if type(buffer) is memoryview:
+        owner = buffer.obj
+        if type(owner) is SegmentUse:
+            return owner
+    return None
+
+
+def compute_offset(buffer: Buffer, use: SegmentUse) -> int:
+    """Return where `buffer` begins in the segment of `use`."""
+    buffer_address = ctypes.addressof(ctypes.c_char.from_buffer(buffer))
+    return buffer_address - use.segment.address
+
+
+def align_size(size: int) -> int:
+    """Round `size` up to the next offset at which a buffer may begin in a segment."""
+    return -(-size // _BUFFER_ALIGNMENT) * _BUFFER_ALIGNMENT
+
+
+class SegmentWriter:
+    """Fills a segment with buffers from front to back, for one use."""
+
+    def __init__(self, segment: SharedSegment) -> None:
+        segment.use_count += 1
+        self._segment = segment
+        self._view = segment.begin_use()
+        self._offset = 0
+        self._is_new = segment.use_count == 1
+        # Huge pages are not worth their cost for a segment that is used only once.
+        self._makes_huge_pages = segment.use_count == 2 and segment.size >= HUGE_PAGE_BYTES
+        self._huge_pages_end = 0
+
+    def begin_buffer(self, size: int) -> memoryview:
+        """Return a view of the next buffer, which the following writes fill."""
+        self._offset = align_size(self._offset)
+        return self._view[self._offset : self._offset + size]
+
+    def write(self, data: Buffer | GpuBytes) -> bool:
+        """Append `data`. Return False if the system has no memory for it."""
+        end = self._offset + len(data)
+        while self._makes_huge_pages and self._huge_pages_end < end:
+            self._makes_huge_pages = self._segment.make_huge_page(self._huge_pages_end)
+            self._huge_pages_end += HUGE_PAGE_BYTES
+        if self._is_new:
+            return self._write_to_file(data)
+        target = self._view[self._offset : end]
+        if isinstance(data, GpuBytes):
+            data.copy_into(target)
+        else:
+            source = memoryview(data)
+            for start in range(0, len(source), _COPY_STEP_BYTES):
+                stop = start + _COPY_STEP_BYTES
+                target[start:stop] = source[start:stop]
+        self._offset = end
+        return True
+
+    def _write_to_file(self, data: Buffer | GpuBytes) -> bool:
+        """Fill new pages through the descriptor. Return False if the system has no memory.
+
+        This takes half the time of writing to the mapping, where a lack of memory is a signal.
+        """
+        pieces = data.read_pieces() if isinstance(data, GpuBytes) else [memoryview(data)]
+        try:
+            for piece in pieces:
+                written = 0
+                while written < len(piece):
+                    count = os.pwrite(self._segment.fd, piece[written:], self._offset)
+                    written += count
+                    self._offset += count
+        except OSError:
+            self._segment.reusable = False
+            return False
+        return True
+
+
+def _map_aligned(fd: int, size: int, flags: int) -> int:
+    """Map `fd`, and return the address. Raises `OSError`.
+
+    A segment that may lie in huge pages is mapped at the start of one. Otherwise the kernel would
+    map it in small pages.
+    """
+    if not size or size % HUGE_PAGE_BYTES:
+        return _call_mmap(None, size, _READ_WRITE, flags, fd)
+
+    # Reserve one huge page more than is needed, and map the segment at the boundary within that.
+    reserved_size = size + HUGE_PAGE_BYTES
+    reserved_address = _call_mmap(None, reserved_size, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON, -1)
+    padding = -reserved_address % HUGE_PAGE_BYTES
+    try:
+        address = _call_mmap(reserved_address + padding, size, _READ_WRITE, flags | _MAP_FIXED, fd)
+    except OSError:
+        _libc.munmap(reserved_address, reserved_size)
+        raise
+
+    # Give back what is left of the reservation, on both sides.
+    if padding:
+        _libc.munmap(reserved_address, padding)
+    _libc.munmap(address + size, HUGE_PAGE_BYTES - padding)
+    return address
+
+
+def _call_mmap(at_address: int | None, size: int, protection: int, flags: int, fd: int) -> int:
+    address: int = _libc.mmap(at_address, size, protection, flags, fd, 0)
+    if address == _MAP_FAILED:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return address

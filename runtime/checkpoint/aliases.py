@@ -14,7 +14,7 @@ import numpy as np
 
 
 class MemoryLayout(NamedTuple):
-    """Where the elements of a tensor or an array lie. Strides are in bytes."""
+    """The addresses of the elements of a tensor or an array. Strides are in bytes."""
 
     device: str
     address: int
@@ -23,7 +23,7 @@ class MemoryLayout(NamedTuple):
     itemsize: int
 
     @classmethod
-    def of(cls, local: Any) -> MemoryLayout:
+    def from_tensor(cls, local: Any) -> MemoryLayout:
         """Describe a plain tensor or an array."""
         if isinstance(local, np.ndarray):
             return cls("cpu", local.ctypes.data, local.shape, local.strides, local.itemsize)
@@ -31,7 +31,7 @@ class MemoryLayout(NamedTuple):
         strides = tuple(stride * itemsize for stride in local.stride())
         return cls(str(local.device), local.data_ptr(), tuple(local.shape), strides, itemsize)
 
-    def measure(self) -> range:
+    def compute_span(self) -> range:
         """Return the addresses from the first byte to the last."""
         start = self.address
         end = self.address + self.itemsize
@@ -52,7 +52,7 @@ def group_overlapping(views: Iterable[MemoryLayout]) -> list[list[int]]:
     """Return the positions of the views whose addresses overlap, in groups of two or more."""
     spans_by_device = defaultdict[str, list[tuple[int, int, int]]](list)
     for position, view in enumerate(views):
-        span = view.measure()
+        span = view.compute_span()
         spans_by_device[view.device].append((span.start, span.stop, position))
 
     groups: list[list[int]] = []
@@ -71,7 +71,7 @@ def find_conflict(views: Sequence[MemoryLayout], contents: Sequence[Any]) -> tup
 
     `contents` has the bytes for each view, row by row. They are tried out in spare memory.
     """
-    spans = [view.measure() for view in views]
+    spans = [view.compute_span() for view in views]
     base = min(span.start for span in spans)
     spare = np.empty(max(span.stop for span in spans) - base, np.uint8)
 

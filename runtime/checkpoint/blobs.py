@@ -1,4 +1,4 @@
-"""Blobs: runs of bytes that are known by their content, and of which any range can be checked.
+"""Seal and read blobs: runs of bytes that are known by their content and checked block by block.
 
 A stored blob is its bytes and then a table with the digest of each block. Its id is the SHA-256 of
 that table. It lies in the files of one or several ranks, as the manifest's extents say.
@@ -10,6 +10,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import sha256
+from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
 from xxhash import xxh3_128_digest
@@ -24,10 +25,11 @@ FORMAT = 3
 """The format in which states are saved (`docs/checkpoint-format.md`)."""
 
 BLOCK_BYTES = 1 << 20
+"""The size of a block, which is the smallest range that can be checked."""
 SPAN_BYTES = 16 * BLOCK_BYTES
-"""About so much is read with one request."""
+"""The approximate size of one read from the store."""
 _DIGEST_BYTES = 32
-_READERS = 8
+_READER_THREADS = 8
 _FEW_CORES = 2
 
 T = TypeVar("T")
@@ -39,11 +41,11 @@ CHECKSUMS: dict[int, Callable[[memoryview], bytes]] = {
     # on which programs rely that read the files without this package.
     3: lambda block: xxh3_128_digest(block) + bytes(16),
 }
-"""Gives the digest of a block, for each format of states that can be read."""
+"""The function that computes the digest of a block, for each format that can be read."""
 
 
 def compute_stored_size(size: int) -> int:
-    """Return the size of `size` bytes with their table, which is the room that `seal` needs."""
+    """Return the size of `size` bytes with their table, which is the space that `seal` needs."""
     return size + _divide_up(size, BLOCK_BYTES) * _DIGEST_BYTES
 
 
@@ -57,9 +59,8 @@ def seal(stored: memoryview) -> str:
     size = _compute_data_size(len(stored))
     data = stored[:size]
     checksum = CHECKSUMS[FORMAT]
-    stored[size:] = b"".join(
-        checksum(data[at : at + BLOCK_BYTES]) for at in range(0, size, BLOCK_BYTES)
-    )
+    blocks = (data[start : start + BLOCK_BYTES] for start in range(0, size, BLOCK_BYTES))
+    stored[size:] = b"".join(map(checksum, blocks))
     return sha256(stored[size:]).hexdigest()
 
 
@@ -82,18 +83,18 @@ class BlobReader:
         self._extents: Mapping[str, list[list[int]]] = manifest["blobs"]
         self._tables: dict[str, memoryview] = {}
 
-    def size(self, blob: str) -> int:
+    def get_size(self, blob: str) -> int:
         """Return the size of a blob's data."""
         stored = sum(length for _, _, length in self._extents[blob])
         return _compute_data_size(stored)
 
-    def whole(self, blob: str) -> bytes:
+    def read_whole(self, blob: str) -> bytes:
         """Read and check all data of a blob."""
-        data = allocate(self.size(blob))
+        data = allocate(self.get_size(blob))
         self._read_blocks(blob, 0, data)
         return bytes(data)
 
-    def fetch(self, wanted: Iterable[BlobRange]) -> None:
+    def fetch(self, ranges: Iterable[BlobRange]) -> None:
         """Read and check the ranges, and call their callbacks on this thread, in their order.
 
         No callback sees a byte that has not been checked.
@@ -102,81 +103,83 @@ class BlobReader:
         spare_buffers: deque[memoryview] = deque()
 
         def read(span: _BlockSpan) -> tuple[_BlockSpan, memoryview]:
-            size = min(span.end, self.size(span.blob)) - span.start
+            size = min(span.end, self.get_size(span.blob)) - span.start
             buffer = _take_buffer(spare_buffers, size)
             self._read_blocks(span.blob, span.start, buffer[:size])
             return span, buffer
 
-        for span, buffer in self._map(read, _join_to_spans(wanted)):
-            for one in span.wanted:
-                one.take(buffer[one.start - span.start : one.end - span.start])
+        for span, buffer in self._map_reads(read, _join_to_spans(ranges)):
+            for _, start, end, take in span.ranges:
+                take(buffer[start - span.start : end - span.start])
             spare_buffers.append(buffer)
 
     def verify(self) -> None:
         """Read and check all blobs."""
-        sizes = ((blob, self.size(blob)) for blob in self._extents)
-        self.fetch(
-            BlobRange(blob, at, min(size, at + SPAN_BYTES), lambda data: None)
-            for blob, size in sizes
-            for at in range(0, size, SPAN_BYTES)
-        )
+        ranges: list[BlobRange] = []
+        for blob in self._extents:
+            ranges += cut_into_ranges(blob, 0, self.get_size(blob), take=lambda data: None)
+        self.fetch(ranges)
 
-    def _map(self, read: Callable[[_BlockSpan], T], spans: Iterable[_BlockSpan]) -> Iterator[T]:
+    def _map_reads(
+        self, read: Callable[[_BlockSpan], T], spans: Iterable[_BlockSpan]
+    ) -> Iterator[T]:
         """Call `read` for each span, ahead of the caller where that is faster."""
         # The kernel reads ahead in files by itself. Without spare cores, threads only push each
         # other's buffers out of the processor's cache, which costs half as much time again.
         if self._parts.is_file_system and len(os.sched_getaffinity(0)) <= _FEW_CORES:
             return map(read, spans)
-        return map_on_threads(read, spans, _READERS)
+        return map_on_threads(read, spans, _READER_THREADS)
 
     def _read_blocks(self, blob: str, start: int, into: memoryview) -> None:
         """Fill `into` with whole blocks, from byte `start` on, and check them."""
         table = self._load_table(blob)
         self._read_stored(blob, start, into)
-        for at in range(0, len(into), BLOCK_BYTES):
-            block = into[at : at + BLOCK_BYTES]
-            entry = (start + at) // BLOCK_BYTES * _DIGEST_BYTES
+        for offset in range(0, len(into), BLOCK_BYTES):
+            block = into[offset : offset + BLOCK_BYTES]
+            entry = (start + offset) // BLOCK_BYTES * _DIGEST_BYTES
             if self._checksum(block) != table[entry : entry + _DIGEST_BYTES]:
-                raise self._damaged(blob, start + at, start + at + len(block))
+                raise self._make_damage_error(blob, start + offset, start + offset + len(block))
 
     def _load_table(self, blob: str) -> memoryview:
+        """Return the digests of a blob's blocks. They are read and checked once."""
         if blob not in self._tables:
-            start = self.size(blob)
+            start = self.get_size(blob)
             end = compute_stored_size(start)
             table = allocate(end - start)
             self._read_stored(blob, start, table)
             if sha256(table).hexdigest() != blob:
-                raise self._damaged(blob, start, end)
+                raise self._make_damage_error(blob, start, end)
             self._tables[blob] = table
         return self._tables[blob]
 
     def _read_stored(self, blob: str, start: int, into: memoryview) -> None:
+        """Fill `into` from a stored blob, from byte `start` on, without checking the bytes."""
         filled = 0
-        for name, at, length in self._locate(blob, start, start + len(into)):
+        for name, offset, length in self._locate(blob, start, start + len(into)):
             try:
-                found = self._parts.read_into(name, at, into[filled : filled + length])
+                read_count = self._parts.read_into(name, offset, into[filled : filled + length])
             except FileNotFoundError:
-                raise self._error(name, "is missing") from None
-            if found < length:
-                raise self._error(name, "is too short")
+                raise self._make_error(name, "is missing") from None
+            if read_count < length:
+                raise self._make_error(name, "is too short")
             filled += length
 
     def _locate(self, blob: str, start: int, end: int) -> Iterator[tuple[str, int, int]]:
-        """Yield file, offset and length for each piece of a range of a stored blob."""
-        for rank, at, length in self._extents[blob]:
+        """Yield the file, the offset and the length of each extent in a range of a stored blob."""
+        for rank, offset, length in self._extents[blob]:
             if start < length and end > 0:
                 skipped = max(0, start)
-                yield name_part(rank), at + skipped, min(end, length) - skipped
+                yield name_part(rank), offset + skipped, min(end, length) - skipped
             start -= length
             end -= length
 
-    def _damaged(self, blob: str, start: int, end: int) -> CheckpointCorrupt:
+    def _make_damage_error(self, blob: str, start: int, end: int) -> CheckpointCorrupt:
         names = " or ".join(name for name, _, _ in self._locate(blob, start, end))
-        return self._error(names, "is damaged: its bytes are not those that were saved")
+        return self._make_error(names, "is damaged: its bytes are not those that were saved")
 
-    def _error(self, name: str, what: str) -> CheckpointCorrupt:
+    def _make_error(self, name: str, problem: str) -> CheckpointCorrupt:
         return CheckpointCorrupt(
-            f"step {self._step}: {self._parts.path}/{name} {what}", self._step, name
+            f"step {self._step}: {self._parts.path}/{name} {problem}", self._step, name
         )
 
 
@@ -186,30 +189,37 @@ class _BlockSpan(NamedTuple):
     blob: str
     start: int
     end: int
-    wanted: list[BlobRange]
+    ranges: list[BlobRange]
 
     @classmethod
-    def around(cls, wanted: list[BlobRange]) -> _BlockSpan:
+    def enclose(cls, ranges: list[BlobRange]) -> _BlockSpan:
         """Make the span of sorted ranges of one blob."""
-        first_block = wanted[0].start // BLOCK_BYTES
-        end_block = _divide_up(max(one.end for one in wanted), BLOCK_BYTES)
-        return cls(wanted[0].blob, first_block * BLOCK_BYTES, end_block * BLOCK_BYTES, wanted)
+        first_block = ranges[0].start // BLOCK_BYTES
+        end_block = _divide_up(max(blob_range.end for blob_range in ranges), BLOCK_BYTES)
+        return cls(ranges[0].blob, first_block * BLOCK_BYTES, end_block * BLOCK_BYTES, ranges)
 
 
-def _join_to_spans(wanted: Iterable[BlobRange]) -> Iterator[_BlockSpan]:
-    """Join ranges that lie close together."""
+def cut_into_ranges(
+    blob: str, start: int, end: int, take: Callable[[memoryview], object]
+) -> Iterator[BlobRange]:
+    """Cut a long range of a blob into ranges that each take one read."""
+    for offset in range(start, end, SPAN_BYTES):
+        yield BlobRange(blob, offset, min(end, offset + SPAN_BYTES), take)
+
+
+def _join_to_spans(ranges: Iterable[BlobRange]) -> Iterator[_BlockSpan]:
+    """Join ranges that lie close together, so that one read serves them all."""
     joined: list[BlobRange] = []
-    for one in sorted(wanted, key=lambda one: one[:3]):
-        if joined and (
-            one.blob != joined[0].blob
-            or one.start > joined[-1].end + BLOCK_BYTES
-            or one.end > joined[0].start + SPAN_BYTES
-        ):
-            yield _BlockSpan.around(joined)
-            joined = []
-        joined.append(one)
+    for blob_range in sorted(ranges, key=attrgetter("blob", "start", "end")):
+        if joined:
+            is_near = blob_range.start <= joined[-1].end + BLOCK_BYTES
+            fits = blob_range.end <= joined[0].start + SPAN_BYTES
+            if not (blob_range.blob == joined[0].blob and is_near and fits):
+                yield _BlockSpan.enclose(joined)
+                joined = []
+        joined.append(blob_range)
     if joined:
-        yield _BlockSpan.around(joined)
+        yield _BlockSpan.enclose(joined)
 
 
 def _take_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:

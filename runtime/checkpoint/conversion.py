@@ -9,13 +9,13 @@ import numpy as np
 from runtime.checkpoint.index import MisfitError, Path, format_path
 
 
-class _Range(NamedTuple):
-    """The values that a dtype can hold."""
+class _ValueRange(NamedTuple):
+    """The range and the precision of the values that a dtype can hold."""
 
     lowest: float
     highest: float
     step: float
-    """For floats the distance from 1 to the next number, and 0 for whole numbers."""
+    """The distance from 1 to the next float, or 0 for a dtype of whole numbers."""
     is_complex: bool = False
 
 
@@ -23,22 +23,20 @@ class Conversion:
     """The conversion of one tensor or array. Both dtypes are torch's, or both numpy's."""
 
     def __init__(self, saved: Any, target: Any, path: Path) -> None:
-        self._from = _find_range(saved)
-        self._to = _find_range(target)
-        self.description = (
-            f"{format_path(path)} was saved as {_name(saved)}, but is {_name(target)} here"
-        )
+        self._saved_range = _find_range(saved)
+        self._target_range = _find_range(target)
+        self.description = f"{format_path(path)} was saved as {_name_dtype(saved)}, but is {_name_dtype(target)} here"
 
     @property
     def may_round(self) -> bool:
         """Tell whether floats lose digits."""
-        return self._to.step > self._from.step > 0
+        return self._target_range.step > self._saved_range.step > 0
 
     @property
     def needs_check(self) -> bool:
         """Tell whether there are values that would become quite different ones."""
-        saved = self._from
-        target = self._to
+        saved = self._saved_range
+        target = self._target_range
         if saved.is_complex and not target.is_complex:
             return True
         if saved.step and target.step:
@@ -52,8 +50,10 @@ class Conversion:
         """Raise `MisfitError` if one of the saved `values` does not survive."""
         numbers = _as_array(values)
         lost = self._find_lost(numbers.real)
-        if self._from.is_complex:
-            lost |= self._find_lost(numbers.imag) if self._to.is_complex else numbers.imag != 0
+        if self._saved_range.is_complex and self._target_range.is_complex:
+            lost |= self._find_lost(numbers.imag)
+        elif self._saved_range.is_complex:
+            lost |= numbers.imag != 0
         if lost.any():
             raise MisfitError(
                 f"{self.description}, which cannot hold its value {numbers[lost][0]:g}: "
@@ -61,7 +61,8 @@ class Conversion:
             )
 
     def _find_lost(self, numbers: Any) -> Any:
-        target = self._to
+        """Return a mask of the real `numbers` that the target dtype cannot hold."""
+        target = self._target_range
         if numbers.dtype.kind == "f":
             numbers = numbers.astype(np.float64)
             if target.step:
@@ -77,9 +78,10 @@ class Conversion:
         return (magnitude > target.highest) | (magnitude > lowest_bit * (2 / target.step - 1))
 
 
-def _find_range(dtype: Any) -> _Range:
-    if _name(dtype) == "bool":
-        return _Range(0, 1, 0)
+def _find_range(dtype: Any) -> _ValueRange:
+    """Return the range of a dtype of torch or numpy."""
+    if _name_dtype(dtype) == "bool":
+        return _ValueRange(0, 1, 0)
     library: Any = np
     if isinstance(dtype, np.dtype):
         is_complex = dtype.kind == "c"
@@ -92,9 +94,9 @@ def _find_range(dtype: Any) -> _Range:
         is_float = dtype.is_floating_point
     if is_float or is_complex:
         info = library.finfo(dtype)
-        return _Range(float(info.min), float(info.max), float(info.eps), is_complex)
+        return _ValueRange(float(info.min), float(info.max), float(info.eps), is_complex)
     info = library.iinfo(dtype)
-    return _Range(info.min, info.max, 0)
+    return _ValueRange(info.min, info.max, 0)
 
 
 def _as_array(values: Any) -> Any:
@@ -105,5 +107,5 @@ def _as_array(values: Any) -> Any:
     return values.numpy()
 
 
-def _name(dtype: Any) -> str:
+def _name_dtype(dtype: Any) -> str:
     return dtype.name if isinstance(dtype, np.dtype) else str(dtype).removeprefix("torch.")

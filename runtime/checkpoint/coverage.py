@@ -1,8 +1,9 @@
-"""Put the ranks' pieces together to tensors, and check that they cover each exactly once.
+"""Assemble the ranks' chunks into tensors, and check that they cover each exactly once.
 
-Pieces at the same path need not belong to one tensor: pipeline stages and groups of experts use
-the same names for different ones. So pieces are put together only within one mesh, and only once:
-where several ranks hold the same piece, each is part of another copy of the tensor.
+A chunk is a box of a tensor that lies in one run of bytes. Chunks at the same path need not belong
+to one tensor: pipeline stages and groups of experts use the same names for different ones. So
+chunks are assembled only within one mesh, and only once: where several ranks hold the same chunk,
+each is part of another copy of the tensor.
 """
 
 from __future__ import annotations
@@ -25,23 +26,23 @@ class TensorChunk(NamedTuple):
 
 
 class Holding(NamedTuple):
-    """What one rank has saved at one path. `blobs` has the ids of its blobs by name."""
+    """The chunks that one rank has saved at one path. `blobs` has its blobs' ids by name."""
 
     rank: int
     leaf: Leaf
     blobs: Mapping[str, str]
 
-    def list_pieces(self) -> tuple[TensorChunk, ...]:
-        """Return the pieces that the rank holds."""
-        pieces = []
-        for chunk in self.leaf["chunks"]:
-            box = Box(tuple(chunk["offset"]), tuple(chunk["shape"]))
-            pieces.append(TensorChunk(box, self.blobs[chunk["blob"]], chunk["at"]))
-        return tuple(pieces)
+    def list_chunks(self) -> tuple[TensorChunk, ...]:
+        """Return the chunks that the rank holds."""
+        chunks = []
+        for entry in self.leaf["chunks"]:
+            box = Box(tuple(entry["offset"]), tuple(entry["shape"]))
+            chunks.append(TensorChunk(box, self.blobs[entry["blob"]], entry["at"]))
+        return tuple(chunks)
 
 
 class SavedTensor(NamedTuple):
-    """One copy of a tensor, and the ranks whose pieces make it up."""
+    """One copy of a tensor, and the ranks whose chunks make it up."""
 
     path: Path
     dtype: str
@@ -49,24 +50,24 @@ class SavedTensor(NamedTuple):
     mesh: str | None
     """The label of a DTensor's mesh. Plain tensors have none, nor has anything in format 2."""
     ranks: tuple[int, ...]
-    pieces: tuple[TensorChunk, ...]
+    chunks: tuple[TensorChunk, ...]
 
     @property
     def is_sharded(self) -> bool:
-        """Tell whether this was a DTensor or came in pieces, and not a rank's plain tensor."""
-        return self.mesh is not None or any(piece.box.shape != self.shape for piece in self.pieces)
+        """Tell whether this was a DTensor or came in chunks, and not a rank's plain tensor."""
+        return self.mesh is not None or any(chunk.box.shape != self.shape for chunk in self.chunks)
 
     @property
     def source(self) -> tuple[Any, ...]:
         """Return a key that is equal for tensors which are stored once, such as tied weights."""
-        return self.dtype, self.shape, self.pieces
+        return self.dtype, self.shape, self.chunks
 
     def find_flaw(self) -> Flaw | None:
-        """Return an element that the pieces do not cover exactly once, a missing one if any."""
-        return _find_worst_flaw(self.shape, tuple(piece.box for piece in self.pieces))
+        """Return an element that the chunks do not cover exactly once, a missing one if any."""
+        return _find_worst_flaw(self.shape, tuple(chunk.box for chunk in self.chunks))
 
     def describe(self, flaw: Flaw) -> str:
-        """Say what is wrong with this tensor."""
+        """Describe a gap or an overlap in this tensor for the user."""
         subject = f"{format_path(self.path)} of shape {list(self.shape)}"
         if flaw.times:
             return f"the shards of {subject} overlap at element {list(flaw.element)}"
@@ -81,8 +82,9 @@ def assemble(path: Path, holdings: Iterable[Holding]) -> list[SavedTensor]:
     groups = defaultdict[Any, list[Holding]](list)
     for holding in holdings:
         leaf = holding.leaf
-        kind = (leaf["dtype"], *leaf["shape"])
-        groups[kind, leaf.get("mesh"), tuple(leaf.get("split", ()))].append(holding)
+        dtype_and_shape = (leaf["dtype"], *leaf["shape"])
+        sharding = (leaf.get("mesh"), tuple(leaf.get("split", ())))
+        groups[dtype_and_shape, sharding].append(holding)
 
     copies = []
     for group in groups.values():
@@ -91,9 +93,9 @@ def assemble(path: Path, holdings: Iterable[Holding]) -> list[SavedTensor]:
 
 
 def find_fault(holdings: Mapping[Path, list[Holding]]) -> str | None:
-    """Say which tensor of a step cannot be put together, or return None if all can."""
-    for path, of_path in holdings.items():
-        for copy in assemble(path, of_path):
+    """Describe a tensor of a step that cannot be assembled, or return None if all can."""
+    for path, path_holdings in holdings.items():
+        for copy in assemble(path, path_holdings):
             flaw = copy.find_flaw()
             # Without a mesh, shards that overlap may be those of different stages.
             if flaw is not None and (flaw.times == 0 or copy.mesh is not None):
@@ -113,20 +115,24 @@ def _assemble_group(path: Path, group: list[Holding]) -> list[SavedTensor]:
 
     def make_copy(shards: list[tuple[int, tuple[TensorChunk, ...]]]) -> SavedTensor:
         ranks = tuple(sorted(rank for rank, _ in shards))
-        pieces = tuple(sorted(piece for _, pieces in shards for piece in pieces))
-        return SavedTensor(path, leaf["dtype"], shape, leaf.get("mesh"), ranks, pieces)
+        chunks = tuple(sorted(chunk for _, chunks in shards for chunk in chunks))
+        return SavedTensor(path, leaf["dtype"], shape, leaf.get("mesh"), ranks, chunks)
 
+    # Group the ranks by the boxes that they hold.
     holders = defaultdict[tuple[Box, ...], list[tuple[int, tuple[TensorChunk, ...]]]](list)
     for holding in group:
-        pieces = holding.list_pieces()
-        holders[tuple(piece.box for piece in pieces)].append((holding.rank, pieces))
+        chunks = holding.list_chunks()
+        holders[tuple(chunk.box for chunk in chunks)].append((holding.rank, chunks))
 
     empty = holders.pop((), [])
     if not holders:
         return [make_copy(empty)]
+    # Each rank that holds the whole tensor has a copy of its own.
     copies = [make_copy([shard]) for shard in holders.pop((Box.whole(shape),), [])]
 
     # In a mesh, the n-th holders of all shards differ only in the coordinates that shard.
-    for number in range(max(map(len, holders.values()), default=0)):
-        copies.append(make_copy([same[number % len(same)] for same in holders.values()]))
+    copy_count = max(map(len, holders.values()), default=0)
+    for number in range(copy_count):
+        shards = [replicas[number % len(replicas)] for replicas in holders.values()]
+        copies.append(make_copy(shards))
     return copies

@@ -1,6 +1,7 @@
-"""A writer and a reader for `torch.distributed.checkpoint`, in the format of `save` and `restore`.
+"""Let `torch.distributed.checkpoint` write and read steps in the format of `save` and `restore`.
 
-torch's own collectives bring the ranks together here, so no job is needed. Its coordinator writes one index for all.
+Here torch's own collectives bring the ranks together, so no job is needed. Each rank writes its
+tensors, and torch's coordinator writes one index for all ranks.
 """
 
 from __future__ import annotations
@@ -10,13 +11,20 @@ import json
 import math
 import secrets
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
-from torch.distributed.checkpoint import metadata as about
+from torch.distributed.checkpoint.metadata import (
+    BytesStorageMetadata,
+    ChunkStorageMetadata,
+    Metadata,
+    MetadataIndex,
+    TensorProperties,
+    TensorStorageMetadata,
+)
 from torch.distributed.checkpoint.planner import (
     LoadItemType,
     LoadPlan,
@@ -24,6 +32,7 @@ from torch.distributed.checkpoint.planner import (
     ReadItem,
     SavePlan,
     SavePlanner,
+    WriteItem,
 )
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
@@ -35,7 +44,7 @@ from runtime.checkpoint.devices import LiveValue
 from runtime.checkpoint.index import DICTS, INDEX, Path, open_node
 from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.checkpoint.restoring import StateRestorer
-from runtime.checkpoint.role_folders import open_role_folder
+from runtime.checkpoint.role_folders import Roles, open_role_folder
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.staging import Stager, dcp_writers, list_steps_in_progress
@@ -45,13 +54,30 @@ from runtime.storage.paths import open_store
 from runtime.storage.store import Store, StoreAddress, put
 
 
+class _WrittenBlob(NamedTuple):
+    """A blob in a part. Each of its `extents` is a rank, an offset in its part, and a length."""
+
+    id: str
+    extents: list[list[int]]
+
+
+class _FlatItem(NamedTuple):
+    """A node of an index that torch takes as one item."""
+
+    torch_path: Path
+    """The path as torch has it, with all keys of dicts as text."""
+    saved_path: Path
+    node: Any
+
+
 class _NoCheckpointId:
-    """The manager has said where."""
+    """Refuses torch's `checkpoint_id`, since the manager supplies the path."""
 
     def reset(self, checkpoint_id: Any = None) -> None:
         if checkpoint_id is not None:
             raise MisuseError(
-                "leave checkpoint_id out: the manager has the path, and the writer or reader the step"
+                "leave checkpoint_id out: "
+                "the manager has the path, and the writer or reader the step"
             )
 
     @classmethod
@@ -60,14 +86,10 @@ class _NoCheckpointId:
 
 
 class DcpWriter(_NoCheckpointId, StorageWriter):
-    """See `CheckpointManager.dcp_writer`. It can be pickled, for `async_save` in a process."""
+    """The `storage_writer` of one step. It can be pickled, for `async_save` in a process."""
 
     def __init__(
-        self,
-        address: StoreAddress,
-        step: int,
-        keep_last_n: int | None,
-        roles: tuple[str, Sequence[str]] | None,
+        self, address: StoreAddress, step: int, keep_last_n: int | None, roles: Roles | None
     ) -> None:
         self._address = address
         self._step = step
@@ -86,63 +108,71 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
+        """Choose the folder for the parts, on the coordinator, and put it into each rank's plan."""
         self._folder = name_parts_folder(self._step, secrets.token_hex(6))
-        store = self._store()
+        store = self._open_store()
         # torch checks that the shards cover their tensors only if several ranks save.
-        if len(plans) == 1 and (name := _find_partial_tensor(plans[0])) is not None:
-            lone_shards.refuse_or_warn(Catalog(Series(store), store.path), (name,))
-        manifests.remove_orphaned_parts(
-            store, lambda step: step not in list_steps_in_progress(self._address.path)
-        )
+        if len(plans) == 1:
+            partial_tensor = _find_partial_tensor(plans[0])
+            if partial_tensor is not None:
+                lone_shards.refuse_or_warn(Catalog(Series(store), store.path), (partial_tensor,))
+
+        def is_over(step: int) -> bool:
+            return step not in list_steps_in_progress(self._address.path)
+
+        manifests.remove_orphaned_parts(store, is_over)
         return [replace(plan, storage_data=(self._folder, rank)) for rank, plan in enumerate(plans)]
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
+        """Write this rank's part. Its index goes to the coordinator in the result."""
         self._folder, rank = plan.storage_data
-        values = []
-        for item in plan.items:
-            data, box = planner.resolve_data(item), item.tensor_data
-            if isinstance(data, io.BytesIO):  # which this process has just pickled
-                value = torch.load(io.BytesIO(data.getvalue()), "cpu", weights_only=False)
-            else:
-                assert box is not None
-                value = LocalShard(
-                    shard_of(data, (item.index.fqn,)).local, list(box.chunk.offsets), list(box.size)
-                )
-            values.append({item.index.fqn: value})
-        snapshot = Snapshot(values, f"{rank}:")
-        with self._copy(snapshot) as memory:
-            views = {
-                name: memory[at : at + size]
-                for name, (at, size) in snapshot.blobs.items()
+        # Each item has a dict of its own, since a rank may hold several shards of one name.
+        items = [{item.index.fqn: _resolve_item(item, planner)} for item in plan.items]
+        snapshot = Snapshot(items, f"{rank}:")
+        with self._copy_to_host(snapshot) as memory:
+            blobs = {
+                name: memory[offset : offset + size]
+                for name, (offset, size) in snapshot.blobs.items()
                 if not name.endswith(INDEX)
             }
-            for_finish = snapshot.tree, self._write(rank, views)
-        return _done([WriteResult(about.MetadataIndex(""), snapshot.size, for_finish)])
+            written = self._write_part(rank, blobs)
+        result = WriteResult(MetadataIndex(""), snapshot.size, (snapshot.tree, written))
+        return _make_done_future([result])
 
-    def finish(self, metadata: about.Metadata, results: list[list[WriteResult]]) -> None:
-        nodes, written = dict[str, Any](), dict[str, Any]()
+    def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
+        """Merge the indexes of all ranks, on the coordinator, and commit the step."""
+        nodes: dict[str, Any] = {}
+        written: dict[str, _WrittenBlob] = {}
         for (result,) in results:
-            tree, of_rank = result.storage_data
-            written |= of_rank
-            for name, node in (item["dict"][0] for item in tree):
-                if nodes.setdefault(name, node) is not node:
+            item_nodes, written_by_rank = result.storage_data
+            written |= written_by_rank
+            for item_node in item_nodes:
+                name, node = item_node["dict"][0]
+                if name in nodes:
+                    # This is another shard of the same tensor.
                     nodes[name]["tensor"]["chunks"] += node["tensor"]["chunks"]
+                else:
+                    nodes[name] = node
+
+        # If torch has flattened the state, `planner_data` has the path of each flat name.
         paths = metadata.planner_data or {name: (name,) for name in nodes}
-        index = json.dumps(_nested({paths[name]: nodes[name] for name in paths})).encode()
-        with_room_for_table = bytearray(index.ljust(compute_stored_size(len(index))))
+        tree = _nest_nodes({paths[name]: nodes[name] for name in paths})
+        index = json.dumps(tree).encode()
+        with_space_for_table = bytearray(index.ljust(compute_stored_size(len(index))))
         # The index has a file of its own, as if one more rank had written it.
-        written |= self._write(len(results), {INDEX: memoryview(with_room_for_table)})
+        written |= self._write_part(len(results), {INDEX: memoryview(with_space_for_table)})
+
         manifest = {
             "step": self._step,
             "folder": self._folder,
             "metadata": {},
-            "ranks": [{name: blob for name, (blob, _) in written.items()}],
-            "blobs": dict(written.values()),
+            "ranks": [{name: blob.id for name, blob in written.items()}],
+            "blobs": {blob.id: blob.extents for blob in written.values()},
         }
-        manifests.commit(self._store(), manifest, self._keep_last_n)
+        manifests.commit(self._open_store(), manifest, self._keep_last_n)
 
     @contextmanager
-    def _copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
+    def _copy_to_host(self, snapshot: Snapshot) -> Iterator[memoryview]:
         """Copy this rank's share to the host. Only tensors on a GPU need the manager's memory."""
         if snapshot.gpus:
             with Stager.of(self._address.path).copy(snapshot) as pinned:
@@ -152,52 +182,50 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
             snapshot.copy_into(memory)
             yield memory
 
-    def _write(self, rank: int, views: dict[str, memoryview]) -> dict[str, Any]:
-        """Gives id and extents by name."""
-        written, at, parts = {}, 0, self._store().open_subfolder(self._folder)
-        for name, view in views.items():
-            written[name] = seal(view), [[rank, at, len(view)]]
-            at += len(view)
-        if views:
+    def _write_part(self, rank: int, blobs: dict[str, memoryview]) -> dict[str, _WrittenBlob]:
+        """Write blobs as the part of `rank`. Return the id and the place of each by its name."""
+        parts = self._open_store().open_subfolder(self._folder)
+        written = {}
+        offset = 0
+        for name, stored in blobs.items():
+            written[name] = _WrittenBlob(seal(stored), extents=[[rank, offset, len(stored)]])
+            offset += len(stored)
+        if blobs:
             parts.create()
-            put(parts, name_part(rank), views.values())
+            put(parts, name_part(rank), blobs.values())
         return written
 
-    def _store(self) -> Store:
+    def _open_store(self) -> Store:
         store = open_store(self._address)
         store.create()
         return open_role_folder(store, self._roles, claim=True)
 
 
 class DcpReader(_NoCheckpointId, StorageReader):
-    """See `CheckpointManager.dcp_reader`. To torch each tensor is one chunk, of which any box can be read."""
+    """The `storage_reader` of one step.
+
+    It shows each tensor to torch as a single chunk, and reads any box that torch asks for.
+    """
 
     def __init__(self, catalog: Catalog, step: int, rank: int, world: int) -> None:
-        self._catalog, self._manifest, self._who = (
-            catalog,
-            catalog.read_manifest(step),
-            (rank, world),
-        )
-        self._nodes: dict[str, tuple[Path, Path, Any]] = {}
+        self._catalog = catalog
+        self._manifest = catalog.read_manifest(step)
+        self._rank = rank
+        self._world = world
+        self._items: dict[str, _FlatItem] = {}
+        """The saved items by torch's flat names."""
         with catalog.use_store(f"read step {step}") as store:
-            for found in _flat(StateRestorer(store, self._manifest, *self._who).tree, (), ()):
-                self._nodes[".".join(map(str, found[0]))] = found
+            tree = StateRestorer(store, self._manifest, rank, world).tree
+            for item in _flatten_node(tree, (), ()):
+                self._items[".".join(map(str, item.torch_path))] = item
 
-    def read_metadata(self, *args: Any, **kwargs: Any) -> about.Metadata:
-        items: dict[str, Any] = {}
-        for name, (_, _, node) in self._nodes.items():
-            kind, leaf = open_node(node)
-            items[name] = about.BytesStorageMetadata()
-            if kind == "tensor":
-                size = torch.Size(leaf["shape"])
-                whole = about.ChunkStorageMetadata(torch.Size([0] * len(size)), size)
-                items[name] = about.TensorStorageMetadata(
-                    about.TensorProperties(getattr(torch, leaf["dtype"])), size, [whole]
-                )
-        return about.Metadata(items, {name: found[0] for name, found in self._nodes.items()})
+    def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
+        descriptions = {name: _describe_node(item.node) for name, item in self._items.items()}
+        paths = {name: item.torch_path for name, item in self._items.items()}
+        return Metadata(descriptions, paths)
 
     def set_up_storage_reader(
-        self, metadata: about.Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
+        self, metadata: Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
     ) -> None:
         pass
 
@@ -205,51 +233,85 @@ class DcpReader(_NoCheckpointId, StorageReader):
         return replace(plan, storage_data=self._manifest["folder"])
 
     def prepare_global_plan(self, plans: list[LoadPlan]) -> list[LoadPlan]:
-        if len(seen := {plan.storage_data for plan in plans}) > 1:
+        """Check, on the coordinator, that all ranks read the same save."""
+        folders = {plan.storage_data for plan in plans}
+        if len(folders) > 1:
             raise CheckpointError(
-                f"the ranks see different checkpoints ({', '.join(sorted(seen))}): name the step"
+                f"the ranks see different checkpoints ({', '.join(sorted(folders))}): name the step"
             )
         return plans
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
-        tensors, values = [], []
-        # torch takes a tuple as one value, with all tensors in it. Its planner has the present one.
-        present = LiveValue(getattr(planner, "state_dict", None))
+        """Plan all items of this rank, read them together, and give them to the planner."""
+        tensors = []
+        values = []
+        # torch takes a tuple as one value, with all tensors in it. The planner's state shows on
+        # which devices these belong.
+        live_state = LiveValue(getattr(planner, "state_dict", None))
         with self._catalog.use_store(f"read step {self._manifest['step']}") as store:
-            restoring = StateRestorer(store, self._manifest, *self._who)
+            restorer = StateRestorer(store, self._manifest, self._rank, self._world)
             for item in plan.items:
-                _, path, node = self._nodes[item.storage_index.fqn]
-                shown = present.at(item.dest_index.fqn)
+                _, path, node = self._items[item.storage_index.fqn]
+                live = live_state.get_child(item.dest_index.fqn)
                 if item.type == LoadItemType.BYTE_IO:
-                    values.append((item, restoring.plan_value(node, path, shown)))
+                    values.append((item, restorer.plan_value(node, path, live)))
                 else:
                     into = planner.resolve_tensor(item).detach()
                     tensors.append((item, into))
-                    shard = _locate(item, into, shown.value, path)
-                    restoring.fill(shard, node["tensor"], path)
-            restoring.fetch()
+                    shard = _locate_shard(item, into, live.value, path)
+                    restorer.fill(shard, node["tensor"], path)
+            restorer.fetch()
+
         for item, tensor in tensors:
             planner.commit_tensor(item, tensor)
+        # The planner takes other values only as pickles.
         for item, finish in values:
-            torch.save(finish(), buffer := io.BytesIO())
-            buffer.seek(0)
-            planner.load_bytes(item, buffer)
-        return _done(None)
+            pickled = io.BytesIO()
+            torch.save(finish(), pickled)
+            pickled.seek(0)
+            planner.load_bytes(item, pickled)
+        return _make_done_future(None)
+
+
+def _resolve_item(item: WriteItem, planner: SavePlanner) -> Any:
+    """Return the plain value or the shard that one item of a plan stands for."""
+    data = planner.resolve_data(item)
+    if isinstance(data, io.BytesIO):
+        # Unpickling is safe, since this very process has just pickled the value.
+        return torch.load(io.BytesIO(data.getvalue()), "cpu", weights_only=False)
+    tensor_data = item.tensor_data
+    assert tensor_data is not None
+    local = shard_of(data, (item.index.fqn,)).local
+    return LocalShard(local, list(tensor_data.chunk.offsets), list(tensor_data.size))
 
 
 def _find_partial_tensor(plan: SavePlan) -> str | None:
     """Return the name of a tensor of which a rank's plan has only a part, if any."""
-    planned = Counter[str]()
-    whole = {}
+    planned_elements = Counter[str]()
+    total_elements = {}
     for item in plan.items:
         if item.tensor_data is not None:
-            planned[item.index.fqn] += math.prod(item.tensor_data.chunk.sizes)
-            whole[item.index.fqn] = math.prod(item.tensor_data.size)
-    return next((name for name in whole if planned[name] < whole[name]), None)
+            planned_elements[item.index.fqn] += math.prod(item.tensor_data.chunk.sizes)
+            total_elements[item.index.fqn] = math.prod(item.tensor_data.size)
+    for name, total in total_elements.items():
+        if planned_elements[name] < total:
+            return name
+    return None
 
 
-def _locate(item: ReadItem, into: Any, target: Any, path: Path) -> LocalShard:
-    """Say which part of the saved tensor belongs in `into`, which torch has cut from `target`."""
+def _describe_node(node: Any) -> TensorStorageMetadata | BytesStorageMetadata:
+    """Describe a node to torch: as a tensor of one chunk, or as an opaque value."""
+    kind, leaf = open_node(node)
+    if kind != "tensor":
+        return BytesStorageMetadata()
+    size = torch.Size(leaf["shape"])
+    only_chunk = ChunkStorageMetadata(offsets=torch.Size([0] * len(size)), sizes=size)
+    properties = TensorProperties(getattr(torch, leaf["dtype"]))
+    return TensorStorageMetadata(properties, size, [only_chunk])
+
+
+def _locate_shard(item: ReadItem, into: Any, target: Any, path: Path) -> LocalShard:
+    """Return the part of the saved tensor that belongs in `into`, which torch cut from `target`."""
     local = shard_of(into, path).local
     if is_sharded(target):
         # torch takes an interleaved shard for one box, and says nothing about the mesh.
@@ -259,37 +321,40 @@ def _locate(item: ReadItem, into: Any, target: Any, path: Path) -> LocalShard:
     return LocalShard(local, list(item.storage_offsets), [])
 
 
-def _flat(node: Any, theirs: Path, ours: Path) -> Iterator[tuple[Path, Path, Any]]:
-    """The nodes that are single items to torch, with their path there and here."""
+def _flatten_node(node: Any, torch_path: Path, saved_path: Path) -> Iterator[_FlatItem]:
+    """Yield the items into which torch would flatten a node."""
     kind, content = open_node(node)
-    if kind in DICTS or (kind == "list" and _is_split(node)):
-        for key, item in content.items():
-            yield from _flat(item, (*theirs, key if kind == "list" else str(key)), (*ours, key))
-    else:
-        yield theirs, ours, node
+    is_flattened = kind in DICTS or (kind == "list" and _holds_tensor_or_dict(node))
+    if not is_flattened:
+        yield _FlatItem(torch_path, saved_path, node)
+        return
+    for key, child in content.items():
+        torch_key = key if kind == "list" else str(key)
+        yield from _flatten_node(child, (*torch_path, torch_key), (*saved_path, key))
 
 
-def _is_split(node: Any) -> bool:
-    return (
-        any(map(_is_split, node))
-        if isinstance(node, list)
-        else open_node(node)[0] in (*DICTS, "tensor")
-    )
+def _holds_tensor_or_dict(node: Any) -> bool:
+    """Tell whether a node is a tensor or a dict, or a list with one of these at any depth."""
+    if isinstance(node, list):
+        return any(map(_holds_tensor_or_dict, node))
+    kind, _ = open_node(node)
+    return kind == "tensor" or kind in DICTS
 
 
-def _nested(nodes: dict[Path, Any]) -> Any:
-    """The index of these nodes. A number in a path is a position in a list."""
+def _nest_nodes(nodes: dict[Path, Any]) -> Any:
+    """Build an index from nodes by their paths. A number in a path is a position in a list."""
     if () in nodes:
         return nodes[()]
     children: dict[Any, dict[Path, Any]] = {}
     for path, node in nodes.items():
         children.setdefault(path[0], {})[path[1:]] = node
     if children and all(isinstance(key, int) for key in children):
-        return [_nested(children.get(n, {})) for n in range(max(children) + 1)]
-    return {"dict": [[key, _nested(inner)] for key, inner in children.items()]}
+        length = max(children) + 1
+        return [_nest_nodes(children.get(position, {})) for position in range(length)]
+    return {"dict": [[key, _nest_nodes(below)] for key, below in children.items()]}
 
 
-def _done(value: Any) -> Future[Any]:
+def _make_done_future(value: Any) -> Future[Any]:
     future: Future[Any] = Future()
     future.set_result(value)
     return future

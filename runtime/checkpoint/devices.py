@@ -1,4 +1,4 @@
-"""Brings restored tensors to the devices of those that an object's `state_dict()` shows.
+"""Bring restored tensors to the devices of those that an object's `state_dict()` shows.
 
 The tensors are read into host memory, so an object is not changed before all bytes are checked.
 They go to the device just before its `load_state_dict`. A small object gets new tensors. A large
@@ -18,25 +18,26 @@ from runtime.checkpoint.tensors import is_sharded, is_tensor, is_torch_instance,
 
 @dataclass(frozen=True)
 class LiveValue:
-    """Holds the value that the running program has at one place of the state.
+    """The value that the running program has at one place of the state.
 
-    `loading` is that of the object which shows it. Without one, only the device counts.
+    `load_plan` belongs to the object whose `state_dict()` has the value. Without a plan, the value
+    only says on which device the restored one belongs.
     """
 
     value: Any = None
-    loading: LoadPlan | None = None
+    load_plan: ObjectLoadPlan | None = None
 
-    def at(self, key: Any) -> LiveValue:
-        """Go down to an entry or an item."""
+    def get_child(self, key: Any) -> LiveValue:
+        """Return the live value at a key or a position of this one. It is empty if there is none."""
         if isinstance(self.value, Mapping):
-            # torch.distributed.checkpoint has made text of all keys.
+            # torch.distributed.checkpoint has tensor text of all keys.
             is_number = isinstance(key, str) and key.removeprefix("-").isdecimal()
             if is_number and key not in self.value:
                 key = int(key)
-            return LiveValue(self.value.get(key), self.loading)
+            return LiveValue(self.value.get(key), self.load_plan)
         if isinstance(self.value, list | tuple | deque) and self.value and isinstance(key, int):
             if key < len(self.value):
-                return LiveValue(self.value[key], self.loading)
+                return LiveValue(self.value[key], self.load_plan)
             # A history was longer when it was saved. Its further items go where the last one is.
             return LiveValue(self.value[-1])
         return LiveValue()
@@ -48,7 +49,7 @@ class LiveValue:
             return False
         return self.value.device.type not in ("cpu", "meta")
 
-    def is_like(self, shape: list[int], dtype: Any) -> bool:
+    def matches(self, shape: list[int], dtype: Any) -> bool:
         """Tell whether this is a tensor on a device, with that shape and dtype."""
         return self.is_on_device() and (list(self.value.shape), self.value.dtype) == (shape, dtype)
 
@@ -58,8 +59,9 @@ class DeviceMemory:
 
     def __init__(self) -> None:
         self.spare_bytes = LARGE_BYTES
-        """The bytes that a restore may need beside the state: those of its largest tensor."""
+        """The device memory that a restore may use beside the state: that of its largest tensor."""
         self._claims = defaultdict[Any, list[tuple[int, int, Any]]](list)
+        """By device, the start, the end and the content of each claim."""
         self._contested: set[tuple[Any, int]] | None = None
         self._claimed_bytes = Counter[tuple[Any, int]]()
         """How much of each storage is claimed, by its device and address."""
@@ -95,6 +97,7 @@ class DeviceMemory:
         return (local.device, local.data_ptr()) in self._contested
 
     def _find_contested(self) -> set[tuple[Any, int]]:
+        """Return the device and the address of each claim that overlaps one with other content."""
         contested = set()
         for device, claims in self._claims.items():
             overlapping: list[list[tuple[int, Any]]] = []
@@ -120,7 +123,7 @@ class StagedTensor:
         self.local = shard_of(own, ()).local
         self.is_in_place = False
 
-    def give(self) -> Any:
+    def hand_out(self) -> Any:
         """Return the tensor for `load_state_dict`."""
         import torch
 
@@ -128,9 +131,9 @@ class StagedTensor:
             return self.own.detach()
         if not is_sharded(self.own):
             return self.host.to(self.own.device)
-        made = torch.empty_like(self.own)
-        shard_of(made, ()).local.copy_(self.host)
-        return made
+        tensor = torch.empty_like(self.own)
+        shard_of(tensor, ()).local.copy_(self.host)
+        return tensor
 
     def is_intact(self) -> bool:
         """Tell whether the memory of `own` still has the saved bytes."""
@@ -141,8 +144,8 @@ class StagedTensor:
         return bool(now.view(-1).view(torch.uint8).equal(self.host.view(-1).view(torch.uint8)))
 
 
-class LoadPlan:
-    """The call of one object's `load_state_dict`."""
+class ObjectLoadPlan:
+    """The planned call of one object's `load_state_dict`, with the tensors that it will get."""
 
     def __init__(self, memory: DeviceMemory) -> None:
         self._memory = memory
@@ -156,8 +159,8 @@ class LoadPlan:
         return staged
 
     def run(self, load: Callable[[], object]) -> None:
-        """Call `load`, which asks the staged tensors for their tensors and gives them to the object."""
-        is_small = sum(one.host.nbytes for one in self._staged) <= self._memory.spare_bytes
+        """Call `load`, which takes the tensors from the staged ones and gives them to the object."""
+        is_small = sum(staged.host.nbytes for staged in self._staged) <= self._memory.spare_bytes
         if is_small or not self._try_in_place(load):
             load()
 
@@ -172,7 +175,7 @@ class LoadPlan:
                 staged.is_in_place = True
             load()
             # An object that clears its tensors before it copies has cleared what it was given.
-            has_worked = all(_is_freed(one.local) or one.is_intact() for one in chosen)
+            has_worked = all(_is_freed(staged.local) or staged.is_intact() for staged in chosen)
         finally:
             if not has_worked:
                 for staged, old in zip(chosen, old_values, strict=True):

@@ -24,17 +24,18 @@ from runtime.errors import CheckpointError, MisuseError, join_names
 log = logging.getLogger(__name__)
 
 _WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
-"""What torch.compile, activation checkpointing and FSDP put into the names of weights."""
+"""The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
 _DDP_PREFIX = "module."
 _PEFT_PREFIX = "base_model.model."
-_CONVERTED = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
+_CONVERTIBLE_DTYPES = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
 """The dtypes that `--dtype` changes. Weights of 8 bits mean nothing without their scales."""
 
 
-class Selection(NamedTuple):
-    """What `--key` means: the value at `path`, or those of its entries that begin with `prefix`.
+class KeySelection(NamedTuple):
+    """The part of a state that `--key` selects.
 
-    `rank` is the first rank that has it.
+    That is the value at `path`, or those of its entries that begin with `prefix`. `rank` is the
+    first rank that has it.
     """
 
     rank: int
@@ -43,30 +44,32 @@ class Selection(NamedTuple):
 
 
 class Export:
-    """One step, or one entry of it, which can be written in three forms."""
+    """Exports one step, or one entry of it, as a folder, a safetensors file or a file of torch."""
 
     def __init__(self, catalog: Catalog, step: int, key: str | None, dtype: str | None) -> None:
         self._catalog = catalog
-        self._verb = f"export step {step}"
+        self._action = f"export step {step}"
         self._manifest = catalog.read_manifest(step)
         self._dtype: torch.dtype | None = getattr(torch, dtype) if dtype else None
-        with catalog.use_store(self._verb) as store:
+        with catalog.use_store(self._action) as store:
             self._step = SavedStep(store, self._manifest)
-            self._selection = _find_key(self._step, key) if key else Selection(0, ())
-            found = self._step.list_tensors(self._selection.path)
-        self._copies = {path: copies for path, copies in found.items() if self._is_selected(path)}
+            self._selection = KeySelection(rank=0, path=())
+            if key:
+                self._selection = _find_key(self._step, key)
+            by_path = self._step.list_tensors(self._selection.path)
+        self._copies = {path: copies for path, copies in by_path.items() if self._is_selected(path)}
         """The different tensors that the ranks have saved at each path."""
 
     def write_folder(self, folder: str, max_shard_bytes: int) -> None:
         """Write the weights of one model as `from_pretrained` reads them."""
         named = []
         for tensor in self._choose_copies(refuse_weights=True):
-            keys = self._shorten(tensor.path)
+            keys = self._get_relative_keys(tensor.path)
             # A rank that runs several pipeline stages has them in a list.
             if len(keys) > 1 and isinstance(keys[0], int):
                 keys = keys[1:]
             self._refuse_unless_weight(keys, tensor)
-            named.append((_join(keys), tensor))
+            named.append((_join_keys(keys), tensor))
         if all(name.startswith(_DDP_PREFIX) for name, _ in named):
             named = [(name.removeprefix(_DDP_PREFIX), tensor) for name, tensor in named]
         if named and all(name.startswith(_PEFT_PREFIX) for name, _ in named):
@@ -76,14 +79,17 @@ class Export:
                 "export that to FOLDER/adapter_model.safetensors; or merge the adapter before "
                 "you save"
             )
-        with self._catalog.use_store(self._verb):
+        with self._catalog.use_store(self._action):
             named = _drop_tied(self._step, named)
         tensors = self._plan_reads(named)
         safetensors_files.write_folder(tensors, folder, max_shard_bytes)
 
     def write_safetensors(self, path: str) -> None:
         """Write all tensors, also tied ones, so that `load_state_dict` misses none."""
-        named = [(_join(self._shorten(tensor.path)), tensor) for tensor in self._choose_copies()]
+        named = [
+            (_join_keys(self._get_relative_keys(tensor.path)), tensor)
+            for tensor in self._choose_copies()
+        ]
         tensors = self._plan_reads(named)
         with replace_atomically(path) as file:
             safetensors_files.write_file(tensors, file)
@@ -107,14 +113,14 @@ class Export:
 
     def _is_selected(self, path: Path) -> bool:
         prefix = self._selection.prefix
-        return _join(path[len(self._selection.path) :]).startswith(prefix)
+        return _join_keys(path[len(self._selection.path) :]).startswith(prefix)
 
-    def _shorten(self, path: Path) -> Path:
+    def _get_relative_keys(self, path: Path) -> Path:
         """Return the keys that lead from the selected value to a tensor."""
         keys = path[len(self._selection.path) :]
         if not self._selection.prefix:
             return keys
-        return (_join(keys[:1]).removeprefix(self._selection.prefix), *keys[1:])
+        return (_join_keys(keys[:1]).removeprefix(self._selection.prefix), *keys[1:])
 
     def _choose_copies(self, *, refuse_weights: bool = False) -> list[SavedTensor]:
         """Return one tensor for each path.
@@ -148,12 +154,13 @@ class Export:
         if len(keys) > 1 and not str(keys[0]).endswith("_extra_state"):
             raise MisuseError(
                 f"a folder takes the weights of one model, but {format_path(tensor.path)} lies deeper: "
-                f"choose the model with --key, as in --key {_join(tensor.path[:-1])}"
+                f"choose the model with --key, as in --key {_join_keys(tensor.path[:-1])}"
             )
 
     # Reading them
 
     def _plan_reads(self, named: Iterable[tuple[str, SavedTensor]]) -> dict[str, LazyTensor]:
+        """Return a lazy tensor for each name. Refuse two tensors of one name, or none at all."""
         paths: dict[str, Path] = {}
         planned = {}
         for name, tensor in named:
@@ -170,18 +177,19 @@ class Export:
         return planned
 
     def _read(self, tensor: SavedTensor) -> Any:
-        with self._catalog.use_store(self._verb):
+        with self._catalog.use_store(self._action):
             return read_whole(self._step, tensor)
 
     def _read_converted(self, tensor: SavedTensor) -> torch.Tensor:
         return self._convert(self._read(tensor), tensor.path)
 
     def _choose_dtype(self, saved: torch.dtype) -> torch.dtype:
-        if self._dtype is not None and saved in _CONVERTED:
+        if self._dtype is not None and saved in _CONVERTIBLE_DTYPES:
             return self._dtype
         return saved
 
     def _convert(self, tensor: torch.Tensor, path: Path) -> torch.Tensor:
+        """Convert a tensor to the dtype of the export, and refuse values that would overflow."""
         converted = tensor.to(self._choose_dtype(tensor.dtype))
         if converted is tensor:
             return tensor
@@ -198,7 +206,7 @@ class Export:
     def _read_own_value(self) -> Any:
         """Read the selected value as the first rank that has it saved it."""
         rank, path, _ = self._selection
-        with self._catalog.use_store(self._verb) as store:
+        with self._catalog.use_store(self._action) as store:
             reader = StateRestorer(store, self._manifest, rank, len(self._step.ranks))
             node = reader.tree
             for key in path:
@@ -223,6 +231,7 @@ class Export:
             log.warning("%s of rank %d is left out", format_path(tensor.path), tensor.ranks[0])
 
     def _rename_and_convert(self, value: Any, path: Path) -> Any:
+        """Give the entries of a value their plain names, and its tensors the dtype of the export."""
         if isinstance(value, torch.Tensor):
             return self._convert(value, path)
         if type(value) in (list, tuple):
@@ -236,9 +245,11 @@ class Export:
         items = list(value.items())
         value.clear()
         for key, item in items:
-            if not _join([key]).startswith(prefix):
+            if not _join_keys([key]).startswith(prefix):
                 continue
-            name = _join([key]).removeprefix(prefix) if isinstance(key, str) and key else key
+            name = key
+            if isinstance(key, str) and key:
+                name = _join_keys([key]).removeprefix(prefix)
             if name in value:
                 raise MisuseError(f"{format_path(path)} would have two entries named {name}")
             value[name] = self._rename_and_convert(item, (*path, key))
@@ -252,10 +263,11 @@ class Export:
         return value
 
 
-def _join(keys: Iterable[Any]) -> str:
+def _join_keys(keys: Iterable[Any]) -> str:
     """Name a tensor by its keys, with dots between and without the wrappers of modules."""
     *modules, last = ".".join(map(str, keys)).split(".")
-    return ".".join([*(word for word in modules if word not in _WRAPPERS), last]) or "tensor"
+    plain_modules = [word for word in modules if word not in _WRAPPERS]
+    return ".".join([*plain_modules, last]) or "tensor"
 
 
 def _drop_tied(
@@ -279,18 +291,18 @@ def _drop_tied(
     return kept
 
 
-def _find_key(step: SavedStep, key: str) -> Selection:
+def _find_key(step: SavedStep, key: str) -> KeySelection:
     """Look a key up in the state of each rank, since pipeline stages may have their own."""
     failures = []
     for rank in range(len(step.ranks)):
         try:
-            return _descend(step.read_index(rank), Selection(rank, ()), key)
+            return _descend(step.read_index(rank), KeySelection(rank, ()), key)
         except LookupError as error:
             failures.append(error)
     raise CheckpointError(f"step {step.number} in {step.path}: {failures[0]}", step.number)
 
 
-def _descend(node: Any, reached: Selection, key: str) -> Selection:
+def _descend(node: Any, reached: KeySelection, key: str) -> KeySelection:
     """Follow a key with dots from a node. The keys of the state may have dots themselves."""
     kind, content = open_node(node)
     if kind not in (*DICTS, "list", "tuple"):
@@ -306,7 +318,7 @@ def _descend(node: Any, reached: Selection, key: str) -> Selection:
             return _descend(children[by_text[text]], below, key.removeprefix(f"{text}."))
 
     # The names in a module's state dict begin with those of its submodules.
-    if any(_join([text]).startswith(f"{key}.") for text in by_text):
+    if any(_join_keys([text]).startswith(f"{key}.") for text in by_text):
         return reached._replace(prefix=f"{key}.")
     if kind not in DICTS:
         raise LookupError(

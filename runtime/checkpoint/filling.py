@@ -24,39 +24,41 @@ from runtime.checkpoint.tensors import LocalShard, is_sharded, is_tensor, shard_
 log = logging.getLogger(__name__)
 
 Finish = Callable[[], Any]
-"""Gives a value, once the bytes that it wants have been fetched."""
+"""A function that returns a restored value. Call it after the planned bytes have been fetched."""
 
-_NUMBERS = "biufc"
+_NUMBER_KINDS = "biufc"
 """numpy's kinds of dtypes that convert into each other."""
 
 
 class _Fill(NamedTuple):
-    """The pieces that go into one shard. `dtype` is the saved one."""
+    """The chunks that go into one shard. `dtype` is the saved one."""
 
     path: Path
     shard: LocalShard
-    pieces: Sequence[TensorChunk]
+    chunks: Sequence[TensorChunk]
     dtype: Any
 
 
 class TensorFiller:
-    """The tensors and arrays of one restore. Nothing is changed before `fetch`.
+    """Plans and fills the tensors and arrays of one restore. Nothing is changed before `fetch`.
 
-    Raises `MisfitError`.
+    Its methods raise `MisfitError` for what does not fit.
     """
 
-    def __init__(self, step: SavedStep, sources: ChunkChooser) -> None:
+    def __init__(self, step: SavedStep, chooser: ChunkChooser) -> None:
         self.device_memory = DeviceMemory()
         self._step = step
-        self._sources = sources
-        self._into_new: list[_Fill] = []
-        self._in_place: dict[tuple[aliases.MemoryLayout, Any, tuple[TensorChunk, ...]], _Fill] = {}
+        self._chooser = chooser
+        self._new_fills: list[_Fill] = []
+        self._in_place_fills: dict[
+            tuple[aliases.MemoryLayout, Any, tuple[TensorChunk, ...]], _Fill
+        ] = {}
         """The fills of the program's own memory. Tied weights have one key."""
         self._has_shards = False
-        self._made_whole: Path = ()
-        """The path of a sharded tensor that had no target."""
+        self._gathered_path: Path = ()
+        """The path of a sharded tensor that had no target, and so is restored whole."""
         self._warnings: dict[str, str] = {}
-        """By kind, the first warning."""
+        """The first warning of each kind."""
 
     def plan_array(self, kind: str, leaf: Leaf, target: Any, path: Path) -> Finish:
         """Plan an array, a scalar of numpy, or long bytes."""
@@ -67,16 +69,16 @@ class TensorFiller:
             self.fill_in_place(LocalShard.whole(target), leaf, path)
             return lambda: target
 
-        made = np.empty(leaf["shape"], dtype)
-        self._into_new.append(self._choose(LocalShard.whole(made), leaf, path))
+        result = np.empty(leaf["shape"], dtype)
+        self._new_fills.append(self._make_fill(LocalShard.whole(result), leaf, path))
         if kind == "scalar":
-            return lambda: made[()]
+            return lambda: result[()]
         if kind == "bytes":
-            return made.tobytes
-        return lambda: made
+            return result.tobytes
+        return lambda: result
 
-    def plan_tensor(self, leaf: Leaf, target: Any, path: Path, shown: LiveValue) -> Finish:
-        """Plan a tensor. Without a target it goes to the device of the one that is `shown`."""
+    def plan_tensor(self, leaf: Leaf, target: Any, path: Path, live: LiveValue) -> Finish:
+        """Plan a tensor. Without a target it goes to the device of the `live` value."""
         if is_tensor(target):
             shard = shard_of(target, path)
             refuse_other_tensor("tensor", leaf, target, path)
@@ -84,22 +86,21 @@ class TensorFiller:
             self.fill_in_place(shard, leaf, path)
             return lambda: target
         if isinstance(target, ParameterTarget):
-            return self._plan_optimizer_tensor(leaf, target, path, shown)
+            return self._plan_optimizer_tensor(leaf, target, path, live)
 
-        chunks = leaf["chunks"]
-        if target is None and ("mesh" in leaf or any(c["shape"] != leaf["shape"] for c in chunks)):
-            self._made_whole = path
-        return self._plan_by_host(leaf, _get_torch_dtype(leaf), path, shown)
+        if target is None and _was_sharded(leaf):
+            self._gathered_path = path
+        return self._plan_via_host(leaf, _get_torch_dtype(leaf), path, live)
 
     def fill_in_place(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
         """Plan to fill memory that the program has."""
-        fill = self._choose(shard, leaf, path)
-        if not fill.pieces:
+        fill = self._make_fill(shard, leaf, path)
+        if not fill.chunks:
             return
-        view = aliases.MemoryLayout.of(shard.local)
+        view = aliases.MemoryLayout.from_tensor(shard.local)
         if view.is_expanded():
             raise MisfitError(f"the elements of {format_path(path)} share their memory: clone() it")
-        self._in_place.setdefault((view, shard.local.dtype, tuple(fill.pieces)), fill)
+        self._in_place_fills.setdefault((view, shard.local.dtype, tuple(fill.chunks)), fill)
 
     def warn_later(self, kind: str, warning: str) -> None:
         """Log a warning if the restore succeeds, unless there is one of its kind already."""
@@ -107,57 +108,60 @@ class TensorFiller:
 
     def fetch(self) -> None:
         """Check what can only be told from the saved values, and then read all that was planned."""
-        fills = [*self._in_place.values(), *self._into_new]
+        fills = [*self._in_place_fills.values(), *self._new_fills]
         self._check_conversions(fills)
         self._check_shared_memory()
         self._read(fills)
 
-        if self._has_shards and self._made_whole:
+        if self._has_shards and self._gathered_path:
             self.warn_later(
                 "whole",
-                f"{format_path(self._made_whole)} was sharded, and is a whole plain tensor now; "
+                f"{format_path(self._gathered_path)} was sharded, and is a whole plain tensor now; "
                 "for an optimizer, pass the object",
             )
-        for warning in [*self._warnings.values(), *self._sources.list_warnings()]:
+        for warning in [*self._warnings.values(), *self._chooser.list_warnings()]:
             log.warning("step %d: %s", self._step.number, warning)
 
     def _plan_optimizer_tensor(
-        self, leaf: Leaf, like: ParameterTarget, path: Path, shown: LiveValue
+        self, leaf: Leaf, parameter_target: ParameterTarget, path: Path, live: LiveValue
     ) -> Finish:
         """Plan a tensor of a parameter's state. The optimizer moves what stays on the CPU here."""
-        parameter = like.parameter
+        parameter = parameter_target.parameter
         dtype = _get_torch_dtype(leaf)
-        if path[-1] in like.same_shape:
+        if path[-1] in parameter_target.same_shape:
             refuse_other_tensor("tensor", leaf, parameter, path)
-            if like.is_cast and parameter.is_floating_point():
+            if parameter_target.is_cast and parameter.is_floating_point():
                 # Or torch would convert all moments while it holds them in the saved dtype too.
                 dtype = parameter.dtype
-        elif like.is_cast and parameter.is_floating_point() and path[-1] != "step":
+        elif parameter_target.is_cast and parameter.is_floating_point() and path[-1] != "step":
             self._warn_of_cast(dtype, parameter.dtype, path)
 
-        made = None
-        if is_sharded(shown.value) and list(shown.value.shape) == leaf["shape"]:
-            if not shown.is_like(leaf["shape"], dtype):
-                made = optimizers.make_like(shown.value, dtype)
+        # The state is sharded like its present value, or else like its parameter.
+        result = None
+        if is_sharded(live.value) and list(live.value.shape) == leaf["shape"]:
+            if not live.matches(leaf["shape"], dtype):
+                result = optimizers.make_like(live.value, dtype)
         elif is_sharded(parameter) and list(parameter.shape) == leaf["shape"]:
-            made = optimizers.make_like(parameter, dtype)
+            result = optimizers.make_like(parameter, dtype)
         elif is_sharded(parameter):
-            split_dims = self._sources.list_split_dims(leaf, path)
+            split_dims = self._chooser.list_split_dims(leaf, path)
             if split_dims is not None:
-                made = optimizers.make_beside(parameter, leaf["shape"], dtype, split_dims)
-        if made is None:
-            return self._plan_by_host(leaf, dtype, path, shown, like)
+                result = optimizers.make_on_parameter_mesh(
+                    parameter, leaf["shape"], dtype, split_dims
+                )
+        if result is None:
+            return self._plan_via_host(leaf, dtype, path, live, parameter_target)
 
-        shard = shard_of(made, path)
+        shard = shard_of(result, path)
         self.device_memory.claim(shard.local, leaf)
-        self._into_new.append(self._choose(shard, leaf, path, like))
-        return lambda: made
+        self._new_fills.append(self._make_fill(shard, leaf, path, parameter_target))
+        return lambda: result
 
-    def _warn_of_cast(self, saved: Any, of_parameter: Any, path: Path) -> None:
+    def _warn_of_cast(self, saved: Any, parameter_dtype: Any, path: Path) -> None:
         """Warn if an optimizer's state can lose digits when torch converts it while loading."""
-        if saved == of_parameter:
+        if saved == parameter_dtype:
             return
-        conversion = Conversion(saved, of_parameter, path)
+        conversion = Conversion(saved, parameter_dtype, path)
         if conversion.may_round or conversion.needs_check:
             self.warn_later(
                 "cast",
@@ -166,50 +170,54 @@ class TensorFiller:
                 "optimizer a load_state_dict() of its own",
             )
 
-    def _plan_by_host(
+    def _plan_via_host(
         self,
         leaf: Leaf,
         dtype: Any,
         path: Path,
-        shown: LiveValue,
-        like: ParameterTarget | None = None,
+        live: LiveValue,
+        parameter_target: ParameterTarget | None = None,
     ) -> Finish:
-        """Plan a tensor that is read into new host memory, and then goes where `shown` is."""
+        """Plan a tensor that is read into new host memory, and then goes where `live` is."""
         import torch
 
-        if shown.loading and shown.is_like(leaf["shape"], dtype) and can_be_filled(shown.value):
-            own = shard_of(shown.value, path)
+        if live.load_plan and live.matches(leaf["shape"], dtype) and can_be_filled(live.value):
+            own = shard_of(live.value, path)
             host = torch.empty(own.local.shape, dtype=dtype, device="cpu")
-            self._into_new.append(self._choose(own._replace(local=host), leaf, path, like))
-            return shown.loading.expect(host, shown.value, leaf).give
+            self._new_fills.append(
+                self._make_fill(own._replace(local=host), leaf, path, parameter_target)
+            )
+            return live.load_plan.expect(host, live.value, leaf).hand_out
 
         host = torch.empty(leaf["shape"], dtype=dtype, device="cpu")
-        is_new = like is None and shown.value is None
-        self._into_new.append(self._choose(LocalShard.whole(host), leaf, path, like, is_new))
-        device = shown.value.device if shown.is_on_device() else host.device
+        is_new = parameter_target is None and live.value is None
+        self._new_fills.append(
+            self._make_fill(LocalShard.whole(host), leaf, path, parameter_target, is_new)
+        )
+        device = live.value.device if live.is_on_device() else host.device
         return partial(host.to, device)
 
-    def _choose(
+    def _make_fill(
         self,
         shard: LocalShard,
         leaf: Leaf,
         path: Path,
-        like: ParameterTarget | None = None,
+        parameter_target: ParameterTarget | None = None,
         is_new: bool = False,
     ) -> _Fill:
+        """Choose the saved chunks that go into a shard."""
         self._has_shards |= shard.mesh is not None
-        if self._sources.was_interleaved(leaf, path, shard):
+        if self._chooser.was_interleaved(leaf, path, shard):
             shard = shard._replace(interleaved=())
         is_array = isinstance(shard.local, np.ndarray)
         dtype = np.dtype(leaf["dtype"]) if is_array else _get_torch_dtype(leaf)
-        find_ranks = like.find_ranks if like else None
-        return _Fill(
-            path, shard, self._sources.choose(leaf, path, shard, find_ranks, is_new), dtype
-        )
+        find_ranks = parameter_target.find_ranks if parameter_target else None
+        chunks = self._chooser.choose(leaf, path, shard, find_ranks, is_new)
+        return _Fill(path, shard, chunks, dtype)
 
     def _check_conversions(self, fills: list[_Fill]) -> None:
         """Refuse values that their new dtype cannot hold, and warn of those that it rounds."""
-        wanted: list[BlobRange] = []
+        ranges: list[BlobRange] = []
         for fill in fills:
             if fill.dtype == fill.shard.local.dtype:
                 continue
@@ -217,14 +225,14 @@ class TensorFiller:
             if conversion.may_round:
                 self.warn_later("rounding", f"{conversion.description}: its values are rounded")
             if conversion.needs_check:
-                wanted += list_shard_ranges(fill.shard, fill.pieces, fill.dtype, conversion.check)
-        if wanted:
-            self._step.blobs.fetch(wanted)
+                ranges += list_shard_ranges(fill.shard, fill.chunks, fill.dtype, conversion.check)
+        if ranges:
+            self._step.blobs.fetch(ranges)
 
     def _check_shared_memory(self) -> None:
         """Refuse targets that share memory, if their saved values differ there."""
-        views = [view for view, _, _ in self._in_place]
-        fills = list(self._in_place.values())
+        views = [view for view, _, _ in self._in_place_fills]
+        fills = list(self._in_place_fills.values())
         for group in aliases.group_overlapping(views):
             trials = [_redirect_to_host(fills[position]) for position in group]
             self._read(trials)
@@ -238,10 +246,10 @@ class TensorFiller:
                 )
 
     def _read(self, fills: list[_Fill]) -> None:
-        wanted: list[BlobRange] = []
+        ranges: list[BlobRange] = []
         for fill in fills:
-            wanted += list_shard_ranges(fill.shard, fill.pieces, fill.dtype)
-        self._step.blobs.fetch(wanted)
+            ranges += list_shard_ranges(fill.shard, fill.chunks, fill.dtype)
+        self._step.blobs.fetch(ranges)
 
 
 def refuse_other_tensor(kind: str, leaf: Leaf, target: Any, path: Path) -> None:
@@ -253,9 +261,13 @@ def refuse_other_tensor(kind: str, leaf: Leaf, target: Any, path: Path) -> None:
         )
 
 
+def _was_sharded(leaf: Leaf) -> bool:
+    return "mesh" in leaf or any(chunk["shape"] != leaf["shape"] for chunk in leaf["chunks"])
+
+
 def _can_hold(array: Any, shape: list[int], dtype: Any) -> bool:
     """Tell whether an array of the program can be filled. Any other is replaced."""
-    are_numbers = array.dtype.kind in _NUMBERS and dtype.kind in _NUMBERS
+    are_numbers = array.dtype.kind in _NUMBER_KINDS and dtype.kind in _NUMBER_KINDS
     return are_numbers and array.flags.writeable and list(array.shape) == shape
 
 

@@ -16,10 +16,12 @@ Path = tuple[Any, ...]
 """The keys and positions that lead to a value of a state."""
 
 Leaf = Mapping[str, Any]
-"""What an index says about a tensor or an array: its `dtype`, `shape` and `chunks`."""
+"""The description of a tensor or an array in an index: its `dtype`, `shape` and `chunks`."""
 
 DICTS: dict[str, Any] = {"dict": dict, "ordered": OrderedDict, "counter": Counter}
+"""The class of each kind of node that holds a dict."""
 ARRAYS = ("array", "scalar", "bytes")
+"""The kinds of nodes that are read as arrays of numpy."""
 SCALARS = frozenset((int, float, bool, str, type(None)))
 """The types whose values stand for themselves in an index."""
 _CONTAINERS = (*DICTS, "list", "tuple", "deque")
@@ -43,7 +45,7 @@ class NotPlainError(Exception):
 
 
 def format_path(path: Path) -> str:
-    """Write a path as the expression that leads to its value."""
+    """Format a path as the expression that leads to its value, such as `state['model']`."""
     return "state" + "".join(f"[{key!r}]" for key in path)
 
 
@@ -84,10 +86,10 @@ def decode_plain(node: Any) -> Any:
         return node
     kind, content = next(iter(node.items()))
     if kind in DICTS:
-        made = make_dict(node)
+        result = make_dict(node)
         for key, item in content:
-            made[decode_key(key)] = decode_plain(item)
-        return made
+            result[decode_key(key)] = decode_plain(item)
+        return result
     if kind == "tuple":
         return tuple(decode_plain(content))
     if kind == "deque":
@@ -103,9 +105,11 @@ def make_dict(node: dict[str, Any]) -> Any:
     """Return an empty dict of the kind that was saved; for a module, with its parts' versions."""
     if "versions" not in node:
         return DICTS[next(iter(node))]()
-    made: Any = OrderedDict()
-    made._metadata = {name.removesuffix("."): about for name, about in node["versions"].items()}
-    return made
+    result: Any = OrderedDict()
+    result._metadata = {
+        name.removesuffix("."): version for name, version in node["versions"].items()
+    }
+    return result
 
 
 def is_flat_list(node: Any) -> bool:

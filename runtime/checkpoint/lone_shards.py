@@ -33,7 +33,7 @@ _RANK_IN_PATH = re.compile(
     """,
     re.VERBOSE | re.IGNORECASE,
 )
-"""Finds numbers that may be a rank. It passes over those in /mnt/disk0, seed0 or qwen-0.5b."""
+"""A number in a path that may be a rank, unlike those in /mnt/disk0, seed0 or qwen-0.5b."""
 
 
 def refuse_or_warn(catalog: Catalog, sharded: Path) -> None:

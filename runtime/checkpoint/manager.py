@@ -139,9 +139,9 @@ class CheckpointManager:
 
         step, snapshot = check_int("step", step, 0), Snapshot(state)
         is_alone = alone or identify_saver().world == 1
-        if is_alone and snapshot.first_part is not None and not self._saves_lone_shards:
+        if is_alone and snapshot.first_partial_tensor is not None and not self._saves_lone_shards:
             self._wait_for_states()
-            lone_shards.refuse_or_warn(self._catalog, snapshot.first_part)
+            lone_shards.refuse_or_warn(self._catalog, snapshot.first_partial_tensor)
             self._saves_lone_shards = True
 
         settings = {

@@ -1,4 +1,4 @@
-"""The shared memory that holds the copy of a state. It is pinned if the state is on a GPU."""
+"""Allocate the shared memory for the copy of a state, and pin it if the state is on a GPU."""
 
 from __future__ import annotations
 
@@ -22,12 +22,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_PORTABLE = 1
+_REGISTER_PORTABLE = 1
 """`cudaHostRegisterPortable`: the memory counts as pinned for all devices."""
 
 
 class StagingMemory:
-    """A file in memory, `fd`, and its mapping, `view`. Raises `OSError` if there is no room."""
+    """A file in memory (`fd`) with its mapping (`view`).
+
+    The constructor raises `OSError` if the host has too little memory.
+    """
 
     def __init__(self, size: int, local_ranks: int = 1) -> None:
         self.fd = syscalls.memfd_create("checkpoint")
@@ -60,6 +63,7 @@ class StagingMemory:
         self._has_pages = True
 
     def _pin(self, device: Any) -> None:
+        """Pin the memory so that GPUs copy to it directly, or warn if that fails."""
         # A CUDA call that fails leaves its error with the calling thread, whose next kernel launch
         # would raise it, and not every torch binds cudaGetLastError. So a thread of its own makes
         # the call. We wait for it: beside the training it could break the capture of a CUDA graph.
@@ -70,8 +74,11 @@ class StagingMemory:
             _warn_of_pageable_memory(str(error))
 
     def _register(self, device: Any) -> None:
+        """Register the memory with CUDA. Raise `RuntimeError` if CUDA refuses."""
         with _use_cudart(device) as cudart:
-            code = int(cudart.cudaHostRegister(_address_of(self.view), len(self.view), _PORTABLE))
+            code = int(
+                cudart.cudaHostRegister(_get_address(self.view), len(self.view), _REGISTER_PORTABLE)
+            )
         if code != 0:
             raise RuntimeError(f"cudaHostRegister gave CUDA error {code}")
         self._is_pinned = True
@@ -87,18 +94,18 @@ def _unregister(view: memoryview, device: Any, owner_pid: int) -> None:
     if os.getpid() != owner_pid:
         return
     with _use_cudart(device) as cudart:
-        cudart.cudaHostUnregister(_address_of(view))
+        cudart.cudaHostUnregister(_get_address(view))
 
 
 @contextmanager
 def _use_cudart(device: Any) -> Iterator[Any]:
-    """Give CUDA's runtime, on `device`: a new thread would make a context on GPU 0."""
+    """Yield CUDA's runtime with `device` selected, or a new thread would make a context on GPU 0."""
     cuda = import_module("torch.cuda")
     with cuda.device(device):
         yield cuda.cudart()
 
 
-def _address_of(view: memoryview) -> int:
+def _get_address(view: memoryview) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(view))
 
 

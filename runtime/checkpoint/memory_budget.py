@@ -1,8 +1,8 @@
-"""Takes memory for the copy of a state, or refuses where the kernel would kill a process for it.
+"""Reserve memory for the copy of a state, or refuse where the kernel would kill a process for it.
 
-The ranks of a host save at the same moment, so the room is divided among them. But a rank whose
-copy exceeds its share may just be the last, or have the largest state. It takes its pages piece by
-piece, which the others see, and gives up only when the rest no longer fits.
+The ranks of a host save at the same moment, so the free memory is divided among them. But a rank
+whose copy exceeds its share may just be the last, or have the largest state. It takes its pages in
+steps, which the others see, and gives up only when the rest no longer fits.
 """
 
 from __future__ import annotations
@@ -13,42 +13,43 @@ from pathlib import Path
 
 from runtime.processes import cgroups
 
-_PIECE = 16 << 20
-_WRITER = 16 << 20
-"""About what the process takes that writes a rank's part."""
+_STEP_BYTES = 16 << 20
+"""How much memory is taken between two measurements."""
+_WRITER_BYTES = 16 << 20
+"""The approximate memory of the process that writes a rank's part."""
 
 
 def reserve(fd: int, size: int, local_ranks: int) -> None:
     """Make an empty file in memory `size` bytes long. Raises `OSError` if they do not fit."""
     limits = cgroups.find_memory_limits()
-    # The other ranks may be taking a piece just now, and each will need a writer.
-    spare = (local_ranks - 1) * min(size, _PIECE) + local_ranks * _WRITER
+    # The other ranks may be taking a step just now, and each will need a writer.
+    spare = (local_ranks - 1) * min(size, _STEP_BYTES) + local_ranks * _WRITER_BYTES
     os.ftruncate(fd, size)
-    room, _ = _measure_room(limits)
-    share = (room - spare) // local_ranks
+    available, _ = _measure_available(limits)
+    share = (available - spare) // local_ranks
     if size <= share // 2:
         return  # The pages come with the copy, which is faster.
-    for taken in range(0, size, _PIECE):
-        room, limit = _measure_room(limits)
-        if taken + room < size + spare:
-            free = max(0, taken + room - spare)
-            raise OSError(_explain(size, free, limit, local_ranks))
-        _allocate(fd, taken, min(_PIECE, size - taken))
+    for taken in range(0, size, _STEP_BYTES):
+        available, limit = _measure_available(limits)
+        if taken + available < size + spare:
+            free = max(0, taken + available - spare)
+            raise OSError(_explain_shortage(size, free, limit, local_ranks))
+        _allocate(fd, taken, min(_STEP_BYTES, size - taken))
 
 
-def _measure_room(limits: list[cgroups.MemoryLimit]) -> tuple[int, cgroups.MemoryLimit | None]:
-    """Return the bytes that still fit, and the limit that decides it. None: the host's memory."""
+def _measure_available(limits: list[cgroups.MemoryLimit]) -> tuple[int, cgroups.MemoryLimit | None]:
+    """Return the bytes that still fit, and the cgroup limit that decides this, if one does."""
     import psutil
 
-    room = psutil.virtual_memory().available
+    available = psutil.virtual_memory().available
     tightest = None
     free_swap = _measure_free_swap() if limits else 0
     for limit in limits:
-        room_in_cgroup = limit.measure_room(free_swap)
-        if room_in_cgroup < room:
-            room = room_in_cgroup
+        available_in_cgroup = limit.measure_room(free_swap)
+        if available_in_cgroup < available:
+            available = available_in_cgroup
             tightest = limit
-    return room, tightest
+    return available, tightest
 
 
 def _measure_free_swap() -> int:
@@ -68,16 +69,18 @@ def _allocate(fd: int, start: int, size: int) -> None:
             raise
 
 
-def _explain(size: int, free: int, limit: cgroups.MemoryLimit | None, local_ranks: int) -> str:
-    text = f"a copy of the state needs {_in_units(size)} of memory, and {_in_units(free)} are free"
+def _explain_shortage(
+    size: int, free: int, limit: cgroups.MemoryLimit | None, local_ranks: int
+) -> str:
+    text = f"a copy of the state needs {_format_size(size)} of memory, and {_format_size(free)} are free"
     if limit is not None:
-        text += f" within the limit of {_in_units(limit.size)} (cgroup {limit.folder})"
+        text += f" within the limit of {_format_size(limit.size)} (cgroup {limit.folder})"
     if local_ranks > 1:
         text += f"; each of the {local_ranks} ranks on this host keeps a copy of its own"
     return f"{text}. Give the job more memory, or save less"
 
 
-def _in_units(size: int) -> str:
+def _format_size(size: int) -> str:
     if size < 1 << 30:
         return f"{size >> 20} MiB"
     return f"{size / 2**30:.1f} GiB"

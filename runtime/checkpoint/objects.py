@@ -1,6 +1,6 @@
 """Decide what of an object is read in place, and what its `load_state_dict` gets.
 
-Each `of_…` function gives a `ObjectPlan`. A `LookupError` says what does not fit.
+Each `plan_…` function returns an `ObjectPlan`, or raises a `LookupError` that says what does not fit.
 """
 
 from __future__ import annotations
@@ -15,29 +15,30 @@ from runtime.errors import join_names
 
 
 class Template(dict[Any, Any]):
-    """Holds the entries of a dict that are read in place. The dict is made anew, as saved."""
+    """The entries of a dict that are read in place. The dict itself is made anew, as it was saved."""
 
 
 class ObjectPlan(NamedTuple):
-    """How one object is restored."""
+    """The plan for restoring one object that has `load_state_dict`."""
 
     template: Any
     """The part of the state that is read in place."""
-    shown: Any
+    live: Any
     """The object's present state, by the saved keys. It says on which devices the rest belongs."""
     load: Callable[[Any], object]
-    """Takes the state as it was read."""
+    """The function that gives the object the state that was read."""
 
 
-def needs_dict(thing: Any) -> bool:
+def needs_dict(owner: Any) -> bool:
     """Tell whether an object loads its state with code of torch, which takes nothing but a dict."""
-    return _is_of_torch(thing.load_state_dict, "torch.")
+    return _is_defined_in(owner.load_state_dict, "torch.")
 
 
 def list_module_paths(state: Any) -> Iterator[Path]:
     """Yield the paths of the tensors of a module, or of the modules that are entries of a dict."""
-    is_dict = isinstance(state, Mapping) and find_stateful(state) is None
-    entries = {(key,): value for key, value in state.items()} if is_dict else {(): state}
+    entries: dict[Path, Any] = {(): state}
+    if isinstance(state, Mapping) and find_stateful(state) is None:
+        entries = {(key,): value for key, value in state.items()}
     for path, value in entries.items():
         module = find_stateful(value)
         if is_torch_instance(module, "Module"):
@@ -48,68 +49,83 @@ def list_module_paths(state: Any) -> Iterator[Path]:
 
 def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]) -> ObjectPlan:
     """Plan to restore a module. All is read in place but what the module may resize as it loads."""
-    own = module.state_dict()
-    names = {strip_compile_prefix(name): name for name in own}
-    keys = {strip_compile_prefix(key): key for key in saved}
+    own_state = module.state_dict()
+    # Either side may have been compiled, so entries are matched by their plain names.
+    own_names = {strip_compile_prefix(name): name for name in own_state}
+    saved_names = {strip_compile_prefix(name): name for name in saved}
 
-    own_versions = getattr(own, "_metadata", {})
-    own._metadata = {
-        name: versions.get(strip_compile_prefix(f"{name}."), about)
-        for name, about in own_versions.items()
+    # The module is told which versions of its parts have saved the state.
+    own_versions = getattr(own_state, "_metadata", {})
+    own_state._metadata = {
+        name: versions.get(strip_compile_prefix(f"{name}."), version)
+        for name, version in own_versions.items()
     }
-    sides = {"not saved": names.keys() - keys, "only saved": keys.keys() - names}
-    odd = [f"{side}: {join_names(sorted(some), 5)}" for side, some in sides.items() if some]
-    # A module converts what an older version of it has saved.
-    if odd and own._metadata == own_versions:
-        raise LookupError(f"and what was saved have different entries ({'; '.join(odd)})")
+    # If the versions differ, the module converts the state, and other entries are expected.
+    if own_state._metadata == own_versions:
+        _refuse_different_entries(set(own_names), set(saved_names))
 
     resizable = _find_resizable_buffers(module)
 
     def is_fixed(name: str) -> bool:
-        value = own[name]
+        value = own_state[name]
         is_lazy = is_torch_instance(value, "UninitializedTensorMixin")
         varies = is_lazy or name in resizable or name.endswith("_extra_state")
         return is_wrapper(value) or not varies
 
     def load(state: Mapping[str, Any]) -> None:
-        own.clear()
-        own.update(
-            {names.get(strip_compile_prefix(key), key): value for key, value in state.items()}
-        )
-        module.load_state_dict(own)
+        # The module's own dict is used again, since it carries the versions.
+        own_state.clear()
+        for saved_name, value in state.items():
+            own_state[own_names.get(strip_compile_prefix(saved_name), saved_name)] = value
+        module.load_state_dict(own_state)
 
-    common = {keys[plain]: name for plain, name in names.items() if plain in keys}
-    in_place = Template((key, own[name]) for key, name in common.items() if is_fixed(name))
-    shown = {key: own[name] for key, name in common.items()}
-    return ObjectPlan(in_place, shown, load)
+    in_place = Template()
+    live = {}
+    for plain_name, own_name in own_names.items():
+        if plain_name in saved_names:
+            saved_name = saved_names[plain_name]
+            live[saved_name] = own_state[own_name]
+            if is_fixed(own_name):
+                in_place[saved_name] = own_state[own_name]
+    return ObjectPlan(in_place, live, load)
+
+
+def _refuse_different_entries(own_names: set[str], saved_names: set[str]) -> None:
+    differences = []
+    if own_names - saved_names:
+        differences.append(f"not saved: {join_names(sorted(own_names - saved_names), 5)}")
+    if saved_names - own_names:
+        differences.append(f"only saved: {join_names(sorted(saved_names - own_names), 5)}")
+    if differences:
+        raise LookupError(f"and what was saved have different entries ({'; '.join(differences)})")
 
 
 def _find_resizable_buffers(module: Any) -> set[str]:
     """Return the names of the buffers below modules that load with code of their own."""
     buffers = {name for name, _ in module.named_buffers(remove_duplicate=False)}
-    if not buffers or not _is_of_torch(module.load_state_dict, "torch.nn."):
+    if not buffers or not _is_defined_in(module.load_state_dict, "torch.nn."):
         return buffers
-    prefixes = tuple(
-        f"{name}." if name else ""
-        for name, part in module.named_modules(remove_duplicate=False)
-        if part._load_state_dict_pre_hooks
-        or not _is_of_torch(part._load_from_state_dict, "torch.nn.")
-    )
+    custom_prefixes = []
+    for name, submodule in module.named_modules(remove_duplicate=False):
+        uses_torch_loader = _is_defined_in(submodule._load_from_state_dict, "torch.nn.")
+        if submodule._load_state_dict_pre_hooks or not uses_torch_loader:
+            custom_prefixes.append(f"{name}." if name else "")
+    prefixes = tuple(custom_prefixes)
     return {name for name in buffers if name.startswith(prefixes)}
 
 
-def _is_of_torch(method: Any, package: str) -> bool:
+def _is_defined_in(method: Any, package: str) -> bool:
     return str(getattr(method, "__module__", "")).startswith(package)
 
 
-def plan_other_object(thing: Any) -> ObjectPlan:
+def plan_other_object(owner: Any) -> ObjectPlan:
     """Plan to restore an object of which nothing is known but its `state_dict()`."""
-    own = thing.state_dict()
+    own = owner.state_dict()
 
     def load(state: Any) -> None:
-        thing.load_state_dict(_renumbered(state, own))
+        owner.load_state_dict(_restore_nested_integer_keys(state, own))
 
-    return ObjectPlan(_keep_fixed(own), own, load)
+    return ObjectPlan(_select_fixed(own), own, load)
 
 
 def restore_integer_keys(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
@@ -121,18 +137,18 @@ def restore_integer_keys(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[
     return saved
 
 
-def _renumbered(state: Any, own: Any) -> Any:
-    """`restore_integer_keys` at every depth, in place."""
+def _restore_nested_integer_keys(state: Any, own: Any) -> Any:
+    """Apply `restore_integer_keys` at every depth of a state, in place."""
     if isinstance(state, dict) and isinstance(own, Mapping):
         for key in restore_integer_keys(own, state).keys() & own.keys():
-            _renumbered(state[key], own[key])
+            _restore_nested_integer_keys(state[key], own[key])
     elif isinstance(state, list) and isinstance(own, list) and not is_flat_list(state):
         for pair in zip(state, own, strict=False):
-            _renumbered(*pair)
+            _restore_nested_integer_keys(*pair)
     return state
 
 
-def _keep_fixed(value: Any) -> Any:
+def _select_fixed(value: Any) -> Any:
     """Keep what must fit as it is: objects, DTensors and other tensor subclasses.
 
     All else may differ, like the size of a replay buffer.
@@ -140,10 +156,11 @@ def _keep_fixed(value: Any) -> Any:
     if find_stateful(value) is not None or is_wrapper(value):
         return value
     if isinstance(value, Mapping):
-        entries = {key: _keep_fixed(item) for key, item in value.items()}
-        return Template((key, kept) for key, kept in entries.items() if kept is not None) or None
+        entries = {key: _select_fixed(item) for key, item in value.items()}
+        template = Template((key, kept) for key, kept in entries.items() if kept is not None)
+        return template or None
     if isinstance(value, list | tuple) and not SCALARS.issuperset(map(type, value)):
-        items = [_keep_fixed(item) for item in value]
+        items = [_select_fixed(item) for item in value]
         if any(item is not None for item in items):
             return items
     return None

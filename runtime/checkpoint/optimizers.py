@@ -22,19 +22,19 @@ _MOMENTS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
 
 
 class ParameterTarget(NamedTuple):
-    """Stands for an optimizer's state of a parameter, which a new optimizer does not have yet."""
+    """The target for one parameter's state, in place of tensors that a new optimizer lacks."""
 
     parameter: Any
     same_shape: tuple[str, ...]
     """The entries that must have the parameter's shape."""
     is_cast: bool
-    """Whether loading converts those to the parameter's dtype."""
+    """True if loading converts those entries to the parameter's dtype."""
     find_ranks: Callable[[], set[int]] | None
-    """Returns the ranks that saved an optimizer for the same parameters, if names tell that."""
+    """A function that finds the ranks which saved the same parameters, if names can tell."""
 
 
 class SavedOptimizer(NamedTuple):
-    """What an index says about an optimizer."""
+    """The description of an optimizer in an index."""
 
     groups: list[Mapping[str, Any]]
     """Its `param_groups`, with values that are still nodes."""
@@ -43,7 +43,7 @@ class SavedOptimizer(NamedTuple):
     parameters: list[list[str | None]]
     """For each group, the names of its parameters in the saved state. Empty if none had one."""
     find_ranks: Callable[[], set[int]]
-    """Returns the ranks that saved the same `parameters`."""
+    """A function that finds the ranks which saved the same `parameters`."""
 
 
 def plan_optimizer(
@@ -61,16 +61,16 @@ def plan_optimizer(
     if is_torch_instance(optimizer, "LBFGS") and orders[0] != sorted(orders[0]):
         raise LookupError("has its parameters in another order than its saved history")
 
-    # For each group, the saved keys in the order of the parameters here.
-    keys = [
-        [group["params"][position] for position in order]
-        for group, order in zip(saved.groups, orders, strict=True)
-    ]
-    flat_keys = [key for group_keys in keys for key in group_keys]
-    flat_parameters = [parameter for group in own_groups for parameter in group["params"]]
+    # List the saved keys in the order of the parameters here.
+    flat_keys = []
+    for group, order in zip(saved.groups, orders, strict=True):
+        flat_keys += [group["params"][position] for position in order]
+    flat_parameters = _list_params(own_groups)
     parameters = dict(zip(map(str, flat_keys), flat_parameters, strict=True))
 
     def load(state: dict[str, Any]) -> None:
+        """Give the optimizer its state, with each group in the order of its own parameters."""
+        # `torch.distributed.checkpoint` has made text of the numbers that are the state's keys.
         numbers = {str(key): key for key in flat_keys}
         by_number = {
             numbers.get(str(key), key): value for key, value in state.get("state", {}).items()
@@ -86,12 +86,17 @@ def plan_optimizer(
     moments = _MOMENTS if _is_of_torch(optimizer) else ()
     is_cast = not _has_custom_loading(optimizer)
     find_ranks = saved.find_ranks if is_identified else None
-    likes = Template(
+    targets = Template(
         (key, ParameterTarget(parameters[str(key)], moments, is_cast, find_ranks))
         for key in saved.state_keys
         if str(key) in parameters
     )
-    return ObjectPlan(Template(state=likes), _show(optimizer, flat_keys), load)
+    return ObjectPlan(Template(state=targets), _read_live_state(optimizer, flat_keys), load)
+
+
+def _list_params(groups: Sequence[Mapping[str, Any]]) -> list[Any]:
+    """Return the "params" of all groups: tensors in an optimizer, and keys in its state dict."""
+    return [parameter for group in groups for parameter in group["params"]]
 
 
 def make_like(tensor: Any, dtype: Any) -> Any:
@@ -104,7 +109,9 @@ def make_like(tensor: Any, dtype: Any) -> Any:
     return make(tensor, dtype=dtype, requires_grad=False)
 
 
-def make_beside(parameter: Any, shape: list[int], dtype: Any, split_dims: list[int]) -> Any:
+def make_on_parameter_mesh(
+    parameter: Any, shape: list[int], dtype: Any, split_dims: list[int]
+) -> Any:
     """Make a DTensor of another shape on a parameter's mesh, such as one number for each row.
 
     It is sharded along `split_dims`, as when it was saved, in the way that the parameter is now.
@@ -129,12 +136,16 @@ def _follow_dim(
     dim: int, parameter_shape: Sequence[int], shape: list[int], split_dims: list[int]
 ) -> int | None:
     """Return which of `split_dims` of a state's `shape` stands for a parameter's dimension."""
-    as_long = [own for own in split_dims if shape[own] == parameter_shape[dim]]
-    if len(shape) == len(parameter_shape):
-        as_long = [own for own in as_long if own == dim]
-    # State by blocks has no dimension as long as the parameter's.
-    unlike = [own for own in split_dims if shape[own] not in parameter_shape]
-    return next(iter(as_long + unlike), None)
+    has_same_ndim = len(shape) == len(parameter_shape)
+    for state_dim in split_dims:
+        is_as_long = shape[state_dim] == parameter_shape[dim]
+        if is_as_long and (state_dim == dim or not has_same_ndim):
+            return state_dim
+    # State that is kept by blocks has no dimension as long as the parameter's.
+    for state_dim in split_dims:
+        if shape[state_dim] not in parameter_shape:
+            return state_dim
+    return None
 
 
 def _match_parameters(
@@ -142,10 +153,12 @@ def _match_parameters(
 ) -> tuple[list[list[int]], bool]:
     """Return the saved position of each parameter by group, and whether names have told all."""
     sizes = [len(group["params"]) for group in saved.groups]
-    own_names = [
-        [names.get(identify_memory(parameter), set()) for parameter in group["params"]]
-        for group in optimizer.param_groups
-    ]
+    own_names = []
+    for group in optimizer.param_groups:
+        memories = map(identify_memory, group["params"])
+        own_names.append([names.get(memory, set()) for memory in memories])
+
+    # The best guide is where the parameters lie in the state.
     if list(map(len, saved.parameters)) == sizes and any(map(any, own_names)):
         orders, renamed = _match_names(saved.parameters, own_names)
         restored_names = set().union(*names.values())
@@ -156,18 +169,19 @@ def _match_parameters(
         are_all_named = all(map(all, saved.parameters)) and all(map(all, own_names))
         return orders, are_all_named and not renamed
 
+    # The next best is the optimizer's own `param_names`, and the last is the position.
     by_position = [list(range(size)) for size in sizes]
     if not all("param_names" in group for group in (*saved.groups, *optimizer.param_groups)):
-        if any(map(any, saved.parameters)) and _has_parameters_alike(optimizer):
+        if any(map(any, saved.parameters)) and _has_equal_shapes(optimizer):
             log.warning(
                 "the optimizer's state goes to its parameters by position, since their model is "
                 "not restored with it. Restore both in one call, and it goes by their names"
             )
         return by_position, False
     saved_labels = [list(map(_unwrap_name, group["param_names"])) for group in saved.groups]
-    own_labels = [
-        [{_unwrap_name(name)} for name in group["param_names"]] for group in optimizer.param_groups
-    ]
+    own_labels = []
+    for group in optimizer.param_groups:
+        own_labels.append([{_unwrap_name(name)} for name in group["param_names"]])
     flat_labels = [label for labels in saved_labels for label in labels]
     if len(set(flat_labels)) < len(flat_labels):  # as when each of several models has a "weight"
         return by_position, False
@@ -180,9 +194,9 @@ def _match_parameters(
     return orders, False
 
 
-def _has_parameters_alike(optimizer: Any) -> bool:
+def _has_equal_shapes(optimizer: Any) -> bool:
     """Tell whether two parameters have one shape, so that a swap of their state would not show."""
-    shapes = [parameter.shape for group in optimizer.param_groups for parameter in group["params"]]
+    shapes = [parameter.shape for parameter in _list_params(optimizer.param_groups)]
     return len(set(shapes)) < len(shapes)
 
 
@@ -191,7 +205,8 @@ def _match_names(
 ) -> tuple[list[list[int]], list[tuple[str, str]]]:
     """Match parameters by name, and the rest in their order.
 
-    Also returns the pairs of a saved name and another one that were matched so.
+    Return the saved position of each parameter by group, and the pairs of a saved name and a
+    different own name that were matched by order.
     """
     saved_places = {
         name: (number, position)
@@ -202,8 +217,8 @@ def _match_names(
     orders = []
     renamed = []
     for number, group in enumerate(own_names):
-        # By saved position, the position here.
-        found: dict[int, int] = {}
+        # First match the parameters whose names were saved.
+        own_by_saved_position: dict[int, int] = {}
         for own_position, names in enumerate(group):
             for name in sorted(names & saved_places.keys())[:1]:
                 saved_number, position = saved_places[name]
@@ -211,10 +226,13 @@ def _match_names(
                     raise LookupError(
                         f"has {name} in group {number}, but it was saved in group {saved_number}"
                     )
-                found.setdefault(position, own_position)
+                own_by_saved_position.setdefault(position, own_position)
 
-        order = {own_position: position for position, own_position in found.items()}
-        left_saved = [position for position in range(len(group)) if position not in found]
+        # Then pair the rest in their order.
+        order = {own_position: position for position, own_position in own_by_saved_position.items()}
+        left_saved = [
+            position for position in range(len(group)) if position not in own_by_saved_position
+        ]
         left_own = [position for position in range(len(group)) if position not in order]
         for position, own_position in zip(left_saved, left_own, strict=True):
             order[own_position] = position
@@ -267,13 +285,13 @@ def _has_custom_loading(optimizer: Any) -> bool:
     return has_hooks or is_replaced
 
 
-def _show(optimizer: Any, saved_keys: list[Any]) -> dict[str, Any]:
+def _read_live_state(optimizer: Any, saved_keys: list[Any]) -> dict[str, Any]:
     """Return an optimizer's present state, with the `saved_keys` for its parameters."""
     try:
         own = dict(optimizer.state_dict())
     except Exception:  # noqa: BLE001 - ZeroRedundancyOptimizer can load, but shows nothing unasked
         return {"param_groups": optimizer.param_groups}
-    own_keys = [key for group in own.get("param_groups", []) for key in group["params"]]
+    own_keys = _list_params(own.get("param_groups", []))
     renamed = dict(zip(own_keys, saved_keys, strict=False))
     own["state"] = {renamed.get(key, key): value for key, value in own.get("state", {}).items()}
     return own

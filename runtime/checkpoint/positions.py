@@ -1,4 +1,4 @@
-"""Compare the positions in datasets that the ranks have saved. This imports neither torch nor numpy.
+"""Compare the positions in datasets that the ranks have saved, without torch or numpy.
 
 A position holds for another number of ranks only if all ranks were at the same step. No rank can
 know that when it saves: in a loop that packs sequences, each has taken another amount.
@@ -12,7 +12,7 @@ from typing import Any
 from runtime.checkpoint.index import Path, decode_plain, open_node, walk
 
 RANKS_DIFFERED = "ranks_differed"
-"""The key that a restored position gains if they were not. It lists each rank's [epoch, position].
+"""The key that a restored position gains if the ranks differed. It lists their [epoch, position].
 
 The dataset refuses it when it is loaded, so a program that wants only the model is not hindered.
 """
@@ -45,10 +45,11 @@ def mark_differing(tree: Any, list_saved: Callable[[Path], list[Any]]) -> None:
 
 def _list_places(states: list[dict[str, Any]], own: dict[str, Any]) -> Iterator[list[int]]:
     """Yield [epoch, position] of each state that belongs to the same dataset as `own`."""
-    facts = own.keys() - _VARYING_KEYS
+    identifying_keys = own.keys() - _VARYING_KEYS
     for state in states:
-        if any(state.get(key) != own[key] for key in facts):
+        if any(state.get(key) != own[key] for key in identifying_keys):
             continue
+        # The end of one epoch is the same place as the start of the next.
         if state["position"] == state.get("samples"):
             yield [state["epoch"] + 1, 0]
         else:

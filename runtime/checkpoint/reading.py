@@ -1,4 +1,4 @@
-"""Read the pieces of a saved tensor into the memory of a shard."""
+"""Read the chunks of a saved tensor into the memory of a shard."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from runtime.checkpoint.coverage import SavedTensor, TensorChunk
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.tensors import LocalShard
 
-Put = Callable[[Any, Any], object]
-"""Takes a view of a shard and the saved values for it, which are valid only during the call."""
+PutValues = Callable[[Any, Any], object]
+"""A function that takes a view of a shard and its saved values, valid only during the call."""
 
 
 def read_whole(step: SavedStep, tensor: SavedTensor) -> Any:
@@ -26,7 +26,7 @@ def read_whole(step: SavedStep, tensor: SavedTensor) -> Any:
     import torch
 
     whole = torch.empty(tensor.shape, dtype=getattr(torch, tensor.dtype), device="cpu")
-    step.blobs.fetch(list_shard_ranges(LocalShard.whole(whole), tensor.pieces, whole.dtype))
+    step.blobs.fetch(list_shard_ranges(LocalShard.whole(whole), tensor.chunks, whole.dtype))
     return whole
 
 
@@ -42,38 +42,39 @@ def copy_values(into: Any, values: Any) -> None:
 
 
 def list_shard_ranges(
-    shard: LocalShard, pieces: Iterable[TensorChunk], dtype: Any, put: Put = copy_values
+    shard: LocalShard, chunks: Iterable[TensorChunk], dtype: Any, put: PutValues = copy_values
 ) -> list[BlobRange]:
     """List the ranges of blobs that fill a shard. `dtype` is the saved one, torch's or numpy's."""
     views = shard.list_views()
-    wanted: list[BlobRange] = []
-    for piece in pieces:
+    ranges: list[BlobRange] = []
+    for chunk in chunks:
         for box, view in views:
-            common = piece.box.intersect(box)
+            common = chunk.box.intersect(box)
             if common is None:
                 continue
             into = view if common == box else view[common.slices(within=box)]
-            wanted += list_row_ranges(piece, common, into, dtype, put)
-    return wanted
+            ranges += list_row_ranges(chunk, common, into, dtype, put)
+    return ranges
 
 
 def list_row_ranges(
-    piece: TensorChunk, box: Box, into: Any, dtype: Any, put: Put
+    chunk: TensorChunk, box: Box, into: Any, dtype: Any, put: PutValues
 ) -> Iterator[BlobRange]:
-    """Yield the ranges that hold the rows of `piece` which reach into `box`."""
+    """Yield the ranges that hold the rows of `chunk` which reach into `box`."""
     if not box.shape:
         # A scalar is read as one row of one element.
         box = Box.whole([1])
-        piece = piece._replace(box=box)
+        chunk = chunk._replace(box=box)
         into = into[None]
 
-    rows, *columns = box.slices(within=piece.box)
-    row_shape = piece.box.shape[1:]
+    rows, *columns = box.slices(within=chunk.box)
+    row_shape = chunk.box.shape[1:]
     row_bytes = math.prod(row_shape) * dtype.itemsize
     if box.shape[1:] == row_shape:
         columns = []
 
     def take(part: Any, data: memoryview) -> None:
+        """Turn the bytes of some rows into values, and put the wanted columns into `part`."""
         values: Any
         if isinstance(dtype, np.dtype):
             values = np.frombuffer(data, dtype)
@@ -82,12 +83,14 @@ def list_row_ranges(
 
             values = torch.frombuffer(data, dtype=dtype)
         values = values.reshape(-1, *row_shape)
-        put(part, values[:, *columns] if columns else values)
+        if columns:
+            values = values[:, *columns]
+        put(part, values)
 
     row_count = box.shape[0]
     rows_at_once = max(1, blobs.SPAN_BYTES // row_bytes)
     for first in range(0, row_count, rows_at_once):
         count = min(rows_at_once, row_count - first)
         part = into if count == row_count else into[first : first + count]
-        start = piece.at + (rows.start + first) * row_bytes
-        yield BlobRange(piece.blob, start, start + count * row_bytes, partial(take, part))
+        start = chunk.at + (rows.start + first) * row_bytes
+        yield BlobRange(chunk.blob, start, start + count * row_bytes, partial(take, part))

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from runtime.checkpoint import objects, optimizers, positions
-from runtime.checkpoint.devices import LiveValue, LoadPlan
+from runtime.checkpoint.devices import LiveValue, ObjectLoadPlan
 from runtime.checkpoint.filling import Finish, TensorFiller
 from runtime.checkpoint.index import (
     ARRAYS,
@@ -50,33 +50,33 @@ from runtime.storage.store import Store
 
 
 class StateRestorer:
-    """One step, as rank `rank` of `world` reads it.
+    """Restores one step as rank `rank` of `world`.
 
-    Raises `CheckpointError`, and `OSError` for what the store says.
+    Its methods raise `CheckpointError`, and `OSError` if the store fails.
     """
 
     def __init__(self, store: Store, manifest: Mapping[str, Any], rank: int, world: int) -> None:
         self._step = SavedStep(store, manifest)
         self._world = world
-        self._own = rank if rank < len(self._step.ranks) else 0
-        self.tree = self._step.read_index(self._own)
-        self._filling = TensorFiller(
-            self._step, ChunkChooser(self._step, self._own, world, layers=set())
+        self._index_rank = rank if rank < len(self._step.ranks) else 0
+        self.tree = self._step.read_index(self._index_rank)
+        self._filler = TensorFiller(
+            self._step, ChunkChooser(self._step, self._index_rank, world, layers=set())
         )
         self._targets: list[tuple[Path, Any]] = []
         """The tensors that are filled in place, among which optimizers find their parameters."""
         self._postponed: list[Callable[[], None]] = []
-        """Plans the optimizers, once all other tensors are known."""
+        """The functions that plan the optimizers, once all other tensors are known."""
 
     def restore(self, target: Any) -> Any:
-        """Do `CheckpointManager.restore`."""
+        """Restore the step into `target`, as `CheckpointManager.restore` describes."""
         if self._world != len(self._step.ranks):
             self._go_to_own_stage(target)
             positions.mark_differing(self.tree, self._step.list_positions)
 
         kind, saved = open_node(self.tree)
         is_selection = isinstance(target, Mapping) and target and find_stateful(target) is None
-        with self._refusing():
+        with self._report_misfits():
             if kind in DICTS and is_selection:
                 _refuse_missing([key for key in target if key not in saved], saved, ())
                 selected = {key: saved[key] for key in target}
@@ -86,40 +86,41 @@ class StateRestorer:
         self.fetch()
         return finish()
 
-    def plan_value(self, node: Any, path: Path, shown: LiveValue) -> Finish:
-        """Plan to read one node into new memory. Its tensors go to the devices that are `shown`."""
-        with self._refusing():
-            return self._plan(node, None, path, shown)
+    def plan_value(self, node: Any, path: Path, live: LiveValue) -> Finish:
+        """Plan to read one node into new memory. Its tensors go to the devices of `live`."""
+        with self._report_misfits():
+            return self._plan(node, None, path, live)
 
     def fill(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
         """Plan to fill one shard of a tensor."""
-        with self._refusing():
-            self._filling.fill_in_place(shard, leaf, path)
+        with self._report_misfits():
+            self._filler.fill_in_place(shard, leaf, path)
 
     def fetch(self) -> None:
         """Read all that was planned."""
-        with self._refusing():
+        with self._report_misfits():
             while self._postponed:
                 self._postponed.pop(0)()
             self._targets.clear()
-            self._filling.fetch()
+            self._filler.fetch()
 
     def _go_to_own_stage(self, target: Any) -> None:
         """Go by the first rank that saved this rank's layers, if the own rank saved other ones."""
         layers = set(objects.list_module_paths(target))
         if not layers:
             return
-        if not layers <= self._step.list_paths(self._own):
+        if not layers <= self._step.list_paths(self._index_rank):
             ranks = self._step.find_ranks_with(layers)
             if ranks:
-                self._own = ranks[0]
-                self.tree = self._step.read_index(self._own)
-        self._filling = TensorFiller(
-            self._step, ChunkChooser(self._step, self._own, self._world, layers)
+                self._index_rank = ranks[0]
+                self.tree = self._step.read_index(self._index_rank)
+        self._filler = TensorFiller(
+            self._step, ChunkChooser(self._step, self._index_rank, self._world, layers)
         )
 
     @contextmanager
-    def _refusing(self) -> Iterator[None]:
+    def _report_misfits(self) -> Iterator[None]:
+        """Turn a `MisfitError` of the block into a `CheckpointError` that names the step."""
         try:
             yield
         except MisfitError as error:
@@ -127,15 +128,16 @@ class StateRestorer:
             message = f"step {step.number} in {step.path} does not fit: {error}"
             raise CheckpointError(message, step.number) from None
 
-    def _plan(self, node: Any, target: Any, path: Path, shown: LiveValue) -> Finish:
-        """Note what is to be read for a node. It goes into `target` where that has a place."""
+    def _plan(self, node: Any, target: Any, path: Path, live: LiveValue) -> Finish:
+        """Plan to read a node. It goes into `target` where that has a place for it."""
         if target is None or isinstance(target, ParameterTarget):
             try:
                 value = decode_plain(node)
                 return lambda: value
             except NotPlainError:
                 pass
-        if (owner := find_stateful(target)) is not None:
+        owner = find_stateful(target)
+        if owner is not None:
             return self._plan_object(node, owner, target, path)
         if isinstance(target, list) and is_flat_list(node) and not _holds_weights(target):
             return partial(_replace_items, target, node)
@@ -145,33 +147,35 @@ class StateRestorer:
             if is_tensor(target):
                 _refuse_subclass(target, path)
                 self._targets.append((path, target))
-            return self._filling.plan_tensor(content, target, path, shown)
+            return self._filler.plan_tensor(content, target, path, live)
         if kind in ARRAYS:
-            return self._filling.plan_array(kind, content, target, path)
+            return self._filler.plan_array(kind, content, target, path)
         if kind in DICTS and "subclass" in node and is_tensor(target):
             return self._plan_subclass(node, target, path)
 
         _refuse_other_kind(kind, content, target, path)
         if kind in DICTS:
-            return self._plan_dict(node, content, target, path, shown)
+            return self._plan_dict(node, content, target, path, live)
         if kind == "deque":
-            items = self._plan_list("list", content, (), path, shown)
+            items = self._plan_list("list", content, (), path, live)
             into = target if isinstance(target, deque) else deque(maxlen=node["maxlen"])
             return partial(_refill, into, items)
         if kind in ("list", "tuple"):
             own = target if isinstance(target, list | tuple) else ()
-            return self._plan_list(kind, content, own, path, shown)
+            return self._plan_list(kind, content, own, path, live)
         return partial(decode_plain, node)
 
     def _plan_dict(
-        self, node: Any, saved: dict[Any, Any], target: Any, path: Path, shown: LiveValue
+        self, node: Any, saved: dict[Any, Any], target: Any, path: Path, live: LiveValue
     ) -> Finish:
+        """Plan a dict. A mutable target is updated in place, and any other is replaced."""
         if isinstance(target, Mapping):
             own = target
         else:
             # All entries of a parameter's state belong to that parameter.
-            own = dict.fromkeys(saved, target if isinstance(target, ParameterTarget) else None)
-        parts = self._plan_children(objects.restore_integer_keys(own, saved), own, path, shown)
+            shared_target = target if isinstance(target, ParameterTarget) else None
+            own = dict.fromkeys(saved, shared_target)
+        parts = self._plan_children(objects.restore_integer_keys(own, saved), own, path, live)
         is_kept = isinstance(target, MutableMapping) and not isinstance(target, Template)
 
         def finish() -> Any:
@@ -184,14 +188,15 @@ class StateRestorer:
         return finish
 
     def _plan_list(
-        self, kind: str, saved: dict[int, Any], target: Any, path: Path, shown: LiveValue
+        self, kind: str, saved: dict[int, Any], target: Any, path: Path, live: LiveValue
     ) -> Finish:
-        own = (
-            dict.fromkeys(saved, target)
-            if isinstance(target, ParameterTarget)
-            else dict(enumerate(target))
-        )
-        parts = self._plan_children(saved, own, path, shown)
+        """Plan a list or a tuple. A list that is the target gets the saved items in place."""
+        own: dict[int, Any]
+        if isinstance(target, ParameterTarget):
+            own = dict.fromkeys(saved, target)
+        else:
+            own = dict(enumerate(target))
+        parts = self._plan_children(saved, own, path, live)
 
         def finish() -> Any:
             items = [part() for part in parts.values()]
@@ -202,12 +207,13 @@ class StateRestorer:
         return finish
 
     def _plan_children(
-        self, saved: dict[Any, Any], own: Mapping[Any, Any], path: Path, shown: LiveValue
+        self, saved: dict[Any, Any], own: Mapping[Any, Any], path: Path, live: LiveValue
     ) -> dict[Any, Finish]:
+        """Plan each saved child of a container, with the target's child of the same key."""
         missing = [key for key in own if key not in saved and _holds_weights(own[key])]
         _refuse_missing(missing, saved, path)
         return {
-            key: self._plan(item, own.get(key), (*path, key), shown.at(key))
+            key: self._plan(item, own.get(key), (*path, key), live.get_child(key))
             for key, item in saved.items()
         }
 
@@ -217,12 +223,13 @@ class StateRestorer:
         parts, context = list_parts(target) or ({}, "")
         if type(target).__name__ != node["subclass"] or parts.keys() != saved.keys():
             raise MisfitError(
-                f"{format_path(path)} was saved as a {node['subclass']} of {join_names(list(saved))}, but is "
-                f"a {type(target).__name__} here: convert the model in the same way first"
+                f"{format_path(path)} was saved as a {node['subclass']} of "
+                f"{join_names(list(saved))}, but is a {type(target).__name__} here: "
+                "convert the model in the same way first"
             )
         # The text of an object without __repr__ has its address, and so says nothing.
         if context != node["context"] and " at 0x" not in context:
-            self._filling.warn_later(
+            self._filler.warn_later(
                 "subclass",
                 f"{format_path(path)} was saved with {node['context']}, but has {context} here",
             )
@@ -230,8 +237,9 @@ class StateRestorer:
         return lambda: target
 
     def _plan_object(self, node: Any, owner: Any, target: Any, path: Path) -> Finish:
+        """Plan to read the state of `owner`, and to call its `load_state_dict` at the end."""
         kind, saved = open_node(node)
-        description = _describe(kind, saved)
+        description = _describe_kind(kind, saved)
         if kind not in DICTS and objects.needs_dict(owner):
             raise MisfitError(
                 f"{format_path(path)} was saved as {description}, but is a {type(owner).__name__} here: "
@@ -239,14 +247,16 @@ class StateRestorer:
             )
         pending: list[Callable[[], None]] = []
 
-        def plan(find_way: Callable[[], ObjectPlan]) -> None:
+        def plan(make_plan: Callable[[], ObjectPlan]) -> None:
             try:
-                way = find_way()
+                object_plan = make_plan()
             except LookupError as error:
                 raise MisfitError(f"{format_path(path)} {error}") from error
-            loading = LoadPlan(self._filling.device_memory)
-            state = self._plan(node, way.template, path, LiveValue(way.shown, loading))
-            pending.append(partial(loading.run, lambda: way.load(state())))
+            load_plan = ObjectLoadPlan(self._filler.device_memory)
+            state = self._plan(
+                node, object_plan.template, path, LiveValue(object_plan.live, load_plan)
+            )
+            pending.append(partial(load_plan.run, lambda: object_plan.load(state())))
 
         if is_torch_instance(owner, "Module") and kind in DICTS:
             plan(lambda: objects.plan_module(owner, saved, node.get("versions", {})))
@@ -258,13 +268,16 @@ class StateRestorer:
         def finish() -> Any:
             # The call is dropped once it is made, since it holds the object's old tensors.
             if pending:
-                with _noting(f"{format_path(path)} was given the {description} that was saved"):
+                with _add_note_to_errors(
+                    f"{format_path(path)} was given the {description} that was saved"
+                ):
                     pending.pop()()
             return target
 
         return finish
 
     def _match_optimizer(self, node: Any, optimizer: Any, path: Path) -> ObjectPlan:
+        """Plan an optimizer, whose parameters are looked up among the restored tensors."""
         content = open_node(node)[1]
         parameters = node.get("parameters", [])
         saved = SavedOptimizer(
@@ -283,8 +296,8 @@ class StateRestorer:
 
 
 @contextmanager
-def _noting(note: str) -> Iterator[None]:
-    """Tell an error of an object's own `load_state_dict` where in the state it arose."""
+def _add_note_to_errors(note: str) -> Iterator[None]:
+    """Add a note to an error of the block, to say where in the state it arose."""
     try:
         yield
     except Exception as error:
@@ -292,9 +305,11 @@ def _noting(note: str) -> Iterator[None]:
         raise
 
 
-def _describe(kind: str, content: Any) -> str:
+def _describe_kind(kind: str, content: Any) -> str:
     """Name the kind of a node for a message."""
-    return kind or ("None" if content is None else type(content).__name__)
+    if kind:
+        return kind
+    return "None" if content is None else type(content).__name__
 
 
 def _refuse_other_kind(kind: str, content: Any, target: Any, path: Path) -> None:
@@ -306,7 +321,7 @@ def _refuse_other_kind(kind: str, content: Any, target: Any, path: Path) -> None
     if not fits and kind != "deque" and _holds_weights(target):
         own_kind = "dict" if isinstance(target, Template) else type(target).__name__
         raise MisfitError(
-            f"{format_path(path)} was saved as {_describe(kind, content)}, but is a {own_kind} here"
+            f"{format_path(path)} was saved as {_describe_kind(kind, content)}, but is a {own_kind} here"
         )
 
 
@@ -327,7 +342,7 @@ def _refuse_missing(keys: list[Any], saved: Mapping[Any, Any], path: Path) -> No
 
 
 def _holds_weights(value: Any) -> bool:
-    """Tell whether the caller would be misled if this stayed as it is."""
+    """Tell whether a value holds tensors, arrays or objects, which must not silently stay unread."""
     if isinstance(value, Mapping):
         return any(map(_holds_weights, value.values()))
     if isinstance(value, list | tuple) and not isinstance(value, ParameterTarget):

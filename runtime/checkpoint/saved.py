@@ -1,4 +1,4 @@
-"""Tell which tensors all ranks have saved in one step. This imports neither torch nor numpy."""
+"""Find out what the ranks have saved in one step. This imports neither torch nor numpy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from runtime.base.geometry import Box
 from runtime.base.serial import map_on_threads
 from runtime.checkpoint import blobs, coverage, positions
-from runtime.checkpoint.blobs import BlobRange, BlobReader
+from runtime.checkpoint.blobs import BlobReader
 from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
 from runtime.checkpoint.index import INDEX, Leaf, Path, walk
 from runtime.errors import CheckpointError
@@ -22,8 +22,8 @@ from runtime.storage.store import Store
 _INDEX_READERS = 8
 
 
-class _Outline(NamedTuple):
-    """What other ranks need to know of an index."""
+class _IndexOutline(NamedTuple):
+    """The parts of one rank's index that other ranks need to know."""
 
     tensors: dict[Path, Leaf]
     parameters: dict[Path, Any]
@@ -33,7 +33,7 @@ class _Outline(NamedTuple):
 
 
 class SavedStep:
-    """One step of a store. Raises `CheckpointCorrupt`, and `OSError` for what the store says."""
+    """One saved state. Its methods raise `CheckpointCorrupt`, and `OSError` if the store fails."""
 
     def __init__(self, store: Store, manifest: Mapping[str, Any]) -> None:
         self.number: int = manifest["step"]
@@ -41,21 +41,21 @@ class SavedStep:
         self.blobs = BlobReader(store, manifest)
         self.ranks: list[Mapping[str, str]] = manifest["ranks"]
         """For each rank that saved, the ids of its blobs by name."""
-        self._outlines: dict[str, _Outline] = {}
+        self._outlines: dict[str, _IndexOutline] = {}
         self._digests: dict[tuple[str, int, int], bytes] = {}
 
     def find_fault(self) -> str | None:
-        """Say which tensor's pieces do not cover it exactly once. This reads only the indexes."""
+        """Describe a tensor whose chunks do not cover it exactly once, if any. Read only indexes."""
         # Ranks with equal indexes hold the same boxes, so one of them stands for all.
         one_of_each = {ids[INDEX]: rank for rank, ids in enumerate(self.ranks)}
-        return coverage.find_fault(self._collect(sorted(one_of_each.values())))
+        return coverage.find_fault(self._collect_holdings(sorted(one_of_each.values())))
 
     def list_tensors(self, prefix: Path = ()) -> dict[Path, list[SavedTensor]]:
         """Return the different tensors that the ranks have saved at each path below `prefix`.
 
         Equal replicas count once. Raises `CheckpointError` for a tensor that is not covered.
         """
-        found = {}
+        by_path = {}
         for path in self._holdings:
             if path[: len(prefix)] != prefix:
                 continue
@@ -63,12 +63,13 @@ class SavedStep:
             for copy in self.list_copies(path):
                 if any(self.are_equal(copy, known) for known in different):
                     continue
-                if (flaw := copy.find_flaw()) is not None:
+                flaw = copy.find_flaw()
+                if flaw is not None:
                     message = f"step {self.number} in {self.path}: {copy.describe(flaw)}"
                     raise CheckpointError(message, self.number)
                 different.append(copy)
-            found[path] = different
-        return found
+            by_path[path] = different
+        return by_path
 
     def list_copies(self, path: Path, ranks: set[int] | None = None) -> list[SavedTensor]:
         """Return all copies that were saved at a path, by all ranks or by `ranks`."""
@@ -78,23 +79,24 @@ class SavedStep:
         return coverage.assemble(path, holdings)
 
     def are_equal(self, one: SavedTensor, other: SavedTensor, boxes: Iterable[Box] = ()) -> bool:
-        """Tell whether two copies have the same pieces with the same bytes.
+        """Tell whether two copies have the same chunks with the same bytes.
 
-        With `boxes`, only the pieces that reach into them count. Bytes are read only where the
-        copies lie in different blobs, and only up to the first piece that differs.
+        With `boxes`, only the chunks that reach into them count. Bytes are read only where the
+        copies lie in different blobs, and only up to the first chunk that differs.
         """
         if (one.dtype, one.shape) != (other.dtype, other.shape):
             return False
-        if one.pieces == other.pieces:
+        if one.chunks == other.chunks:
             return True
         boxes = list(boxes) or [Box.whole(one.shape)]
-        ours = select_pieces(one.pieces, boxes)
-        theirs = select_pieces(other.pieces, boxes)
-        if [piece.box for piece in ours] != [piece.box for piece in theirs]:
+        our_chunks = select_chunks(one.chunks, boxes)
+        their_chunks = select_chunks(other.chunks, boxes)
+        if [chunk.box for chunk in our_chunks] != [chunk.box for chunk in their_chunks]:
             return False
         return all(
-            mine == its or self._digest(mine, one.dtype) == self._digest(its, one.dtype)
-            for mine, its in zip(ours, theirs, strict=True)
+            our_chunk == their_chunk
+            or self._hash_chunk(our_chunk, one.dtype) == self._hash_chunk(their_chunk, one.dtype)
+            for our_chunk, their_chunk in zip(our_chunks, their_chunks, strict=True)
         )
 
     def find_optimizer_ranks(self, path: Path, parameters: Any) -> set[int]:
@@ -119,7 +121,7 @@ class SavedStep:
 
     def read_index(self, rank: int) -> Any:
         """Read one rank's index."""
-        return json.loads(self.blobs.whole(self.ranks[rank][INDEX]))
+        return json.loads(self.blobs.read_whole(self.ranks[rank][INDEX]))
 
     def list_paths(self, rank: int) -> set[Path]:
         """Return the paths of one rank's tensors."""
@@ -128,9 +130,9 @@ class SavedStep:
 
     @cached_property
     def _holdings(self) -> dict[Path, list[Holding]]:
-        return self._collect(range(len(self.ranks)))
+        return self._collect_holdings(range(len(self.ranks)))
 
-    def _collect(self, ranks: Iterable[int]) -> dict[Path, list[Holding]]:
+    def _collect_holdings(self, ranks: Iterable[int]) -> dict[Path, list[Holding]]:
         ranks = list(ranks)
         self._read_outlines(ranks)
         holdings = defaultdict[Path, list[Holding]](list)
@@ -141,12 +143,13 @@ class SavedStep:
         return dict(holdings)
 
     def _read_outlines(self, ranks: Iterable[int]) -> None:
+        """Read the indexes of `ranks`, in parallel, unless they have been read before."""
         unread = list({self.ranks[rank][INDEX] for rank in ranks} - self._outlines.keys())
         if not unread:
             return
-        texts = map_on_threads(self.blobs.whole, unread, min(_INDEX_READERS, len(unread)))
+        texts = map_on_threads(self.blobs.read_whole, unread, min(_INDEX_READERS, len(unread)))
         for blob, text in zip(unread, texts, strict=True):
-            outline = _Outline({}, {}, {})
+            outline = _IndexOutline({}, {}, {})
             for path, node in walk(json.loads(text)):
                 if "tensor" in node:
                     outline.tensors[path] = node["tensor"]
@@ -156,25 +159,23 @@ class SavedStep:
                     outline.positions[path] = node
             self._outlines[blob] = outline
 
-    def _digest(self, piece: TensorChunk, dtype: str) -> bytes:
-        end = piece.at + piece.box.size * _count_bytes(dtype)
-        key = (piece.blob, piece.at, end)
+    def _hash_chunk(self, chunk: TensorChunk, dtype: str) -> bytes:
+        """Return a digest of a chunk's bytes. They are read only once."""
+        end = chunk.at + chunk.box.size * _get_element_size(dtype)
+        key = (chunk.blob, chunk.at, end)
         if key not in self._digests:
             digest = sha256()
-            self.blobs.fetch(
-                BlobRange(piece.blob, start, min(end, start + blobs.SPAN_BYTES), digest.update)
-                for start in range(piece.at, end, blobs.SPAN_BYTES)
-            )
+            self.blobs.fetch(blobs.cut_into_ranges(chunk.blob, chunk.at, end, digest.update))
             self._digests[key] = digest.digest()
         return self._digests[key]
 
 
-def select_pieces(pieces: Iterable[TensorChunk], boxes: list[Box]) -> list[TensorChunk]:
-    """Return the pieces that reach into any of `boxes`."""
-    return [piece for piece in pieces if any(piece.box.intersect(box) for box in boxes)]
+def select_chunks(chunks: Iterable[TensorChunk], boxes: list[Box]) -> list[TensorChunk]:
+    """Return the chunks that reach into any of `boxes`."""
+    return [chunk for chunk in chunks if any(chunk.box.intersect(box) for box in boxes)]
 
 
-def _count_bytes(dtype: str) -> int:
+def _get_element_size(dtype: str) -> int:
     """Return the size of an element. torch's names have it in bits; those without have one byte."""
     bits = re.search(r"\d+", dtype)
     return max(1, int(bits[0]) // 8) if bits else 1

@@ -15,7 +15,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Mapping, Sequence
 from math import isfinite
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -33,28 +33,47 @@ from runtime.checkpoint.tensors import (
 from runtime.errors import MisuseError
 
 LARGE_BYTES = 64 << 10
-_ALIGN = 64
-_GROUPS = 16
-"""A state with more top-level keys is one group, or the manifest would grow with ranks × tensors."""
+"""The size from which a tensor or a run of bytes counts as large."""
+_ALIGNMENT = 64
+_MAX_GROUPS = 16
+"""The most top-level keys that get blobs of their own.
+
+A state with more keys is one group, or the manifest would grow with ranks × tensors.
+"""
+
+_WRAPPED_MODULE_ATTRIBUTES = {
+    "DistributedDataParallel": "module",
+    "DataParallel": "module",
+    "OptimizedModule": "_orig_mod",
+}
+"""The attribute in which each of torch's wrappers keeps its module, by the wrapper's name."""
+
+
+class _Copy(NamedTuple):
+    """A tensor or an array that is to be copied to `offset` in the blob with the name `blob`."""
+
+    blob: str
+    offset: int
+    source: Any
 
 
 def strip_compile_prefix(name: str) -> str:
+    """Remove what `torch.compile` has added to the name of a weight."""
     return name.replace("_orig_mod.", "")
 
 
 def find_stateful(value: Any) -> Any:
-    """The object whose `state_dict` stands for `value`, or None. DDP and `torch.compile` are left out of the names."""
-    if isinstance(value, type) or not (
-        hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
-    ):
+    """Return the object whose `state_dict()` is saved for `value`, or None if it has none.
+
+    The wrappers of DDP and `torch.compile` are taken off, so that they are not in the saved names.
+    """
+    kind = type(value)
+    is_stateful = hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")
+    if not is_stateful or isinstance(value, type):
         return None
-    inner = {
-        "DistributedDataParallel": "module",
-        "DataParallel": "module",
-        "OptimizedModule": "_orig_mod",
-    }
-    while type(value).__name__ in inner and type(value).__module__.startswith("torch."):
-        value = getattr(value, inner[type(value).__name__])
+    while kind.__name__ in _WRAPPED_MODULE_ATTRIBUTES and kind.__module__.startswith("torch."):
+        value = getattr(value, _WRAPPED_MODULE_ATTRIBUTES[kind.__name__])
+        kind = type(value)
     return value
 
 
@@ -64,40 +83,48 @@ def name_tensor(path: Path) -> str:
 
 
 class Snapshot:
-    """Where the bytes of `state` are to go: `blobs` has place and stored size by name, `size` is that of all.
-    Nothing is copied before `copy_into`. Raises `MisuseError` for what cannot be saved."""
+    """The layout of one rank's state in memory. Nothing is copied before `copy_into`.
+
+    The constructor raises `MisuseError` for what cannot be saved. `prefix` begins each blob's name.
+    """
 
     def __init__(self, state: Any, prefix: str = "") -> None:
-        self._sizes = Counter[str]()
-        self._sources: list[tuple[str, int, Any]] = []
-        """What is to be copied: blob, place in it, tensor or array."""
-        self._known: dict[tuple[Any, ...], dict[str, Any]] = {}
-        """The places of those, by what tells the same memory again."""
         self._prefix = prefix
-        self._by_key = isinstance(state, Mapping) and len(state) <= _GROUPS
+        self._groups_by_key = isinstance(state, Mapping) and len(state) <= _MAX_GROUPS
+        self._blob_sizes = Counter[str]()
+        self._copies: list[_Copy] = []
+        self._places_by_memory: dict[tuple[Any, ...], dict[str, Any]] = {}
+        """The place of each copy, by a key that is equal for views of the same memory."""
         self._replications: dict[tuple[Any, ...], int] = {}
-        """Numbers the ways in which the state's DTensors are replicated."""
-        self.first_part: Path | None = None
-        """The path of the first tensor of which this rank has only a part."""
+        """A number for each way in which the state's DTensors are replicated."""
         self._tensors: list[tuple[Path, Any]] = []
         """The tensors outside of optimizers, among which these find their parameters."""
         self._optimizers: list[tuple[Any, dict[str, Any]]] = []
         """Each optimizer with its node."""
+        self.first_partial_tensor: Path | None = None
+        """The path of the first tensor of which this rank has only a part."""
+
         try:
             self.tree = self._encode(state, ())
+            """The root node of the index (`index.py`)."""
         except RecursionError:
             raise MisuseError("the state contains itself, or is nested too deeply") from None
         self._name_parameters()
-        self._place(
-            prefix + INDEX,
-            np.frombuffer(json.dumps(self.tree, separators=(",", ":")).encode(), np.uint8),
-        )
-        self.blobs, self.size = dict[str, tuple[int, int]](), 0
-        for name, size in self._sizes.items():
-            self.blobs[name] = self.size, compute_stored_size(size)
-            self.size = _aligned(self.size + compute_stored_size(size))
-        devices = (source.device for _, _, source in self._sources if is_tensor(source))
-        self.gpus = [device for device in dict.fromkeys(devices) if device.type == "cuda"]
+        index = json.dumps(self.tree, separators=(",", ":")).encode()
+        self._assign_place(prefix + INDEX, np.frombuffer(index, np.uint8))
+
+        # Now that their sizes are known, lay the blobs out one after the other.
+        self.blobs: dict[str, tuple[int, int]] = {}
+        """The offset in the memory and the stored size of each blob, by its name."""
+        self.size = 0
+        """The size of the memory that `copy_into` needs."""
+        for name, data_size in self._blob_sizes.items():
+            stored_size = compute_stored_size(data_size)
+            self.blobs[name] = (self.size, stored_size)
+            self.size = _align(self.size + stored_size)
+
+        devices = dict.fromkeys(tensor.device for tensor in self._list_source_tensors())
+        self.gpus = [device for device in devices if device.type == "cuda"]
         """The CUDA devices that hold a part of the state."""
 
     def copy_into(
@@ -110,8 +137,9 @@ class Snapshot:
         """
         self._wait_for_offloading()
         try:
-            for name, at, source in self._sources:
-                start = self.blobs[name][0] + at
+            for blob, offset, source in self._copies:
+                blob_start, _ = self.blobs[blob]
+                start = blob_start + offset
                 end = start + source.nbytes
                 if isinstance(source, np.ndarray):
                     place = np.frombuffer(memory[start:end], source.dtype)
@@ -121,7 +149,7 @@ class Snapshot:
                 else:
                     _copy_tensor(source, memory[start:end], pinned)
                 # What an earlier save left in the padding would make equal blobs differ.
-                memory[end : _aligned(end)] = bytes(-end % _ALIGN)
+                memory[end : _align(end)] = bytes(-end % _ALIGNMENT)
         finally:
             # Also after an error: the memory must not be freed while a GPU writes to it.
             if pinned:
@@ -135,65 +163,76 @@ class Snapshot:
         """
         if not gpu.is_cuda_started():
             return
-        tensors = (source for _, _, source in self._sources if is_tensor(source))
+        tensors = self._list_source_tensors()
         if any(tensor.is_cpu and tensor.is_pinned() for tensor in tensors):
             for device in self.gpus or [gpu.get_selected()]:
                 sys.modules["torch"].cuda.current_stream(device).synchronize()
 
+    def _list_source_tensors(self) -> list[Any]:
+        return [copy.source for copy in self._copies if is_tensor(copy.source)]
+
     def _encode(self, value: Any, path: Path) -> Any:
+        """Return the node of the index for a value, and assign places to the tensors in it."""
+        # numpy's scalars come first, since some are subclasses of Python's numbers.
         if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
-            return self._array(value, path, "array" if isinstance(value, np.ndarray) else "scalar")
-        if (
-            value is None
-            or isinstance(value, int | str)
-            or (isinstance(value, float) and isfinite(value))
-        ):
+            kind = "array" if isinstance(value, np.ndarray) else "scalar"
+            return self._encode_array(value, path, kind)
+        if value is None or isinstance(value, int | str):
+            return value
+        if isinstance(value, float) and isfinite(value):
             return value
         if is_tensor(value) or isinstance(value, LocalShard):
-            return self._tensor(value, path)
+            return self._encode_tensor(value, path)
         if isinstance(value, bytes | bytearray):
             if len(value) < LARGE_BYTES:
                 return {"base64": base64.b64encode(value).decode()}
-            return self._array(np.frombuffer(value, np.uint8), path, "bytes")
-        if (owner := find_stateful(value)) is not None:
-            return self._object(owner, path)
+            return self._encode_array(np.frombuffer(value, np.uint8), path, "bytes")
+
+        owner = find_stateful(value)
+        if owner is not None:
+            return self._encode_object(owner, path)
         if isinstance(value, Mapping):
             pairs = [
-                [self._key(key, path), self._encode(item, (*path, key))]
+                [self._encode_key(key, path), self._encode(item, (*path, key))]
                 for key, item in value.items()
             ]
-            return {_dict_kind(value): pairs} | _versions(value)
+            return {_get_dict_kind(value): pairs} | _encode_versions(value)
         if isinstance(value, set | frozenset):
-            return {"set": sorted((self._key(item, path) for item in value), key=repr)}
+            # Sorting makes equal sets give equal bytes in every process.
+            return {"set": sorted((self._encode_key(item, path) for item in value), key=repr)}
         if isinstance(value, Sequence):
-            items = [self._encode(item, (*path, n)) for n, item in enumerate(value)]
+            items = [self._encode(item, (*path, position)) for position, item in enumerate(value)]
             if isinstance(value, deque):
                 return {"deque": items, "maxlen": value.maxlen}
             return {"tuple": items} if isinstance(value, tuple) else items
-        return _as_text(value, path)
+        return _encode_as_text(value, path)
 
-    def _object(self, owner: Any, path: Path) -> Any:
-        own = owner.state_dict()
+    def _encode_object(self, owner: Any, path: Path) -> Any:
+        """Encode the `state_dict()` of a module, an optimizer or another object."""
+        state = owner.state_dict()
         if is_torch_instance(owner, "Module"):
-            entries = OrderedDict((strip_compile_prefix(name), item) for name, item in own.items())
-            return self._encode(entries, path) | _versions(own)
-        if not (is_torch_instance(owner, "Optimizer") and isinstance(own, Mapping)):
-            return self._encode(own, path)
+            entries = OrderedDict(
+                (strip_compile_prefix(name), item) for name, item in state.items()
+            )
+            return self._encode(entries, path) | _encode_versions(state)
+        if not (is_torch_instance(owner, "Optimizer") and isinstance(state, Mapping)):
+            return self._encode(state, path)
 
         known_count = len(self._tensors)
-        node = self._encode(own, path)
+        node = self._encode(state, path)
         for inner_path, tensor in self._tensors[known_count:]:
             if list_parts(tensor) is not None:
                 raise MisuseError(
                     f"{format_path(inner_path)} is a {type(tensor).__name__}, which a new optimizer "
                     "could not get back without pickle: save its dequantized form"
                 )
+        # An optimizer's own tensors are not among those in which parameters are looked up.
         del self._tensors[known_count:]
         self._optimizers.append((owner, node))
         return node
 
     def _name_parameters(self) -> None:
-        """Tell each optimizer's node where its parameters lie in the state."""
+        """Record in each optimizer's node where its parameters lie in the state."""
         if not self._optimizers:
             return
         paths: dict[Any, Path] = {}
@@ -211,51 +250,61 @@ class Snapshot:
             if any(map(any, names)):
                 node["parameters"] = names
 
-    def _tensor(self, value: Any, path: Path) -> dict[str, Any]:
+    def _encode_tensor(self, value: Any, path: Path) -> dict[str, Any]:
+        """Encode a tensor, a DTensor, a tensor subclass, or a shard that torch has cut."""
         if isinstance(value, LocalShard):
             shard = value
         else:
             self._tensors.append((path, value))
-            if (found := list_parts(value)) is not None:
-                parts, context = found
-                node: dict[str, Any] = self._encode(parts, path)
+            subclass_parts = list_parts(value)
+            if subclass_parts is not None:
+                inner_tensors, context = subclass_parts
+                node: dict[str, Any] = self._encode(inner_tensors, path)
                 return node | {"subclass": type(value).__name__, "context": context}
             shard = shard_of(value, path)
-        return self._leaf("tensor", str(shard.local.dtype).removeprefix("torch."), shard, path)
+        dtype = str(shard.local.dtype).removeprefix("torch.")
+        return self._encode_leaf("tensor", dtype, shard, path)
 
-    def _key(self, key: Any, path: Path) -> Any:
+    def _encode_key(self, key: Any, path: Path) -> Any:
+        """Encode the key of a dict or the item of a set, which must need no blob."""
         if type(key) in (str, int):
             return key
         if isinstance(key, tuple):
-            return {"tuple": [self._key(part, path) for part in key]}
+            return {"tuple": [self._encode_key(part, path) for part in key]}
         if is_tensor(key) or find_stateful(key) is not None:
             raise MisuseError(
                 f"{format_path(path)} has a {type(key).__name__} as a key: use its name"
             )
-        return self._encode(key.item() if isinstance(key, np.generic) else key, path)
+        if isinstance(key, np.generic):
+            key = key.item()
+        return self._encode(key, path)
 
-    def _array(self, value: Any, path: Path, kind: str) -> dict[str, Any]:
+    def _encode_array(self, value: Any, path: Path, kind: str) -> dict[str, Any]:
         if value.dtype.kind in "OVT" or hasattr(value, "mask"):
             raise MisuseError(
-                f"{format_path(path)} is an array of objects, records or masked values: save tolist(), or its fields"
+                f"{format_path(path)} is an array of objects, records or masked values: "
+                "save tolist(), or its fields"
             )
         value = np.asarray(value)
-        return self._leaf(kind, value.dtype.str, LocalShard.whole(value), path)
+        return self._encode_leaf(kind, value.dtype.str, LocalShard.whole(value), path)
 
-    def _leaf(self, kind: str, dtype: str, shard: LocalShard, path: Path) -> dict[str, Any]:
+    def _encode_leaf(self, kind: str, dtype: str, shard: LocalShard, path: Path) -> dict[str, Any]:
+        """Assign a place to each box of a shard, and return the node that lists them as chunks."""
         is_whole = list(shard.local.shape) == shard.shape
-        if not is_whole and self.first_part is None and 0 not in shard.shape:
-            self.first_part = path
+        if not is_whole and self.first_partial_tensor is None and 0 not in shard.shape:
+            self.first_partial_tensor = path
 
         chunks = []
         for box, view in shard.list_views():
-            same: tuple[Any, ...] = (id(view),)
-            if kind == "tensor":  # tied weights are stored once
+            # Tied weights have the same key, so they are stored once.
+            memory: tuple[Any, ...] = (id(view),)
+            if kind == "tensor":
                 layout = (view.shape, view.stride(), view.is_conj(), view.is_neg())
-                same = (view.device, view.data_ptr(), dtype, *layout)
-            if same not in self._known:
-                self._known[same] = self._place(self._choose_blob(shard, is_whole, path), view)
-            place = self._known[same]
+                memory = (view.device, view.data_ptr(), dtype, *layout)
+            if memory not in self._places_by_memory:
+                blob = self._choose_blob(shard, is_whole, path)
+                self._places_by_memory[memory] = self._assign_place(blob, view)
+            place = self._places_by_memory[memory]
             chunks.append({**place, "offset": list(box.offset), "shape": list(box.shape)})
 
         leaf = {"dtype": dtype, "shape": shard.shape, "chunks": chunks}
@@ -266,22 +315,24 @@ class Snapshot:
     def _choose_blob(self, shard: LocalShard, is_whole: bool, path: Path) -> str:
         """Name a blob for the tensors that tend to be equal on the same ranks as this one."""
         if shard.mesh is None and is_whole:
-            sort = "large" if shard.local.nbytes >= LARGE_BYTES else "small"
+            category = "large" if shard.local.nbytes >= LARGE_BYTES else "small"
         else:
             replication = (shard.mesh, *(dim is None for dim in shard.split))
             number = self._replications.setdefault(replication, len(self._replications))
-            sort = f"shards {number}"
-        group = ascii(path[0]) if self._by_key else ""
-        return f"{self._prefix}{group} {sort}".strip()
+            category = f"shards {number}"
+        group = ascii(path[0]) if self._groups_by_key else ""
+        return f"{self._prefix}{group} {category}".strip()
 
-    def _place(self, name: str, source: Any) -> dict[str, Any]:
-        at = _aligned(self._sizes[name])
-        self._sizes[name] = at + source.nbytes
-        self._sources.append((name, at, source))
-        return {"blob": name, "at": at}
+    def _assign_place(self, blob: str, source: Any) -> dict[str, Any]:
+        """Append a tensor or an array to a blob, and return its place as the index records it."""
+        offset = _align(self._blob_sizes[blob])
+        self._blob_sizes[blob] = offset + source.nbytes
+        self._copies.append(_Copy(blob, offset, source))
+        return {"blob": blob, "at": offset}
 
 
 def _write_tensor(tensor: Any, file: int, start: int) -> None:
+    """Write the bytes of a tensor to the descriptor `file`, from byte `start` on."""
     dense = tensor.cpu().resolve_conj().resolve_neg().contiguous().view(-1)
     data = memoryview(dense.view(sys.modules["torch"].uint8).numpy())
     written = 0
@@ -300,35 +351,38 @@ def _copy_tensor(tensor: Any, memory: memoryview, pinned: bool) -> None:
     place.copy_(tensor, non_blocking=pinned and tensor.is_cuda and not is_lazy)
 
 
-def _dict_kind(value: Mapping[Any, Any]) -> str:
+def _get_dict_kind(value: Mapping[Any, Any]) -> str:
     if isinstance(value, Counter):
         return "counter"
     return "ordered" if isinstance(value, OrderedDict) else "dict"
 
 
-def _versions(state: Any) -> dict[str, Any]:
-    """Of a module's state dict: by prefix, what its submodules need to convert an older state."""
-    found = getattr(state, "_metadata", {}) if isinstance(state, OrderedDict) else {}
-    return (
-        {"versions": {strip_compile_prefix(f"{name}."): about for name, about in found.items()}}
-        if found
-        else {}
-    )
+def _encode_versions(state: Any) -> dict[str, Any]:
+    """Encode the versions of a module's submodules, which they need to convert an older state."""
+    if not isinstance(state, OrderedDict):
+        return {}
+    metadata = getattr(state, "_metadata", None)
+    if not metadata:
+        return {}
+    versions = {strip_compile_prefix(f"{name}."): version for name, version in metadata.items()}
+    return {"versions": versions}
 
 
-def _as_text(value: Any, path: Path) -> dict[str, str]:
-    kind = type(value)
+def _encode_as_text(value: Any, path: Path) -> dict[str, str]:
+    """Encode a value that JSON lacks but that its text describes. Refuse any other."""
     if isinstance(value, PurePath):
         return {"path": str(value)}
-    if kind in (float, complex) or (
-        kind.__module__ == "torch" and kind.__name__ in ("dtype", "device")
-    ):
+    kind = type(value)
+    is_torch_name = kind.__module__ == "torch" and kind.__name__ in ("dtype", "device")
+    if kind in (float, complex) or is_torch_name:
         return {kind.__name__: str(value).removeprefix("torch.")}
     raise MisuseError(
-        f"{format_path(path)} is a {kind.__name__}, and checkpoints hold no pickle. Make it plain data (vars(), "
-        "dataclasses.asdict(), str()), or give its class state_dict() and load_state_dict()"
+        f"{format_path(path)} is a {kind.__name__}, and checkpoints hold no pickle. "
+        "Make it plain data (vars(), dataclasses.asdict(), str()), "
+        "or give its class state_dict() and load_state_dict()"
     )
 
 
-def _aligned(size: int) -> int:
-    return size + -size % _ALIGN
+def _align(size: int) -> int:
+    """Round a size up to a multiple of `_ALIGNMENT`."""
+    return size + -size % _ALIGNMENT

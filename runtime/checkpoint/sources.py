@@ -1,6 +1,6 @@
-"""Choose the saved pieces from which one rank fills a tensor.
+"""Choose the saved chunks from which one rank fills a tensor.
 
-With the layout that saved, a rank reads back what it wrote. With another one it needs pieces of
+With the layout that saved, a rank reads back what it wrote. With another one it needs chunks of
 other ranks, and takes them all from one copy of the tensor. If the ranks saved different tensors
 at that path, as pipeline stages do, it must be known which one is meant.
 """
@@ -14,12 +14,12 @@ from typing import Any
 from runtime.base.geometry import Box, find_flaws
 from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
 from runtime.checkpoint.index import INDEX, Leaf, MisfitError, Path, format_path
-from runtime.checkpoint.saved import SavedStep, select_pieces
+from runtime.checkpoint.saved import SavedStep, select_chunks
 from runtime.checkpoint.tensors import LocalShard
 
 
 class ChunkChooser:
-    """The pieces of one step, for a rank that goes by the index of the saved rank `own`.
+    """Chooses chunks of one step, for a rank that goes by the index of the saved rank `own`.
 
     `layers` are the paths of the tensors in this rank's modules, which tell its pipeline stage.
     """
@@ -27,13 +27,13 @@ class ChunkChooser:
     def __init__(self, step: SavedStep, own: int, world: int, layers: set[Path]) -> None:
         self._step = step
         self._layers = layers
-        self._own = own
+        self._index_rank = own
         self._world = world
         self._is_same_world = world == len(step.ranks)
         self._plain_blobs: dict[str, Path] = {}
-        """By name, the blobs from which plain tensors are read, each with the path of one."""
+        """The names of the blobs from which plain tensors are read, each with one tensor's path."""
         self._warnings: dict[str, str] = {}
-        """By kind, the first warning."""
+        """The first warning of each kind."""
 
     def choose(
         self,
@@ -43,7 +43,7 @@ class ChunkChooser:
         find_ranks: Callable[[], set[int]] | None = None,
         is_new: bool = False,
     ) -> Sequence[TensorChunk]:
-        """Return pieces that cover `shard` exactly once. Raises `MisfitError`.
+        """Return chunks that cover `shard` exactly once. Raises `MisfitError`.
 
         `find_ranks` tells which ranks can have saved this tensor. `is_new` says that
         the program shows nothing in its place, and so just asks for what `own` has saved.
@@ -51,22 +51,27 @@ class ChunkChooser:
         boxes = [box for box, _ in shard.list_views()]
         if not boxes:
             return []
-        own_pieces = self._list_own_pieces(leaf)
-        is_own_enough = _is_covered(boxes, own_pieces)
+        own_chunks = self._list_own_chunks(leaf)
+        is_own_enough = _is_covered(boxes, own_chunks)
 
+        # A plain tensor is always this rank's own, whatever the other ranks have saved.
         is_plain = "mesh" not in leaf and shard.mesh is None
-        if is_own_enough and is_plain and own_pieces[0].box.shape == tuple(leaf["shape"]):
+        if is_own_enough and is_plain and own_chunks[0].box.shape == tuple(leaf["shape"]):
             self._plain_blobs[leaf["chunks"][0]["blob"]] = path
-            return own_pieces
+            return own_chunks
 
+        # With the layout that saved, a rank reads back what it wrote.
         is_same_mesh = is_new or leaf.get("mesh") in (None, shard.mesh)
         is_same_place = self._is_same_world and is_same_mesh
         if is_own_enough and (is_same_place or len(self._step.ranks) == 1):
-            return own_pieces
+            return own_chunks
 
-        copies = self._list_copies(leaf, path, find_ranks() if find_ranks else None)
+        # Otherwise all chunks come from one copy, which must be whole.
+        ranks = find_ranks() if find_ranks else None
+        copies = self._list_copies(leaf, path, ranks)
         chosen = copies[0]
-        if (flaw := chosen.find_flaw()) is not None:
+        flaw = chosen.find_flaw()
+        if flaw is not None:
             raise MisfitError(chosen.describe(flaw))
 
         # On the same ranks, the mesh says which stage this is.
@@ -76,27 +81,26 @@ class ChunkChooser:
             if shard.mesh is None:
                 is_likely_own = is_new or (self._is_same_world and chosen.mesh is not None)
             else:
-                is_same_shard = is_same_mesh and [piece.box for piece in own_pieces] == boxes
+                is_same_shard = is_same_mesh and [chunk.box for chunk in own_chunks] == boxes
                 is_likely_own = is_same_shard and not _have_stages_moved(copies, self._world)
             self._refuse_or_warn(chosen, other, is_likely_own)
-        return select_pieces(chosen.pieces, boxes)
+        return select_chunks(chosen.chunks, boxes)
 
     def list_split_dims(self, leaf: Leaf, path: Path) -> list[int] | None:
         """Return the dimensions along which a tensor was sharded, or None if it was plain."""
         if "split" in leaf:
             return sorted({dim for dim in leaf["split"] if dim is not None})
-        # Format 2 and torch's writer show it only by the pieces, which may all be others'.
-        pieces: Sequence[TensorChunk] = self._list_own_pieces(leaf)
-        is_whole = len(pieces) == 1 and list(pieces[0].box.shape) == leaf["shape"]
+        # Format 2 and torch's writer show it only by the chunks, which may all be others'.
+        chunks: Sequence[TensorChunk] = self._list_own_chunks(leaf)
+        is_whole = len(chunks) == 1 and list(chunks[0].box.shape) == leaf["shape"]
         if not leaf["shape"] or (is_whole and 1 not in leaf["shape"]):
             return None
         copy = self._list_copies(leaf, path, None)[0]
-        dims = {
-            dim
-            for piece in copy.pieces
-            for dim, length in enumerate(piece.box.shape)
-            if length != copy.shape[dim]
-        }
+        dims = set()
+        for chunk in copy.chunks:
+            for dim, length in enumerate(chunk.box.shape):
+                if length != copy.shape[dim]:
+                    dims.add(dim)
         return sorted(dims) or None
 
     def was_interleaved(self, leaf: Leaf, path: Path, shard: LocalShard) -> bool:
@@ -107,15 +111,15 @@ class ChunkChooser:
         if "mesh" in leaf or not shard.interleaved or not self._is_same_world:
             return False
         as_one_box = Box(tuple(shard.offset), tuple(shard.local.shape))
-        if [piece.box for piece in self._list_own_pieces(leaf)] != [as_one_box]:
+        if [chunk.box for chunk in self._list_own_chunks(leaf)] != [as_one_box]:
             return False
         return self._list_copies(leaf, path, None)[0].find_flaw() is not None
 
     def list_warnings(self) -> list[str]:
-        """Say where the ranks have saved more than this one gets."""
+        """Return warnings about what the ranks have saved and this rank does not get."""
         if not self._is_same_world:
             self._note_other_entries()
-            self._note_sharding_by_hand()
+            self._note_manual_sharding()
         return list(self._warnings.values())
 
     def _refuse_or_warn(self, chosen: SavedTensor, other: SavedTensor, is_likely_own: bool) -> None:
@@ -136,28 +140,28 @@ class ChunkChooser:
 
     def _note_other_entries(self) -> None:
         """Note tensors that the last rank saved and `own` did not, unless that is another stage."""
-        if self._step.ranks[-1][INDEX] == self._step.ranks[self._own][INDEX]:
+        if self._step.ranks[-1][INDEX] == self._step.ranks[self._index_rank][INDEX]:
             return
-        of_last_rank = self._step.list_paths(-1)
-        more = of_last_rank - self._step.list_paths(self._own)
-        if more and self._layers <= of_last_rank:
+        last_rank_paths = self._step.list_paths(-1)
+        extra_paths = last_rank_paths - self._step.list_paths(self._index_rank)
+        if extra_paths and self._layers <= last_rank_paths:
             self._warnings["entries"] = (
-                f"only rank {self._own}'s entries are read; "
-                f"others have also {min(map(format_path, more))}"
+                f"only rank {self._index_rank}'s entries are read; "
+                f"others have also {min(map(format_path, extra_paths))}"
             )
 
-    def _note_sharding_by_hand(self) -> None:
+    def _note_manual_sharding(self) -> None:
         """Note what the ranks held apart as plain tensors, which another number of them loses."""
         saved_by = self._step.ranks
         for name, path in self._plain_blobs.items():
             if name.endswith("large") and len({ids.get(name) for ids in saved_by}) > 1:
                 self._warnings[name] = (
                     f"plain tensors in {format_path(path[:1])} differ between the {len(saved_by)} ranks "
-                    f"that saved them. These are rank {self._own}'s: only DTensors are put together"
+                    f"that saved them. These are rank {self._index_rank}'s: only DTensors are put together"
                 )
 
-    def _list_own_pieces(self, leaf: Leaf) -> tuple[TensorChunk, ...]:
-        return Holding(self._own, leaf, self._step.ranks[self._own]).list_pieces()
+    def _list_own_chunks(self, leaf: Leaf) -> tuple[TensorChunk, ...]:
+        return Holding(self._index_rank, leaf, self._step.ranks[self._index_rank]).list_chunks()
 
     def _list_copies(self, leaf: Leaf, path: Path, ranks: set[int] | None) -> list[SavedTensor]:
         """Return the copies that could be the tensor `leaf`; first the one with `own` in it."""
@@ -166,7 +170,8 @@ class ChunkChooser:
             copy for copy in self._step.list_copies(path, ranks) if (copy.dtype, copy.shape) == kind
         ]
         return sorted(
-            copies, key=lambda copy: (self._own not in copy.ranks, copy.mesh != leaf.get("mesh"))
+            copies,
+            key=lambda copy: (self._index_rank not in copy.ranks, copy.mesh != leaf.get("mesh")),
         )
 
     def _find_different(
@@ -204,7 +209,9 @@ def _have_stages_moved(copies: list[SavedTensor], world: int) -> bool:
     return len(remaining_counts) > 1
 
 
-def _is_covered(boxes: list[Box], pieces: Sequence[TensorChunk]) -> bool:
-    """Tell whether `pieces` cover each of `boxes` exactly once."""
-    saved = [piece.box for piece in pieces]
-    return saved == boxes or not any(any(find_flaws(box, saved)) for box in boxes)
+def _is_covered(boxes: list[Box], chunks: Sequence[TensorChunk]) -> bool:
+    """Tell whether `chunks` cover each of `boxes` exactly once."""
+    saved = [chunk.box for chunk in chunks]
+    if saved == boxes:
+        return True
+    return not any(any(find_flaws(box, saved)) for box in boxes)

@@ -16,11 +16,11 @@ _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
 
 
 class LocalShard(NamedTuple):
-    """A plain tensor or an array, which is the whole or a part of one of `shape`."""
+    """A plain tensor or an array that is the whole, or this rank's part, of one of `shape`."""
 
     local: Any
     offset: list[int]
-    """Where its first element lies in the whole."""
+    """The position of its first element in the whole."""
     shape: list[int]
     interleaved: Sequence[Tile] = ()
     """Its tiles, if it is not one box."""
@@ -50,7 +50,7 @@ def is_tensor(value: Any) -> bool:
 
 
 def is_torch_instance(value: Any, name: str) -> bool:
-    """Do `isinstance` for a class of torch, which need not be imported."""
+    """Tell whether a value is an instance of torch's class `name`, without importing torch."""
     return any(
         base.__name__ == name and base.__module__.startswith("torch.")
         for base in type(value).__mro__
@@ -96,9 +96,10 @@ def shard_of(tensor: Any, path: Path) -> LocalShard:
         None if placement.is_replicate() else placement.dim % tensor.ndim
         for placement in tensor.placements
     ]
+    offset = list(tiles[0].box.offset) if tiles else [0] * tensor.ndim
     return LocalShard(
         local,
-        offset=list(tiles[0].box.offset) if tiles else [0] * tensor.ndim,
+        offset=offset,
         shape=list(tensor.shape),
         interleaved=tiles if len(tiles) > 1 else (),
         mesh=_label_mesh(tensor.device_mesh),
@@ -132,6 +133,7 @@ def identify_memory(tensor: Any) -> tuple[Any, ...] | None:
 
 
 def _get_plain(tensor: Any, path: Path) -> Any:
+    """Return the dense tensor behind a tensor, or raise `MisuseError` if it has none."""
     local = _unwrap(tensor)
     if is_wrapper(local) or hasattr(local, "local_shards"):
         raise MisuseError(
@@ -167,6 +169,7 @@ def _unwrap(tensor: Any) -> Any:
 
 
 def _label_mesh(mesh: Any) -> str:
+    """Return a short label that is equal for meshes of the same ranks."""
     label = _mesh_labels.get(mesh)
     if label is None:
         ranks = sorted(mesh.mesh.flatten().tolist())

@@ -25,12 +25,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from runtime.base.messages import encode
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.checkpoint.role_folders import open_role_folder
 from runtime.control.commits.state_machine import Commits
-from runtime.control.state_machine import CallId, Reply
+from runtime.control.state_machine import CallId, Reply, decode_request
 from runtime.errors import CheckpointError
 from runtime.processes import descriptors
 from runtime.storage.paths import open_store
@@ -113,9 +114,10 @@ def by_itself(begin: Mapping[str, Any]) -> Ask:
     machine = Commits()
 
     def ask(op: str, **values: Any) -> Any:
-        answer = machine.handle({**begin, "op": op, **values}, CallId("", 0), 0.0)[0]
+        request = decode_request(machine, {**begin, "op": op, **values})
+        answer = machine.handle(request, CallId("", 0), 0.0)[0]
         assert isinstance(answer, Reply)
-        return answer.value
+        return encode(answer.value)
 
     ask("begin")
     return ask

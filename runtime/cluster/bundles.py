@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.api import implicit_job
 from runtime.calls import role_owners
+from runtime.control.membership.records import ReservedNode
 from runtime.control.membership.reservations import Release, Reserve, Vacate
-from runtime.control.membership.state import ReservedNode
 from runtime.errors import Closed, RuntimeFault
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from runtime.cluster.sharding import NamedSharding
 from runtime.cluster.spreading import Axes
 from runtime.cluster.supervisor import GroupSupervisor, WorkerBuilder
 from runtime.cluster.virtual import VirtualCluster
-from runtime.control.membership.state import TiedBundles
+from runtime.control.membership.records import TiedBundles
 from runtime.errors import (
     MisuseError,
     NotExposedError,

@@ -23,7 +23,7 @@ from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.calls import CallPart, GroupCaller, MultiWorkerFuture
-from runtime.control.membership.state import TiedBundles
+from runtime.control.membership.records import TiedBundles
 from runtime.control.public import run_with_client
 from runtime.errors import (
     Closed,

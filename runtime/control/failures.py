@@ -1,9 +1,9 @@
-"""The record of a worker's death, and which of several deaths was the first. Pure.
+"""Record how a worker has died, and decide which of several deaths has caused the others.
 
 The clocks of two hosts are never compared. Deaths are ordered by this evidence:
 
 1. Their kind. A lost host or a kill explains the errors of others, and is not caused by them. An
-   error that only tells of another worker's death (`PeerLostError` and the like) comes last.
+   error that only reports another worker's death (`PeerLostError` and the like) comes last.
 2. On one host, that host's monotonic clock. The moment of raising counts, since a worker that
    raised first may well exit last.
 3. Between hosts, when the reports reached the master, less how old each failure was by then.
@@ -17,13 +17,21 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any
 
-USAGE, HOST_LOST, TIMED_OUT, STOPPED = 2, 69, 124, 143
-"""Exit codes of a job that are no worker's own."""
+USAGE = 2
+"""The exit code of a job whose options or description are wrong."""
+HOST_LOST = 69
+"""The exit code of a job that cannot go on without a host that it has lost."""
+TIMED_OUT = 124
+"""The exit code of a job whose time is up."""
+STOPPED = 143
+"""The exit code of a job that was stopped from outside. A shell gives it for SIGTERM."""
+
 SIGNAL_HEAD_START_S = 0.1
-"""The errors that a death by signal causes can be written down before that death is seen."""
-_SELF_INFLICTED = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
+"""How much earlier than a death by signal the errors that it causes may be recorded."""
+_SELF_INFLICTED_CODES = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
 """Native code ends with these when it loses a connection, so they may be cause or consequence."""
-_CONSEQUENCES = ("PeerLostError", "BarrierBroken", "WorkerFailureError")
+_CONSEQUENTIAL_ERRORS = ("PeerLostError", "BarrierBroken", "WorkerFailureError")
+"""The errors that only report the death of another worker."""
 
 
 class DeathKind(IntEnum):
@@ -37,88 +45,111 @@ class DeathKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """How a worker ended. Its agent makes this record; the restart policy, `outcome.json` and the failure box use it."""
+    """How a worker has ended.
+
+    Its agent makes this record. The restart policy, `outcome.json` and the last screen use it.
+    """
 
     name: str
     role: str
     rank: int
     host: str = "localhost"
     pid: int = 0
-    """0: there was no process, or it was lost with its host; `cause` says which."""
+    """This is 0 if there was no process, or if it was lost with its host."""
     attempt: int = 0
     incarnation: int = 0
     code: int = 0
     signal: int = 0
     cause: str = ""
+    """How it has ended, in words."""
     at: float = 0.0
-    """The time of day, for people only; 0: not known."""
+    """The time of day, for people only. 0 means that it is not known."""
     error: dict[str, Any] = field(default_factory=dict)
-    """From its error file: type, message, traceback, and `final` if no restart would help."""
+    """What it has raised: "type", "message", "traceback", and "final" if no restart would help."""
     step: int | None = None
+    """The last step that it has reported."""
     recovered: bool = False
+    """Whether the job has gone on after this death."""
     evidence: str = ""
+    """What its host knows about a kill, such as that the kernel was out of memory."""
     last_lines: list[str] = field(default_factory=list)
     log_dir: str = ""
     lost: bool = False
-    """It was lost with its host."""
+    """Whether it was lost with its host."""
     host_time: float | None = None
-    """When it raised or died, by the monotonic clock of its host; None if that is not known."""
+    """When it raised or died, by the monotonic clock of its host. None means unknown."""
     job_time: float = 0.0
     """The same moment by the master's clock. It is late by the time that the report travelled."""
 
     @classmethod
     def of(cls, message: Mapping[str, Any]) -> Death:
-        """From a message that has these fields, and perhaps others."""
+        """Make a death from a dict that has its fields, and perhaps others."""
         return cls(**{key: message[key] for key in cls.__dataclass_fields__ if key in message})
 
     @property
     def exit_code(self) -> int:
-        """As the job's exit code."""
+        """Return the exit code as a shell gives it, with 128 added to the number of a signal."""
         return 128 + self.signal if self.signal else self.code
 
     @property
+    def is_final(self) -> bool:
+        """Return whether the worker has reported that no restart would help."""
+        return bool(self.error.get("final"))
+
+    @property
     def has_lost_a_save(self) -> bool:
-        """Tell whether the process has ended with the error of a checkpoint."""
-        return str(self.error.get("type", "")).rpartition(".")[2] == "CheckpointError"
+        """Return whether the process has ended with the error of a checkpoint."""
+        return self._error_class == "CheckpointError"
 
     @property
     def killed(self) -> bool:
-        """A signal ended it, or it exited with a signal's code, as after SIGTERM; it had not raised before."""
+        """Return whether a signal has ended the process, and it had not raised before.
+
+        A process that exits with the code of a signal, as many do after SIGTERM, counts too.
+        """
         return not self.error and (bool(self.signal) or 128 < self.code < 160)
 
     @property
     def summary(self) -> str:
-        """Say in one line what it raised, or else how it ended."""
+        """Return one line that says what it has raised, or else how it has ended."""
         lines = str(self.error.get("message") or self.cause).splitlines() or [""]
         is_syntax_error = lines[0].lstrip().startswith('File "')  # Its name comes last.
         return lines[-1] if is_syntax_error else lines[0]
 
     @property
-    def way(self) -> str:
-        """Name how it failed, without what differs from one time to the next."""
+    def category(self) -> str:
+        """Return the type of its error, or else its exit code. Similar failures have the same."""
         return str(self.error.get("type") or self.exit_code)
 
     @property
+    def is_consequence(self) -> bool:
+        """Return whether its error only reports the death of another worker."""
+        return self._error_class in _CONSEQUENTIAL_ERRORS
+
+    @property
     def kind(self) -> DeathKind:
-        """Tell how likely this death is to have caused others."""
+        """Return how likely this death is to have caused others."""
         if self.lost:
             return DeathKind.HOST_LOST
-        if self.killed and self.exit_code not in _SELF_INFLICTED:
+        if self.killed and self.exit_code not in _SELF_INFLICTED_CODES:
             return DeathKind.KILLED
-        if self.blames() is not None:
+        if self.is_consequence:
             return DeathKind.CONSEQUENCE
         return DeathKind.FAILED
 
-    def blames(self) -> str | None:
-        """The text of an error that tells of somebody else's death; None when it is of its own."""
-        if str(self.error.get("type", "")).rpartition(".")[2] in _CONSEQUENCES:
-            return str(self.error.get("message", ""))
-        return None
+    @property
+    def _error_class(self) -> str:
+        """Return the name of its error's class, without the module."""
+        return str(self.error.get("type", "")).rpartition(".")[2]
+
+    def blames(self, name: str) -> bool:
+        """Return whether its error reports the death of the actor `name`."""
+        return _mentions(str(self.error.get("message", "")), name)
 
 
 def sort_causes_first(failures: Sequence[Death]) -> list[Death]:
     """Sort deaths so that causes come before their consequences. Ties keep their order."""
-    # The report that travelled fastest tells best how a host's clock relates to the master's.
+    # The report that travelled fastest shows best how a host's clock relates to the master's.
     # One offset for each host keeps the order of its own deaths exact.
     offsets: dict[str, float] = {}
     for death in failures:
@@ -126,7 +157,7 @@ def sort_causes_first(failures: Sequence[Death]) -> list[Death]:
             offset = death.job_time - death.host_time
             offsets[death.host] = min(offset, offsets.get(death.host, offset))
 
-    def find_place(death: Death) -> tuple[DeathKind, float]:
+    def compute_sort_key(death: Death) -> tuple[DeathKind, float]:
         moment = death.job_time
         if death.host_time is not None:
             moment = death.host_time + offsets[death.host]
@@ -134,7 +165,7 @@ def sort_causes_first(failures: Sequence[Death]) -> list[Death]:
             moment -= SIGNAL_HEAD_START_S
         return death.kind, moment
 
-    return sorted(failures, key=find_place)
+    return sorted(failures, key=compute_sort_key)
 
 
 def find_first_failure(failures: Sequence[Death]) -> Death | None:
@@ -143,24 +174,29 @@ def find_first_failure(failures: Sequence[Death]) -> Death | None:
 
 
 def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death | None:
-    """The first of `current`; where it only tells of another's death, that one if it is `known`; and
-    so on, from consequence to cause."""
-    first, passed = find_first_failure(current), list[Death]()
-    while first is not None and (blamed := first.blames()) is not None:
-        passed.append(first)
-        causes = [f for f in known if f not in passed and _names(blamed, f.name)]
+    """Return the first of the `current` deaths, or the one of the `known` that has led to it.
+
+    While a death only reports that of another actor, follow it from consequence to cause.
+    """
+    death = find_first_failure(current)
+    visited: list[Death] = []
+    while death is not None and death.is_consequence:
+        visited.append(death)
+        causes = [other for other in known if other not in visited and death.blames(other.name)]
         if not causes:
             break
-        # Of several deaths of that name, take the last one before.
-        before = [f for f in causes if f.job_time <= first.job_time]
-        first = before[-1] if before else causes[0]
-    return first
+        # Of several deaths of the blamed actor, take the last one before this death.
+        earlier_causes = [cause for cause in causes if cause.job_time <= death.job_time]
+        death = earlier_causes[-1] if earlier_causes else causes[0]
+    return death
 
 
-def _names(sentence: str, name: str) -> bool:
-    """Whether an error's text names an actor: "trainer-1" is not in "trainer-10 is gone"."""
-    before, found, after = sentence.partition(name)
-    if not found:
+def _mentions(text: str, name: str) -> bool:
+    """Return whether a text names an actor. "trainer-10 is gone" does not name "trainer-1"."""
+    before, match, after = text.partition(name)
+    if not match:
         return False
-    whole_word = not (after[:1].isdigit() or before[-1:].isalnum() or before.endswith(("-", "_")))
-    return whole_word or _names(after, name)
+    is_whole_word = not (
+        after[:1].isdigit() or before[-1:].isalnum() or before.endswith(("-", "_"))
+    )
+    return is_whole_word or _mentions(after, name)

@@ -16,6 +16,7 @@ from runtime.job import JobSpec, RoleSpec
 from runtime.plan.placement import HostCapacity
 
 MASK_VARIABLE = "CUDA_VISIBLE_DEVICES"
+SHARE_TOLERANCE = 1e-6
 
 RankPlaces = dict[str, list[tuple[str, list[str]]]]
 """By role and rank: the worker's host, and its devices there."""

@@ -1,31 +1,140 @@
-"""Part of a plan."""
+"""Describe a job to the control plane, which then places it itself, also when its hosts change.
+
+The control plane never sees a `JobSpec`. It gets only what placement and restarts depend on.
+"""
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from typing import Any
+from typing import Any, Literal
 
-from runtime.job import (
-    JobSpec,
-)
+import msgspec
+from msgspec import field
+
+from runtime.base.messages import Payload, encode
+from runtime.job import JobSpec, Kind, RoleSpec
 from runtime.plan.devices import get_device_request
 
 
-def describe_roles(job: JobSpec) -> list[dict[str, Any]]:
-    """What the control plane knows of each role (`control.roster.Role`)."""
-    sets = {name: "+".join(sorted(together)) for together in job.collocations for name in together}
+class JobSettings(Payload):
+    """The launcher's options that the control plane needs."""
+
+    stop_timeout_s: float = 10.0
+    """How long a worker has between the request to stop and SIGKILL."""
+    timeout_s: float | None = None
+    """The job is stopped when it has run for this long."""
+    fewest: int = 1
+    """The job does not start with fewer hosts than this."""
+    most: int = 1
+    """The job starts as soon as it has this many hosts."""
+    last_call_s: float = 0.0
+    """How long a job that has the `fewest` hosts waits for more."""
+    join_timeout_s: float = 0.0
+    """How long a job or role that has too few hosts waits for another one to join."""
+    node_num: int | None = None
+    """The `JobSpec.node_num` of the job."""
+    embedded: bool = False
+    """Whether torchrun, srun or mpirun has started the workers."""
+
+
+class HostDescription(Payload):
+    """What one host offers to the job."""
+
+    name: str = ""
+    slots: int | None = None
+    """How many workers of elastic roles fit on the host. None means that no limit is known."""
+    role: str | None = None
+    """The role for which the host is kept."""
+    devices: list[str] = field(default_factory=list)
+    workers: int = 0
+    """How many workers of a `per_host` role the host takes. 0 means as many as the others."""
+    spare: bool = False
+    """Whether the host stays idle until it replaces another one."""
+    has_launcher: bool = False
+    """Whether the launcher of an attached job runs here. The job cannot go on without it."""
+    order: int | None = None
+    """The host's `--node-rank`."""
+    record: dict[str, Any] = field(default_factory=dict)
+    """For a host that joins, how commands reach it: the fields of a `status.records.JobHost`."""
+
+
+class RoleDescription(Payload):
+    """The size, devices and restart policy of one role. Most fields are those of its `RoleSpec`."""
+
+    name: str
+    kind: Kind = "simple"
+    total: int = 1
+    per_group: int = 1
+    nnodes: list[int] | None = None
+    """The fewest and the most hosts of an elastic role."""
+    nproc_per_node: int | None = None
+    per_host: bool = False
+    """Whether each host says itself how many workers it takes (`HostDescription.workers`)."""
+    accelerator: float = 0.0
+    """How many devices each worker needs. It may be a fraction."""
+    implied: bool = False
+    """Whether `accelerator` is only a default, so that the role can also run without devices."""
+    collocation: str = ""
+    """A key that is the same for all roles that share their hosts."""
+    policy: Literal["gang", "one", "never", "none"] = "none"
+    """The restart policy. "none" means that somebody else starts the role's processes."""
+    max: int = 0
+    """How often a gang, or a single actor, may be restarted after a failure."""
+    only_killed: bool = False
+    """Whether only a death by signal leads to a restart."""
+    driver: bool = False
+    """Whether the job waits for the role to return."""
+    join_timeout_s: float = 0.0
+    """The role's own `JobSettings.join_timeout_s`, if it is not 0."""
+    reservation: str = ""
+    """The key of the reservation on whose bundles the role runs. Such a role never moves."""
+
+
+class JobSetup(Payload):
+    """Everything that the control plane needs to begin a job."""
+
+    settings: JobSettings
+    nodes: list[HostDescription]
+    roles: list[RoleDescription]
+    held: bool = False
+    """Whether the program that starts the job keeps it alive, as a driver does."""
+    placed: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
+    """In an embedded job, by role, the node and the restart count of each rank."""
+
+
+def make_role_descriptions(job: JobSpec) -> list[RoleDescription]:
+    """Describe each role of a job."""
+    collocation_keys = {}
+    for collocated in job.collocations:
+        for name in collocated:
+            collocation_keys[name] = "+".join(sorted(collocated))
     return [
-        {
-            key: getattr(role, key)
-            for key in ("name", "kind", "total", "per_group", "nproc_per_node", "driver")
-        }
-        | asdict(role.restart)
-        | {
-            "nnodes": role.nnodes and list(role.nnodes),
-            "accelerator": get_device_request(role),
-            "implied": role.resource.implied,
-            "collocation": sets.get(role.name, ""),
-            "join_timeout_s": role.node_group_failover[1] if role.node_group_failover else 0.0,
-        }
-        for role in job.roles.values()
+        _describe_role(role, collocation_keys.get(role.name, "")) for role in job.roles.values()
     ]
+
+
+def describe_roles(job: JobSpec) -> list[dict[str, Any]]:
+    """Describe each role of a job as a dict."""
+    return [encode(msgspec.structs.asdict(role)) for role in make_role_descriptions(job)]
+
+
+def _describe_role(role: RoleSpec, collocation: str) -> RoleDescription:
+    join_timeout_s = 0.0
+    if role.node_group_failover:
+        _, join_timeout_s = role.node_group_failover
+    return RoleDescription(
+        name=role.name,
+        kind=role.kind,
+        total=role.total,
+        per_group=role.per_group,
+        nnodes=list(role.nnodes) if role.nnodes else None,
+        nproc_per_node=role.nproc_per_node,
+        # The role may have been given numbers and truth values of other types, such as numpy's.
+        accelerator=float(get_device_request(role)),
+        implied=bool(role.resource.implied),
+        collocation=collocation,
+        policy=role.restart.policy,
+        max=role.restart.max,
+        only_killed=bool(role.restart.only_killed),
+        driver=bool(role.driver),
+        join_timeout_s=float(join_timeout_s),
+    )

@@ -136,12 +136,14 @@ class Job:
         roster = self.world.roster
         runs = {peer for peer, process in self.processes.items() if process.client.alive}
         wanted = {
-            actor.peer for actor in roster.actors() if actor.desired == "run" or actor.start_pending
+            actor.peer
+            for actor in roster.iter_actors()
+            if actor.desired == "run" or actor.start_pending
         }
         return (
             roster.stage in ("running", "ended")
             and runs == wanted
-            and not any(a.due for a in roster.actors())
+            and not any(a.start_pending for a in roster.iter_actors())
         )
 
     def _finish(self) -> bool:

@@ -1,6 +1,6 @@
-"""The control plane with one thing wrong. A simulator that does not find these is worth nothing.
+"""List control planes with one thing wrong. A simulator that misses these is worth nothing.
 
-Each is a function, a piece of its source, and what takes the place of that.
+Each mutant is a function, a piece of its source, and what takes the place of that piece.
 """
 
 from __future__ import annotations
@@ -13,18 +13,29 @@ from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import KvStore
 from runtime.control.master import Master
-from runtime.control.membership import admission, bad_hosts, placement, restart, stop_order
+from runtime.control.membership import (
+    admission,
+    bad_hosts,
+    evictions,
+    host_loss,
+    job_end,
+    placement,
+    reconcile,
+    restart,
+    stop_order,
+)
 from runtime.control.membership.state import JobState
 from runtime.control.membership.state_machine import Membership
 from runtime.control.plane import ControlPlane
 
 
 def mutated(function: Any, old: str, new: str) -> Any:
-    """The code of `function` with that change."""
-    source, made = textwrap.dedent(inspect.getsource(function)), {}
+    """Return the code of `function` with `old` replaced by `new`."""
+    source = textwrap.dedent(inspect.getsource(function))
+    namespace = {}
     assert old in source, f"{function.__qualname__} has changed"
-    exec(source.replace(old, new), function.__globals__, made)
-    return made[function.__name__].__code__
+    exec(source.replace(old, new), function.__globals__, namespace)
+    return namespace[function.__name__].__code__
 
 
 MUTANTS = {
@@ -45,39 +56,87 @@ MUTANTS = {
     "master ignores heartbeats": (Master._answer_own_request, "if call.client", "if None"),
     "master wakes one question only": (Master._follow_entry, "(topic, ()))", "(topic, ()))[:1]"),
     "a new master gives no leases": (Master.take_over, "last_heard.get(agent, now)", "0.0"),
-    "a dump forgets requests": (Membership.load, "JobState.of(state)", 'JobState.of(state | {"requests": []})'),
-    "an agent is not told to stop": (JobState.stop, "self.wake(actor.node)", "pass"),
+    "a dump forgets requests": (Membership.load, "(state, ", '(state | {"waiting_requests": []}, '),
+    "an agent is not told to stop": (JobState.ask_to_stop, "self.wake_agent(actor.node)", "pass"),
     "a new role reuses process names": (JobState.incarnate, "self.roles[actor.role].added", "0"),
-    "the port is told to nobody": (Membership._port, "self._job.wake(node)", "pass"),
-    "the budget is forgotten": (restart._restart, "counter.restarts += 1", "pass"),
+    "the port is told to nobody": (Membership._set_port, "self._job.wake_agents_of(role)", "pass"),
+    "the budget is forgotten": (restart._use_up_restart, "leader.restarts += 1", "pass"),
     "a lost host uses up a restart": (restart._restart, "actor.displaced", "False"),
     "a gang fails before a loss is known": (restart._stop_gang, "> 1", "> 99"),
-    "a gang does not wait for its ranks": (restart._advance_together, "not role.has_processes", "True"),
-    "one failure restarts all": (restart.ended, '== "gang"', '!= ""'),
-    "never is restarted": (restart.ended, '== "never"', "is None"),
-    "a lost host is ignored": (restart.lose, "actor.node == number", "False"),
-    "a worker starts on a lost host": (restart._advance_each, "not job.is_unplaced(actor)", "True"),
-    "the job ends before its workers": (restart.advance, "r.has_processes", "False"),
-    "the first driver ends the job": (restart._maybe_finish, "any(a.start_pending", "all(a.start_pending"),
+    "a gang does not wait for its ranks": (
+        restart._start_together,
+        "not role.has_processes",
+        "True",
+    ),
+    "one failure restarts all": (restart.handle_exit, '== "gang"', '!= ""'),
+    "never is restarted": (restart.handle_exit, '== "never"', "is None"),
+    "a lost host is ignored": (host_loss.lose_host, "actor.node == number", "False"),
+    "a worker starts on a lost host": (restart._start_each, "not job.is_unplaced(actor)", "True"),
+    "the job ends before its workers": (
+        job_end.end_if_workers_are_gone,
+        "role.has_processes",
+        "False",
+    ),
+    "the first driver ends the job": (job_end._is_working, "any(actor", "all(actor"),
     "an added service ends the job": (restart._give_up, "not role.added", "True"),
-    "a role is forgotten while it runs": (restart._advance_roles, "not role.has_processes", "True"),
-    "spares are not used": (placement._fit, 'node.state != "up"', 'node.replaces >= 0 or node.state != "up"'),
+    "a role is forgotten while it runs": (
+        reconcile._forget_removed_roles,
+        "not role.has_processes",
+        "True",
+    ),
+    "spares are not used": (
+        placement._fit_unit,
+        'node.state != "up"',
+        'node.replaces >= 0 or node.state != "up"',
+    ),
     "new roles take spares": (placement.find_usable_nodes, "not node.spare", "True"),
-    "a move overbooks a device": (placement._fit, "<= 1 + 1e-6", "<= 9"),
-    "an addition overbooks a device": (placement.place_new, "_compute_taken_shares(job, n, on[n])", "{}"),
-    "a role takes reserved devices": (placement._compute_taken_shares, "reserved.node == node", "False"),
-    "a group gives its devices up with its cluster": (placement._is_covered, " in job.reservations", ""),
-    "a reservation outlives its owner": (JobState.drop_claims, "one.owner != peer", "True"),
-    "a group outlives its cluster": (restart._remove_orphaned_groups, "not role.removing", "False"),
+    "a move overbooks a device": (placement._fit_unit, "<= 1 + SHARE_TOLERANCE", "<= 9"),
+    "an addition overbooks a device": (
+        placement._compute_capacities,
+        "_compute_taken_shares(job, number, residents[number])",
+        "{}",
+    ),
+    "a role takes reserved devices": (
+        placement._compute_taken_shares,
+        "reserved.node == node",
+        "False",
+    ),
+    "a group gives its devices up with its cluster": (
+        placement._is_covered_by_reservation,
+        " in job.reservations",
+        "",
+    ),
+    "a reservation outlives its owner": (JobState.drop_claims, "reservation.owner != peer", "True"),
+    "a group outlives its cluster": (
+        reconcile._remove_orphaned_groups,
+        "not role.removing",
+        "False",
+    ),
     "a group waits for a host": (restart._wait_for_host, "if role.reservation:", "if False:"),
-    "a move splits a group": (placement._bundles, "// role.per_group", ""),
-    "a role shrinks below its minimum": (placement.resized, ">= fewest", ">= 1"),
-    "a role does not shrink": (placement.resized, ">= fewest", ">= 99"),
-    "a role grows past its maximum": (placement.resized, "< most", "< 99"),
-    "an unfit host ends the job": (bad_hosts.is_on_trial, "since is not None", "False"),
-    "a rank stays on a failing host": (bad_hosts.count_failures_on_failing_host, "+ _LEAD", "+ 99"),
-    "a partner moves while it runs": (restart._leave_failing_hosts, "if running:", "if False:"),
+    "a move splits a group": (
+        placement._split_into_units,
+        "// job.roles[actor.role].per_group",
+        "",
+    ),
+    "a role shrinks below its minimum": (placement.resize_role, ">= fewest_hosts", ">= 1"),
+    "a role does not shrink": (placement.resize_role, ">= fewest_hosts", ">= 99"),
+    "a role grows past its maximum": (placement.resize_role, ">= most_hosts", ">= 99"),
+    "an unfit host ends the job": (bad_hosts.is_on_trial, "arrival_time is not None", "False"),
+    "a rank stays on a failing host": (
+        bad_hosts.count_failures_on_failing_host,
+        "+ _EXCESS_FAILURES",
+        "+ 99",
+    ),
+    "a partner moves while it runs": (evictions.leave_failing_hosts, "if running:", "if False:"),
     "all are stopped at once": (stop_order.stop_drivers, "role.drives", "True"),
-    "who serves waits out the time": (stop_order.advance, "not _has_working_driver(job)", "False"),
-    "requests are not tried again": (admission.retry_requests, "= job.requests, []", "= [], job.requests"),
-}  # fmt: skip
+    "who serves waits out the time": (
+        stop_order.stop_the_rest_if_unneeded,
+        "not _has_working_driver(job)",
+        "False",
+    ),
+    "requests are not tried again": (
+        admission.retry_waiting_requests,
+        "earlier_requests = job.waiting_requests",
+        "return",
+    ),
+}

@@ -195,7 +195,7 @@ class ReplicatedJob:
             next(program)
 
     def _get_worker(self, rank):
-        return self._twin.plane.state_machines["membership"]._job.find(f"w-{rank}").peer
+        return self._twin.plane.state_machines["membership"]._job.find_actor(f"w-{rank}").peer
 
     def _get_newest_agent(self):
         return next(reversed(self._replicas))

@@ -116,7 +116,7 @@ class Schedule:
             # Its host kills it a moment after the cable is back.
             asyncio.get_running_loop().call_later(cut_s + 2, sending.cancel)
             await asyncio.sleep(3)
-            self._master.loses(self._master.machine._job.find("trainer-0").node)
+            self._master.loses(self._master.machine._job.find_actor("trainer-0").node)
             self.seen["lost"] += 1
         else:
             # A process that only ends is not fenced: what it has sent is still carried out.
@@ -165,7 +165,7 @@ MUTANTS = {
         "link.traffic_class is not TrafficClass.CONTROL",
         "False",
     ),
-    "the master tells no losses": (queries.layout, "if version > since]", "if False]"),
+    "the master tells no losses": (queries.describe_layout, "if version > since]", "if False]"),
     "the master fences who has exited": (
         JobState.fence,
         "actor.live = False",

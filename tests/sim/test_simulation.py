@@ -10,6 +10,7 @@ from collections import Counter
 
 import pytest
 
+from runtime.base.messages import encode
 from runtime.control import failures
 from runtime.control.membership import queries
 from runtime.status.outcome import list_failures
@@ -57,7 +58,7 @@ def test_a_seed_decides_everything() -> None:
 def _compare_with_true_clocks(seed: int) -> None:
     def decide(skew_s: float) -> object:
         roster = play(seed, skew_s).world.roster
-        end = queries.end(roster, {})
+        end = encode(queries.wait_for_end(roster))
         order = [failure["name"] for failure in list_failures(end)]
         return end["code"], end["restarts"], order, roster.roles
 

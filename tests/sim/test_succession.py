@@ -75,11 +75,15 @@ async def test_the_launcher_of_a_host_that_joined_takes_all_that_its_agent_repor
 
 
 MUTANTS = {
-    "additions": (Membership.load, "(state)", '(state | {"additions": 0})'),
+    "additions": (Membership.load, "(state, ", '(state | {"additions": 0}, '),
     "names": (NameDirectory.load, 'state["names"]', "{}"),
-    "open saves": (Commits.load, "some.items()", "()"),
-    "the latest save": (Commits.load, 'state["latest"]', "None"),
-    "leases": (ShardLeases.load, "**dataset", '**dataset | {"open": {0: {}}}'),
+    "open saves": (Commits.load, "(state, ", '(state | {"open_saves": {}}, '),
+    "the latest save": (Commits.load, "(state, ", '(state | {"latest": None}, '),
+    "leases": (
+        ShardLeases.load,
+        "_ShardLeasesState)",
+        "_ShardLeasesState)\n    for d in self._state.datasets.values(): d.open_shards = {0: {}}",
+    ),
 }
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
+from runtime.control.membership.messages import AddRoles
 from tests.sim.referee import demand
 from tests.sim.world import World
 
@@ -49,7 +50,7 @@ class Umpire:
         for seat in self._seats.values():
             if message.get("peer") == seat.peer and (message.get("code") or message.get("signal")):
                 self._heard_end(seat, message)
-            elif message["op"] in ("restart", "remove") and message["role"] == seat.unit[0]:
+            elif message["op"] in ("restart", "remove") and message.get("role") == seat.unit[0]:
                 self._causes[seat.unit].add("asked")
             elif "joins" in message and seat.unit[0] == "t":
                 self._causes[seat.unit].add("joined")
@@ -154,7 +155,7 @@ class Umpire:
 
     def _check_order_of_stop(self, job: Any) -> None:
         if job.stage != "stopping" or job.code in (None, 69):
-            self._serving = {a.peer for a in job.actors() if a.desired == "run"}
+            self._serving = {a.peer for a in job.iter_actors() if a.desired == "run"}
             return
         drivers = [a for role in job.roles.values() if role.driver for a in role.actors]
         demand(all(a.desired != "run" for a in drivers), drivers, "are not asked to stop")
@@ -228,7 +229,7 @@ class Umpire:
             ):
                 return True
         homes = {actor.node for actor in role.actors if not job.is_unplaced(actor)}
-        used = {actor.node for actor in job.actors()}
+        used = {actor.node for actor in job.iter_actors()}
         empty = any(node.state == "up" and n not in used for n, node in enumerate(job.nodes))
         may_shrink = role.nnodes and role.policy == "gang" and len(homes) >= role.nnodes[0]
         return any(map(job.is_unplaced, role.actors)) and not empty and not may_shrink
@@ -261,7 +262,7 @@ def _is_leaving_with_a_partner(job: Any, role: Any, seat: Seat) -> bool:
     """Tell whether an actor may be stopped because one that it must stay with has failed."""
     nodes = {a.node for a in role.actors} if role.policy == "gang" else {seat.node}
     for death in job.failures:
-        other = None if death.recovered else job.find(death.name)
+        other = None if death.recovered else job.find_actor(death.name)
         if (
             other is None
             or other.node not in nodes
@@ -291,7 +292,7 @@ def _check_devices(job: Any) -> None:
         for reserved in reservation.nodes:
             for device in reserved.devices:
                 taken[reserved.node, device] += reservation.gpus_per_bundle
-    for actor in job.actors():
+    for actor in job.iter_actors():
         reservation = job.reservations.get(job.roles[actor.role].reservation)
         if reservation is not None:
             bundles = [(one.node, [device]) for one in reservation.nodes for device in one.devices]
@@ -305,7 +306,7 @@ def _check_devices(job: Any) -> None:
     demand(max(taken.values(), default=0) <= 1, "a device is given out twice:", taken)
     usable = [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
     if any(not taken[n, "0"] and not taken[n, "1"] for n in usable):
-        for _, request, _ in job.requests:
-            demand(request["op"] == "add", request, "waits beside an empty host")
-            (role,) = request["roles"]
-            demand(role["total"] * role["accelerator"] > 2, request, "waits beside an empty host")
+        for _, request, _ in job.waiting_requests:
+            demand(isinstance(request, AddRoles), request, "waits beside an empty host")
+            (role,) = request.roles
+            demand(role.total * role.accelerator > 2, request, "waits beside an empty host")

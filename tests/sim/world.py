@@ -164,7 +164,12 @@ class World:
         for peer in self.clients:
             self.master.handle_loss(peer, "the end", self.now)
         plane = self.master.plane
-        left = plane._clients, self.master._waiting, self.master._by_topic, self.roster.requests
+        left = (
+            plane._clients,
+            self.master._waiting,
+            self.master._by_topic,
+            self.roster.waiting_requests,
+        )
         left += (
             plane.state_machines["barrier"].dump()["arrived"],
             plane.state_machines["directory"].dump()["names"],
@@ -201,7 +206,7 @@ class Client:
         fenced = self.peer in self.world.referee.gone
         entered = CallId(self.peer, number) in self.world.referee.executed  # else it is a question
         demand(
-            fenced or not entered or first == answer,
+            fenced or not entered or msgpack.packb(first) == msgpack.packb(answer),
             self.peer,
             number,
             "was answered",

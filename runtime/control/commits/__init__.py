@@ -1,0 +1,5 @@
+"""Bring the ranks' saves of one step together, and decide whether the step counts.
+
+This is a state machine of the control plane. Begin with `state_machine.py`. `messages.py` has its
+requests, and `events.py` has what it exchanges with the membership.
+"""

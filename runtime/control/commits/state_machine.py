@@ -1,305 +1,406 @@
-"""The pure machine "commits": brings the ranks' saves of one step together, and decides whether the step counts.
+"""Lead the ranks of a role through a save. Each rank sends these requests, in this order:
 
-    begin       a rank's state is in its agent's hands
-    others?     the other steps that are being saved there: their parts are no leftovers
-    offer       the ids of its blobs. With the last offer the writing is divided: equal blobs are written once
-    share?      what the rank is to write
-    written     that is durable. The last rank gets the manifest, writes it, and says `committed`
-    outcome?    whether the step counts
+    BeginSave         the rank has handed its state to its agent
+    ListOtherSteps    which other steps are being saved there, so that their parts are left alone
+    OfferBlobs        the ids of its blobs; after the last offer the writing is divided
+    GetShare          what the rank is to write, so that equal blobs are written only once
+    ReportWritten     that is durable; the last rank gets the manifest
+    ReportCommitted   from the last rank only, once it has written the manifest
+    GetSaveOutcome    whether the step counts
 
-Agents ask for their writers (`checkpoint/writer.py`), so a save goes on when its worker dies. It fails when a rank says
-`failed`, when an agent of it is lost, and when a rank cannot come any more.
+Agents send them on behalf of their writers (`checkpoint/writer.py`), so a save goes on when its
+worker dies. A save fails when a writer reports a failure, when an agent that it needs is lost, and
+when a rank cannot begin it any more.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, assert_never
 
-from runtime.control.messages import asked, mapping, operation, text, whole
-from runtime.control.state_machine import CallId, Changed, Effect, Emit, Later, Message, Reply
+from msgspec import field
+
+from runtime.base.messages import Payload, decode, encode
+from runtime.control.commits.events import RankExited, SaveCommitted, SaveFailed
+from runtime.control.commits.messages import (
+    BeginSave,
+    BlobSlice,
+    CommitsRequest,
+    GetLatestCheckpoint,
+    GetSaveOutcome,
+    GetShare,
+    LatestCheckpoint,
+    ListOtherSteps,
+    ManifestDraft,
+    NotifyCheckpoint,
+    OfferBlobs,
+    OfferedBlob,
+    OtherSteps,
+    ReportCommitted,
+    ReportSaveFailed,
+    ReportWritten,
+    SaveGoesOn,
+    SaveOutcome,
+    StepRequest,
+    WaitForSaves,
+    WriteManifest,
+    WriteShare,
+)
+from runtime.control.events import MemberChanged
+from runtime.control.state_machine import (
+    CallId,
+    Changed,
+    Effect,
+    Emit,
+    Event,
+    Later,
+    Reply,
+    StateMachine,
+)
 from runtime.errors import join_names
 
 BEGIN_TIMEOUT_S = 300.0
-"""A save fails if some rank has not begun it so long after the first."""
-EVERY_RANK_ADVICE = "every rank of the role must call save() with the same step on the same path, or one with alone=True"
+"""A save fails if some rank has not begun it this long after the first rank."""
+EVERY_RANK_ADVICE = (
+    "every rank of the role must call save() with the same step on the same path, "
+    "or one with alone=True"
+)
 _SMALLEST_EXTENT = 4 << 20
+"""A blob that several ranks have is divided among them only into pieces of at least this size."""
 _OUTCOMES_KEPT = 4096
+"""How many ended saves are remembered."""
+
+_Extents = dict[str, list[list[int]]]
+"""By id, where the pieces of each blob are: the rank, the offset in its part file, the length."""
 
 
-@dataclass(slots=True)
-class _Save:
-    """One step of one role. `agents` has the ranks that have begun, `unwritten` the shares that are not durable yet,
-    and `extents` is by blob. `committer` is the rank that got the manifest to write."""
+class _StepSave(Payload):
+    """The save of one step by all ranks of one role."""
 
     path: str
     role: str
     step: int
     world: int
-    until: float
+    deadline: float
+    """When the save fails unless all ranks have begun it."""
     agents: dict[int, str] = field(default_factory=dict)
-    offers: dict[int, dict[str, Any]] = field(default_factory=dict)
-    unwritten: dict[int, list[list[Any]]] = field(default_factory=dict)
-    extents: dict[str, list[list[int]]] = field(default_factory=dict)
+    """By each rank that has begun the save, its agent."""
+    offers: dict[int, dict[str, OfferedBlob]] = field(default_factory=dict)
+    unwritten: dict[int, list[BlobSlice]] = field(default_factory=dict)
+    """By rank, the shares that are not durable yet."""
+    extents: _Extents = field(default_factory=dict)
+    """Where the blobs will be. This is empty until all ranks have made their offers."""
     metadata: str = ""
     committer: int | None = None
+    """The rank that has got the manifest to write."""
 
     @property
-    def missing(self) -> list[int]:
-        return [rank for rank in range(self.world) if rank not in self.agents]
+    def has_all_ranks(self) -> bool:
+        """Return whether every rank has begun the save."""
+        return len(self.agents) == self.world
+
+    def needs_writer_of(self, rank: int) -> bool:
+        """Return whether the save cannot be completed without the writer of this rank."""
+        return not self.extents or rank in self.unwritten or rank == self.committer
+
+    def draft_manifest(self) -> ManifestDraft:
+        """Return the manifest of a save whose shares are all written."""
+        blob_ids_by_rank = []
+        for rank in range(self.world):
+            blob_ids_by_rank.append({name: blob.id for name, blob in self.offers[rank].items()})
+        return ManifestDraft(self.step, self.metadata, blob_ids_by_rank, self.extents)
 
 
-def divide_writes(offers: Mapping[int, Mapping[str, Any]]) -> tuple[dict[str, Any], dict[int, Any]]:
-    """From each rank's [id, size] by name: each blob's extents [rank, place in its file, length], and what each rank
-    writes, [id, start, length]."""
-    owners = defaultdict[tuple[str, int], set[int]](set)
+class _CommitsState(Payload, omit_defaults=False):
+    """The whole state of the commits. A save is known by the token of its first rank."""
+
+    open_saves: dict[str, _StepSave] = field(default_factory=dict)
+    failed_saves: dict[str, _StepSave] = field(default_factory=dict)
+    """The failed saves that some rank has yet to begin. It then learns of the failure."""
+    outcomes: dict[str, SaveOutcome] = field(default_factory=dict)
+    exits: dict[str, dict[int, RankExited]] = field(default_factory=dict)
+    """By role and rank, how the ranks have ended that have no process now."""
+    latest: LatestCheckpoint | None = None
+
+
+def divide_writes(
+    offers: Mapping[int, Mapping[str, OfferedBlob]],
+) -> tuple[_Extents, dict[int, list[BlobSlice]]]:
+    """Divide the writing of the offered blobs evenly among the ranks that have them.
+
+    Return where each blob will be, and what each rank is to write.
+    """
+    owners = defaultdict[OfferedBlob, set[int]](set)
     for rank, blobs in offers.items():
-        for blob, size in blobs.values():
-            owners[blob, size].add(rank)
-    load, extents = dict.fromkeys(offers, 0), defaultdict[str, Any](list)
-    shares: dict[int, Any] = {rank: [] for rank in offers}
-    for blob, size in sorted(owners, key=lambda key: (len(owners[key]), -key[1], key)):
-        least_loaded = sorted(owners[blob, size], key=lambda rank: (load[rank], rank))
-        ranks = least_loaded[: max(1, size // _SMALLEST_EXTENT)]
-        for number, rank in enumerate(ranks):
-            start, end = (size * n // len(ranks) for n in (number, number + 1))
-            extents[blob].append([rank, load[rank], end - start])
-            shares[rank].append([blob, start, end - start])
-            load[rank] += end - start
-    return dict(extents), shares
+        for blob in blobs.values():
+            owners[blob].add(rank)
+
+    bytes_to_write = dict.fromkeys(offers, 0)
+    extents: _Extents = {}
+    shares: dict[int, list[BlobSlice]] = {rank: [] for rank in offers}
+    # Blobs with few owners leave little choice, so they go first. The others even out the load.
+    for blob in sorted(owners, key=lambda blob: (len(owners[blob]), -blob.size, blob)):
+        least_loaded = sorted(owners[blob], key=lambda rank: (bytes_to_write[rank], rank))
+        writers = least_loaded[: max(1, blob.size // _SMALLEST_EXTENT)]
+        for index, rank in enumerate(writers):
+            start = blob.size * index // len(writers)
+            end = blob.size * (index + 1) // len(writers)
+            length = end - start
+            extents.setdefault(blob.id, []).append([rank, bytes_to_write[rank], length])
+            shares[rank].append(BlobSlice(blob.id, start, length))
+            bytes_to_write[rank] += length
+    return extents, shares
 
 
-class Commits:
-    """A save is known by the `token` of its first rank. Every message about one that is over is answered with its
-    outcome: {error, discard}, where `discard` says that no manifest can name its parts."""
+class Commits(StateMachine):
+    """The state machine of a job's saves."""
 
-    questions = ("others", "share", "outcome", "settled", "latest")
+    accepts = CommitsRequest
+    listens_to = (MemberChanged, RankExited)
 
     def __init__(self) -> None:
-        self._open: dict[str, _Save] = {}
-        self._failed: dict[str, _Save] = {}
-        """Those of whose failure some rank is still to hear when it begins."""
-        self._outcomes: dict[str, dict[str, Any]] = {}
-        self._down: dict[str, dict[int, str]] = {}
-        """By role and rank, why it has no process."""
-        self._latest: dict[str, Any] | None = None
-        self._out: list[Effect] = []
+        self._state = _CommitsState()
+        self._effects: list[Effect] = []
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        if message.get("op") == "member":
-            self._member(message)
-            return self._effects()
-        call = asked(message, call)
-        operations: dict[str, Callable[[Message], Any]] = {
-            "begin": lambda _: self._begin(message, call.client, now),
-            "notify": lambda _: self._notify(
-                message, text(message, "name", call.client.rpartition(".")[0])
-            ),
-            "latest": lambda _: self._latest,
-            "settled": self._settled,
-            **dict.fromkeys(
-                ("others", "offer", "share", "written", "committed", "failed", "outcome"),
-                self._step,
-            ),
-        }
-        answer = operation("commits", operations, message)(message)
-        return [answer if isinstance(answer, Later) else Reply(call, answer), *self._effects()]
+    # -- the interface of a state machine -----------------------------------------------------
 
-    def tick(self, now: float) -> list[Effect]:
-        for token, save in list(self._open.items()):
-            if save.until <= now and save.missing:
-                late = join_names([str(rank) for rank in save.missing], 8)
-                self._end(
-                    token,
-                    f"rank {late} did not save it within {BEGIN_TIMEOUT_S:g} s; {EVERY_RANK_ADVICE}",
+    def handle(self, request: CommitsRequest, call: CallId, now: float) -> list[Effect]:
+        """Answer a request, and report the saves that it has ended."""
+        answer: object = None
+        match request:
+            case BeginSave():
+                answer = self._begin(request, call.client, now)
+            case WaitForSaves():
+                answer = self._wait_for_saves(request)
+            case GetLatestCheckpoint():
+                answer = self._state.latest
+            case NotifyCheckpoint():
+                worker = request.name
+                if worker is None:
+                    worker, _, _ = call.client.rpartition(".")
+                self._set_latest(
+                    LatestCheckpoint(
+                        request.step, request.path, worker, request.size, request.metadata
+                    )
                 )
-        return self._effects()
+            case _:
+                answer = self._continue_save(request)
+        reply = answer if isinstance(answer, Later) else Reply(call, answer)
+        return [reply, *self._take_effects()]
 
-    def get_deadline(self) -> float | None:
-        return min((s.until for s in self._open.values() if len(s.agents) < s.world), default=None)
+    def handle_event(self, event: Event, now: float) -> list[Effect]:
+        """Keep track of the ranks that have no process, and fail the saves that wait for them."""
+        match event:
+            case RankExited():
+                self._state.exits.setdefault(event.role, {})[event.rank] = event
+                for token, save in list(self._state.open_saves.items()):
+                    if save.role == event.role:
+                        self._fail_if_deserted(token, save)
+            case MemberChanged(state="starting" | "removed"):
+                self._forget_exit(event)
+        return self._take_effects()
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        role, _, number = peer.rpartition(".")[0].rpartition("-")
-        rank = int(number) if number.isdecimal() and not role.startswith("@") else None
-        if rank is not None:
-            self._down.setdefault(role, {})[rank] = cause
-        for token, save in list(self._open.items()):
-            if save.role == role:
-                self._end_if_deserted(token, save)
-            elif rank is None and (
-                ranks := [r for r, at in save.agents.items() if at == peer and _owes(save, r)]
-            ):
-                self._end(token, f"the host of rank {ranks[0]} is lost: {cause}")
-        return self._effects()
+        """Fail the saves that still need a writer of a lost agent."""
+        for token, save in list(self._state.open_saves.items()):
+            for rank, agent in save.agents.items():
+                if agent == peer and save.needs_writer_of(rank):
+                    self._end_save(token, f"the host of rank {rank} is lost: {cause}")
+                    break
+        return self._take_effects()
 
-    def cancel(self, call: CallId, now: float) -> list[Effect]:
-        return []
+    def tick(self, now: float) -> list[Effect]:
+        """Fail the saves that some rank has not begun in time."""
+        for token, save in list(self._state.open_saves.items()):
+            if save.deadline > now:
+                continue
+            late_ranks = [str(rank) for rank in range(save.world) if rank not in save.agents]
+            if late_ranks:
+                error = (
+                    f"rank {join_names(late_ranks, 8)} did not save it within {BEGIN_TIMEOUT_S:g} s"
+                )
+                self._end_save(token, f"{error}; {EVERY_RANK_ADVICE}")
+        return self._take_effects()
 
-    def explain_wait(self, call: CallId) -> str | None:
-        return None
+    def get_deadline(self) -> float | None:
+        """Return the earliest deadline of the saves that still wait for a rank."""
+        saves = self._state.open_saves.values()
+        return min((save.deadline for save in saves if len(save.agents) < save.world), default=None)
 
     def dump(self) -> dict[str, Any]:
-        saves = [
-            {token: asdict(save) for token, save in some.items()}
-            for some in (self._open, self._failed)
-        ]
-        return {
-            "saves": saves,
-            "outcomes": self._outcomes,
-            "down": self._down,
-            "latest": self._latest,
-        }
+        """Return the whole state as plain data."""
+        state: dict[str, Any] = encode(self._state)
+        return state
 
     def load(self, state: dict[str, Any]) -> None:
-        self._open, self._failed = (
-            {token: _Save(**save) for token, save in some.items()} for some in state["saves"]
-        )
-        self._outcomes, self._down, self._latest = state["outcomes"], state["down"], state["latest"]
+        """Take over a state that `dump` has returned."""
+        self._state = decode(state, _CommitsState)
 
-    def _begin(self, message: Message, agent: str, now: float) -> str:
-        """{token, path, role, step, world, rank}. Gives the save's token."""
-        new = _Save(
-            text(message, "path"),
-            text(message, "role"),
-            whole(message, "step"),
-            whole(message, "world"),
-            now + BEGIN_TIMEOUT_S,
-        )
-        own, rank = text(message, "token"), whole(message, "rank")
-        awaiting = {
+    # -- requests -----------------------------------------------------------------------------
+
+    def _begin(self, request: BeginSave, agent: str, now: float) -> str:
+        """Add a rank to the save of its step, or open that save. Return the save's token."""
+        state = self._state
+        awaiting_this_rank = {
             token: save
-            for token, save in (self._failed | self._open).items()
-            if (save.path, save.role, save.world) == (new.path, new.role, new.world)
-            and rank not in save.agents
+            for token, save in (state.failed_saves | state.open_saves).items()
+            if (save.path, save.role, save.world) == (request.path, request.role, request.world)
+            and request.rank not in save.agents
         }
-        for token, save in awaiting.items():
-            if save.step == new.step:
-                save.agents[rank] = agent
+        for token, save in awaiting_this_rank.items():
+            if save.step == request.step:
+                save.agents[request.rank] = agent
                 return token
-        new.agents[rank] = agent
-        self._open[own] = new
-        # A rank has one save at a time, so of two different steps one cannot be completed.
-        for token, save in awaiting.items():
-            if token in self._open:
-                steps = f"rank {min(save.agents)} saves step {save.step} and rank {rank} step {new.step}"
-                self._end(token if save.step < new.step else own, f"{steps}; {EVERY_RANK_ADVICE}")
-        self._end_if_deserted(own, new)
-        return own
 
-    def _step(self, message: Message) -> Any:
-        token, rank = text(message, "token"), whole(message, "rank")
-        if (save := self._open.get(token)) is None:
-            return self._outcomes.get(
-                token, {"error": "its outcome is not known any more", "discard": False}
-            )
-        match message["op"]:
-            case "others":
-                return {
-                    "steps": [
-                        s.step for s in self._open.values() if s.path == save.path and s is not save
-                    ]
-                }
-            case "offer":
-                save.offers[rank] = mapping(message, "blobs")
-                if rank == 0:
-                    save.metadata = message["metadata"]
-                if len(save.offers) == save.world:
-                    save.extents, save.unwritten = divide_writes(save.offers)
-                    self._out.append(Changed(f"save {token}"))
-                return {}
-            case "share" if save.extents:
-                return {"share": save.unwritten[rank]}
-            case "written":
-                del save.unwritten[rank]
+        deadline = now + BEGIN_TIMEOUT_S
+        new_save = _StepSave(request.path, request.role, request.step, request.world, deadline)
+        new_save.agents[request.rank] = agent
+        state.open_saves[request.token] = new_save
+
+        # A rank has one save at a time, so of two different steps the earlier cannot be completed.
+        for token, save in awaiting_this_rank.items():
+            if token in state.open_saves:
+                earlier_token = token if save.step < request.step else request.token
+                error = (
+                    f"rank {min(save.agents)} saves step {save.step} "
+                    f"and rank {request.rank} step {request.step}; {EVERY_RANK_ADVICE}"
+                )
+                self._end_save(earlier_token, error)
+        self._fail_if_deserted(request.token, new_save)
+        return request.token
+
+    def _continue_save(self, request: StepRequest) -> object:
+        """Answer a request about a save that has begun. If it is over, answer with its outcome."""
+        token = request.token
+        save = self._state.open_saves.get(token)
+        if save is None:
+            forgotten = SaveOutcome("its outcome is not known any more", discard=False)
+            return self._state.outcomes.get(token, forgotten)
+
+        match request:
+            case ListOtherSteps():
+                return self._list_other_steps(save)
+            case OfferBlobs():
+                self._take_offer(save, request)
+                return SaveGoesOn()
+            case GetShare() if save.extents:
+                return WriteShare(save.unwritten[request.rank])
+            case GetShare() | GetSaveOutcome():
+                why = f"waiting for the other ranks to save step {save.step}"
+                return Later(_make_topic(token), why)
+            case ReportWritten():
+                del save.unwritten[request.rank]
                 if save.unwritten:
-                    return {}
-                save.committer = rank
-                return {"manifest": _manifest(save)}
-            case "committed":
-                self._notify(
-                    {**message, "step": save.step, "metadata": save.metadata}, message["name"]
+                    return SaveGoesOn()
+                save.committer = request.rank
+                return WriteManifest(save.draft_manifest())
+            case ReportCommitted():
+                self._set_latest(
+                    LatestCheckpoint(
+                        save.step, request.path, request.name, request.size, save.metadata
+                    )
                 )
-                return self._end(token, "")
-            case "failed":
-                if _owes(save, rank):
-                    return self._end(token, text(message, "error"), bool(message.get("discard")))
-                return {}
-        return Later(f"save {token}", f"waiting for the other ranks to save step {save.step}")
+                return self._end_save(token, error="")
+            case ReportSaveFailed():
+                if not save.needs_writer_of(request.rank):
+                    return SaveGoesOn()
+                return self._end_save(token, request.error, discard=request.discard)
+            case _:
+                assert_never(request)
 
-    def _settled(self, message: Message) -> Later | None:
-        """Waits for the saves that need no worker any more: those of a `role` on a `path`, or all."""
-        for token, save in self._open.items():
-            path, role = message.get("path", save.path), message.get("role", save.role)
-            if (path, role) == (save.path, save.role) and len(save.agents) == save.world:
-                return Later(
-                    f"save {token}", f"waiting for step {save.step} to be written to {save.path}"
-                )
+    def _list_other_steps(self, save: _StepSave) -> OtherSteps:
+        others = [other for other in self._state.open_saves.values() if other is not save]
+        return OtherSteps([other.step for other in others if other.path == save.path])
+
+    def _take_offer(self, save: _StepSave, request: OfferBlobs) -> None:
+        """Record a rank's blobs. After the last offer, divide the writing among the ranks."""
+        save.offers[request.rank] = request.blobs
+        if request.rank == 0:
+            save.metadata = request.metadata
+        if len(save.offers) == save.world:
+            save.extents, save.unwritten = divide_writes(save.offers)
+            self._effects.append(Changed(_make_topic(request.token)))
+
+    def _wait_for_saves(self, request: WaitForSaves) -> Later | None:
+        """Wait for the selected saves that need no worker any more."""
+        for token, save in self._state.open_saves.items():
+            is_selected = request.path in (None, save.path) and request.role in (None, save.role)
+            if is_selected and save.has_all_ranks:
+                why = f"waiting for step {save.step} to be written to {save.path}"
+                return Later(_make_topic(token), why)
         return None
 
-    def _notify(self, message: Message, worker: str) -> None:
-        about = {key: message.get(key) for key in ("size", "metadata")}
-        self._latest = {
-            "step": whole(message, "step"),
-            "path": text(message, "path"),
-            "worker_id": worker,
-            **about,
-        }
-        event = {"kind": "save", "role": worker.rpartition("-")[0]}
-        self._out.append(Emit(event | {"step": message["step"], "path": message["path"]}))
+    def _set_latest(self, checkpoint: LatestCheckpoint) -> None:
+        self._state.latest = checkpoint
+        role, _, _ = checkpoint.worker_id.rpartition("-")
+        self._effects.append(Emit(SaveCommitted(role, checkpoint.step, checkpoint.path)))
 
-    def _member(self, event: Message) -> None:
-        role = event["role"]
-        if event["state"] in ("starting", "removed") and role in self._down:
-            self._down[role].pop(int(event["name"].rpartition("-")[2]), None)
-            self._failed = {
-                token: save for token, save in self._failed.items() if save.role != role
-            }
-            if not self._down[role]:
-                del self._down[role]
+    # -- the end of a save --------------------------------------------------------------------
 
-    def _end_if_deserted(self, token: str, save: _Save) -> None:
-        if len(save.agents) == save.world:
+    def _forget_exit(self, event: MemberChanged) -> None:
+        """Forget the exit of a rank that starts again or is removed, and its role's failed saves."""
+        state = self._state
+        exits = state.exits.get(event.role)
+        if exits is None:
             return
-        for rank, cause in self._down.get(save.role, {}).items():
+        _, _, rank = event.name.rpartition("-")
+        exits.pop(int(rank), None)
+        if not exits:
+            del state.exits[event.role]
+        state.failed_saves = {
+            token: save for token, save in state.failed_saves.items() if save.role != event.role
+        }
+
+    def _fail_if_deserted(self, token: str, save: _StepSave) -> None:
+        """Fail a save if a rank has ended without beginning it."""
+        if save.has_all_ranks:
+            return
+        for rank, rank_exit in self._state.exits.get(save.role, {}).items():
             if rank not in save.agents:
-                advice = f"; {EVERY_RANK_ADVICE}" if cause in ("left", "exit 0") else ""
-                self._end(token, f"rank {rank} has ended without saving it ({cause}){advice}")
+                error = f"rank {rank} has ended without saving it ({rank_exit.cause})"
+                if rank_exit.is_clean:
+                    error += f"; {EVERY_RANK_ADVICE}"
+                self._end_save(token, error)
                 return
 
-    def _end(self, token: str, error: str, discard: bool = False) -> dict[str, Any]:
-        if (save := self._open.pop(token, None)) is not None:
-            self._outcomes[token] = {"error": error, "discard": discard or save.committer is None}
-            self._out.append(Changed(f"save {token}"))
-            if error:
-                event = {"kind": "save", "role": save.role, "step": save.step, "error": error}
-                self._out.append(Emit(event))
-            if len(save.agents) < save.world:
-                self._failed[token], save.offers = save, {}
-            else:  # all ranks are past the earlier ones
-                self._failed = {
-                    t: s
-                    for t, s in self._failed.items()
-                    if (s.path, s.role) != (save.path, save.role)
-                }
-            for table in (self._outcomes, self._failed):
-                if len(table) > _OUTCOMES_KEPT:
-                    del table[next(iter(table))]
-        return self._outcomes[token]
+    def _end_save(self, token: str, error: str, *, discard: bool = False) -> SaveOutcome:
+        """End a save, unless it is over already, and return its outcome. No error means success."""
+        state = self._state
+        save = state.open_saves.pop(token, None)
+        if save is None:
+            return state.outcomes[token]
 
-    def _effects(self) -> list[Effect]:
-        out, self._out = self._out, []
-        return out
+        # No manifest can exist before a rank has got it to write.
+        outcome = SaveOutcome(error, discard=discard or save.committer is None)
+        state.outcomes[token] = outcome
+        self._effects.append(Changed(_make_topic(token)))
+        if error:
+            self._effects.append(Emit(SaveFailed(save.role, save.step, error)))
+
+        if len(save.agents) < save.world:
+            save.offers = {}
+            state.failed_saves[token] = save
+        else:
+            # All ranks are past the earlier saves to this path, so none will begin those any more.
+            state.failed_saves = {
+                other_token: other
+                for other_token, other in state.failed_saves.items()
+                if (other.path, other.role) != (save.path, save.role)
+            }
+
+        for history in (state.outcomes, state.failed_saves):
+            if len(history) > _OUTCOMES_KEPT:
+                oldest = next(iter(history))
+                del history[oldest]
+        return outcome
+
+    def _take_effects(self) -> list[Effect]:
+        effects = self._effects
+        self._effects = []
+        return effects
 
 
-def _owes(save: _Save, rank: int) -> bool:
-    """Whether the save cannot be completed without that rank's writer."""
-    return not save.extents or rank in save.unwritten or rank == save.committer
-
-
-def _manifest(save: _Save) -> dict[str, Any]:
-    ranks = [
-        {name: blob for name, (blob, _) in save.offers[rank].items()} for rank in range(save.world)
-    ]
-    return {"step": save.step, "metadata": save.metadata, "ranks": ranks, "blobs": save.extents}
+def _make_topic(token: str) -> str:
+    """Return the topic of the queries that wait for a save."""
+    return f"save {token}"

@@ -1,114 +1,255 @@
-"""Lets hosts and roles into the job: the gathering before the start, hosts that join, roles that are added. Pure."""
+"""Let hosts, roles and programs into the job, both before it begins and while it runs."""
 
 from __future__ import annotations
 
-from itertools import count
+from msgspec.structs import asdict
 
+from runtime.control.events import AgentJoined
 from runtime.control.failures import HOST_LOST, USAGE
-from runtime.control.membership import placement, reservations, restart
-from runtime.control.membership.state import JobNode, JobState, Role, WaitingRequest
-from runtime.control.state_machine import CallId, Emit, Fail, Message, Reply
+from runtime.control.membership import host_loss, job_end, placement, reservations, restart
+from runtime.control.membership.events import JobBegun
+from runtime.control.membership.messages import AddRoles, AttachProgram, BeginJob, RegisterAgent
+from runtime.control.membership.records import Actor, JobNode, Role
+from runtime.control.membership.state import JobState, WaitingRequest
+from runtime.control.state_machine import CallId, Fail, Reply
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, RuntimeFault
+from runtime.job import format_actor_name
 
 AGENT_TIMEOUT_S = 60.0
-"""An agent that the launcher has started is lost if it has not reported within this time."""
+"""An agent that the launcher has started is lost if it has not registered within this time."""
 
 
-def gather(job: JobState) -> None:
-    """Start the job when its hosts are there, or end it when they do not come."""
-    lose_absent(job)
+# -- the beginning of the job -------------------------------------------------------------------
+
+
+def begin_job(job: JobState, request: BeginJob, agent: str, attached_role: str) -> None:
+    """Take the description of the job from its first agent."""
+    if job.nodes:
+        raise MisuseError("the job has begun already")
+    job.settings = request.settings
+    job.stage_since = job.now
+    job.held = request.held
+    job.nodes = [JobNode(**asdict(host)) for host in request.nodes]
+    job.roles = {role.name: Role(**asdict(role)) for role in request.roles}
+    job.had_drivers = any(role.driver for role in job.roles.values())
+
+    job.roles[attached_role] = Role(attached_role)
+    if job.held:
+        # Rank 0 is kept for the program that holds the job.
+        job.lay_out(job.roles[attached_role], [(0, [])])
+
+    register_agent(job, RegisterAgent(request.address, request.ip, node=0), agent)
+    if job.settings.embedded:
+        _adopt_embedded_ranks(job, request.placed)
+
+
+def _adopt_embedded_ranks(job: JobState, placed: dict[str, list[tuple[int, int]]]) -> None:
+    """Record the ranks that torchrun, srun or mpirun has started. The job runs already."""
+    job.enter_stage("running")
+    job.deadline = job.now + AGENT_TIMEOUT_S
+    for name, ranks in placed.items():
+        role = job.roles[name]
+        job.lay_out(role, [(node, []) for node, _ in ranks])
+        for actor, (_, restart_count) in zip(role.actors, ranks, strict=True):
+            job.start_actor(actor, restart_count)
+
+
+def start_when_hosts_are_there(job: JobState) -> None:
+    """Start a new job's roles when its hosts are there, or end it when they do not come."""
+    lose_absent_hosts(job)
     settings = job.settings
-    expected = any(node.state == "expected" for node in job.nodes)
     hosts = [node.name for node in job.nodes if node.state != "lost" and not node.spare]
-    lost = [f"host {n.name} was lost: {n.cause}" for n in job.nodes if n.state == "lost"]
     if len(hosts) < settings.fewest:
-        job.deadline, job.enough_at = job.stage_since + settings.join_timeout_s, None
-        if job.now >= job.deadline:
-            few = f"{len(hosts)} of {settings.fewest} hosts have come within {settings.join_timeout_s:g} s: {', '.join(hosts)}"
-            restart.stop_job(
-                job, "; ".join([few, *lost] if settings.join_timeout_s else lost), HOST_LOST
-            )
+        _wait_for_more_hosts(job, hosts)
         return
-    job.enough_at = job.now if job.enough_at is None else job.enough_at
-    job.deadline = (
-        job.stage_since + AGENT_TIMEOUT_S if expected else job.enough_at + settings.last_call_s
-    )
-    if expected or (len(hosts) < settings.most and job.now < job.deadline):
+
+    if job.enough_hosts_since is None:
+        job.enough_hosts_since = job.now
+    if any(node.state == "expected" for node in job.nodes):
+        job.deadline = job.stage_since + AGENT_TIMEOUT_S
         return
+    job.deadline = job.enough_hosts_since + settings.last_call_s
+    if len(hosts) < settings.most and job.now < job.deadline:
+        return
+
+    roles = [role for role in job.roles.values() if not role.is_external]
     try:
-        _start(
-            job, [role for role in job.roles.values() if role.policy != "none"], settings.node_num
-        )
+        _start_roles(job, roles, settings.node_num)
     except ConfigError as error:
-        return restart.stop_job(job, "; ".join([*lost, str(error)]), HOST_LOST if lost else USAGE)
-    job.enter("running")
-    job.deadline = None if settings.timeout_s is None else job.now + settings.timeout_s
-    job.out.append(Emit({"kind": "begun"}))
+        losses = _describe_losses(job)
+        code = HOST_LOST if losses else USAGE
+        job_end.stop_job(job, "; ".join([*losses, str(error)]), code)
+        return
+
+    job.enter_stage("running")
+    job.deadline = None
+    if settings.timeout_s is not None:
+        job.deadline = job.now + settings.timeout_s
+    job.emit(JobBegun())
 
 
-def lose_absent(job: JobState) -> None:
-    """Give up the agents that have not reported in time."""
+def _wait_for_more_hosts(job: JobState, hosts: list[str]) -> None:
+    """Let a new job that has too few `hosts` wait for more, and end it after the timeout."""
+    timeout_s = job.settings.join_timeout_s
+    job.enough_hosts_since = None
+    job.deadline = job.stage_since + timeout_s
+    if job.now < job.deadline:
+        return
+    reasons = _describe_losses(job)
+    if timeout_s:
+        count = f"{len(hosts)} of {job.settings.fewest} hosts"
+        reasons.insert(0, f"{count} have come within {timeout_s:g} s: {', '.join(hosts)}")
+    job_end.stop_job(job, "; ".join(reasons), HOST_LOST)
+
+
+def _describe_losses(job: JobState) -> list[str]:
+    return [
+        f"host {node.name} was lost: {node.cause}" for node in job.nodes if node.state == "lost"
+    ]
+
+
+def lose_absent_hosts(job: JobState) -> None:
+    """Give up the hosts whose agents have not registered in time."""
     for number, node in enumerate(job.nodes):
         if node.state == "expected" and job.now >= job.stage_since + AGENT_TIMEOUT_S:
-            restart.lose(
-                job,
-                number,
-                f"nothing of it reached {job.nodes[0].name} within {AGENT_TIMEOUT_S:g} s",
-            )
+            cause = f"nothing of it reached {job.nodes[0].name} within {AGENT_TIMEOUT_S:g} s"
+            host_loss.lose_host(job, number, cause)
 
 
-def add_node(job: JobState, node: JobNode) -> None:
-    """A host joins. Its name gets a number if a living host has it: a pod may be back before it is missed."""
+# -- hosts --------------------------------------------------------------------------------------
+
+
+def register_agent(job: JobState, request: RegisterAgent, agent: str) -> int:
+    """Record the agent of an expected node, or of a host that joins. Return the node's number."""
+    number = request.node
+    is_joining = request.joins is not None and bool(request.joins.name)
+    if request.joins is not None and is_joining:
+        number = _add_node(job, JobNode(**asdict(request.joins)))
+
+    node = job.nodes[number]
+    if node.state != "expected":
+        raise MisuseError(f"host {node.name} was declared lost ({node.cause})")
+    node.state = "up"
+    node.agent = agent
+    node.address = request.address
+    node.ip = request.ip
+    job.emit(AgentJoined(peer=agent, node=number, address=node.address, host=node.name))
+
+    if is_joining and job.stage == "running":
+        _use_new_host(job)
+    return number
+
+
+def _add_node(job: JobState, node: JobNode) -> int:
+    """Append the node of a host that joins, and return its number."""
     if job.stage not in ("new", "running"):
         raise MisuseError(f"the job is {job.stage}")
+
+    # A host with the --node-rank of another one is its replacement.
     for number, other in enumerate(job.nodes[1:], 1):
         if node.order is not None and node.order == other.order:
-            restart.lose(job, number, f"{node.name} has come with its --node-rank {node.order}")
-    living = {other.name for other in job.nodes if other.state != "lost"}
-    names = (f"{node.name}+{number}" if number else node.name for number in count())
-    node.name = next(name for name in names if name not in living)
+            cause = f"{node.name} has come with its --node-rank {node.order}"
+            host_loss.lose_host(job, number, cause)
+
+    # A pod may be back before it is missed. Its name then gets a suffix.
+    living_hosts = {other.name for other in job.nodes if other.state != "lost"}
+    plain_name = node.name
+    suffix = 0
+    while node.name in living_hosts:
+        suffix += 1
+        node.name = f"{plain_name}+{suffix}"
+
     job.nodes.append(node)
-    job.hosts_changed()
-    job.say(f"host {node.name} has joined; the job has {len(living) + 1} hosts")
+    job.mark_hosts_changed()
+    job.notify_user(f"host {node.name} has joined; the job has {len(living_hosts) + 1} hosts")
+    return len(job.nodes) - 1
 
 
-def grow(job: JobState) -> None:
-    """Restart the elastic roles that can use a host that has joined, after those that wait for one have got it."""
-    placement.move_homeless(job)
-    retry_requests(job)
+def _use_new_host(job: JobState) -> None:
+    """Give a new host to those that wait for one, and let elastic roles grow into what is left."""
+    placement.move_unplaced_actors(job)
+    retry_waiting_requests(job)
     for role in job.roles.values():
-        working = all(a.desired == "run" and a.live and not a.returned for a in role.actors)
-        if working and len(placement.resized(job, role) or ()) > len(role.actors):
-            restart.renew(job, role, "a host has joined")
+        is_working = all(
+            actor.desired == "run" and actor.live and not actor.returned for actor in role.actors
+        )
+        if not is_working:
+            continue
+        places = placement.resize_role(job, role)
+        if places is not None and len(places) > len(role.actors):
+            restart.renew_role(job, role, "a host has joined")
 
 
-def add_roles(job: JobState, message: Message, call: CallId) -> None:
-    """Start the roles of `message` and answer, or keep the request if it is to wait. Raises what refuses it."""
-    roles = [Role(**shape, added=job.additions + 1) for shape in message["roles"]]
+# -- programs -----------------------------------------------------------------------------------
+
+
+def attach_program(job: JobState, request: AttachProgram, agent: str, attached_role: str) -> Actor:
+    """Make a program an actor of `attached_role`, on the node of the agent that it has reached."""
+    role = job.roles[attached_role]
+    actor = _find_free_rank(job, role, is_owner=request.owner)
+    if actor is None:
+        rank = len(role.actors)
+        actor = Actor(format_actor_name(role.name, rank), role.name, rank)
+        role.actors.append(actor)
+
+    job.fence(actor, "it has attached again", "failed")
+    actor.node = job.find_node_of_agent(agent) or 0
+    actor.host = request.host
+    role.version = job.publish_update()
+    job.incarnate(actor, actor.incarnation + 1)
+    return actor
+
+
+def _find_free_rank(job: JobState, role: Role, *, is_owner: bool) -> Actor | None:
+    """Return an actor whose rank a program can take over. The job's owner always takes rank 0."""
+    for actor in role.actors:
+        is_kept_for_owner = job.held and actor.rank == 0
+        if is_owner or (actor.gone and not is_kept_for_owner):
+            return actor
+    return None
+
+
+# -- roles --------------------------------------------------------------------------------------
+
+
+def add_roles(job: JobState, request: AddRoles, call: CallId) -> None:
+    """Start more roles and answer `call`, or keep the request if it is to wait for room."""
     if job.settings.embedded:
         raise MisuseError(
-            "roles cannot be added to a job of torchrun, srun or mpirun; start it with peer-runtime launch"
+            "roles cannot be added to a job of torchrun, srun or mpirun; "
+            "start it with peer-runtime launch"
         )
     if job.stage != "running":
         raise Closed(f"the job is {job.stage}: no role is added")
-    if taken := [job.roles[role.name] for role in roles if role.name in job.roles]:
-        _refuse_taken(taken, bool(message.get("exist_ok")) and len(taken) == len(roles))
-        return job.out.append(Reply(call, {}))
+
+    roles = [Role(**asdict(role), added=job.additions + 1) for role in request.roles]
+    existing = [job.roles[role.name] for role in roles if role.name in job.roles]
+    if existing:
+        _check_existing_roles(existing, exist_ok=request.exist_ok and len(existing) == len(roles))
+        job.effects.append(Reply(call, None))
+        return
+
     try:
-        _start(job, roles, message.get("node_num"))
+        _start_roles(job, roles, request.node_num)
     except ConfigError as error:
-        why = "; ".join(filter(None, (str(error), placement.holders(job))))
-        if not message.get("wait"):
+        why = str(error)
+        holders = placement.describe_device_holders(job)
+        if holders:
+            why += f"; {holders}"
+        if not request.wait:
             raise ResourceInsufficientError(f"{why}; wait=True waits for room") from None
-        return job.requests.append(WaitingRequest(call, dict(message), why))
+        job.waiting_requests.append(WaitingRequest(call, request, why))
+        return
+
     job.additions += 1
-    job.programs[job.additions] = message["program"]
-    job.out.append(Reply(call, {}))
+    job.programs[job.additions] = request.program
+    job.effects.append(Reply(call, None))
 
 
-def _refuse_taken(taken: list[Role], exist_ok: bool) -> None:
-    for role in taken:
-        if role.policy == "none":
+def _check_existing_roles(roles: list[Role], *, exist_ok: bool) -> None:
+    """Raise `MisuseError` unless these roles of the job can stand for the ones to be added."""
+    for role in roles:
+        if role.is_external:
             raise MisuseError(
                 f"{role.name!r} is the role of programs that drive the job; choose another name"
             )
@@ -120,25 +261,30 @@ def _refuse_taken(taken: list[Role], exist_ok: bool) -> None:
             raise MisuseError(f"the role {role.name!r} has failed; remove it first")
         if not exist_ok:
             raise MisuseError(
-                f"the job has a role {role.name!r} already; exist_ok=True accepts that, if all roles of the call exist"
+                f"the job has a role {role.name!r} already; "
+                "exist_ok=True accepts that, if all roles of the call exist"
             )
 
 
-def retry_requests(job: JobState) -> None:
+def retry_waiting_requests(job: JobState) -> None:
     """Try the waiting requests again, oldest first. One that does not fit holds no other up."""
-    requests, job.requests = job.requests, []
-    for call, message, _ in requests:
-        grant = reservations.reserve if message["op"] == reservations.Reserve.op else add_roles
+    earlier_requests = job.waiting_requests
+    job.waiting_requests = []
+    for call, request, _ in earlier_requests:
         try:
-            grant(job, message, call)
+            if isinstance(request, AddRoles):
+                add_roles(job, request, call)
+            else:
+                reservations.reserve(job, request, call)
         except RuntimeFault as error:
-            job.out.append(Fail(call, error))
+            job.effects.append(Fail(call, error))
 
 
-def _start(job: JobState, roles: list[Role], node_num: int | None) -> None:
-    places = placement.place_new(job, roles, node_num)
+def _start_roles(job: JobState, roles: list[Role], node_num: int | None) -> None:
+    """Place roles and start their actors. Raise `ConfigError`, and change nothing, without room."""
+    places = placement.place_new_roles(job, roles, node_num)
     for role in roles:
         job.roles[role.name] = role
         job.lay_out(role, places[role.name])
         for actor in role.actors:
-            job.run(actor, 0)
+            job.start_actor(actor, 0)

@@ -1,49 +1,54 @@
-"""Tell when a failure is its host's and not the program's. These functions only read the `JobState`.
+"""Judge whether a failure is the fault of its host, and not of the program.
 
 A host is *unfit* if it came late and cannot even start what has run elsewhere. It is dropped.
 A host is *failing* if the same rank fails there again and again. That rank moves to a spare.
-`restart.py` does both.
+These functions only read the job's state. `evictions.py` acts on their judgement.
 """
 
 from __future__ import annotations
 
 from runtime.control.failures import Death
-from runtime.control.membership.state import Actor, JobState, Role
+from runtime.control.membership.records import Actor, Role
+from runtime.control.membership.state import JobState
 
 TRIAL_S = 600.0
-"""A host that came late can be found unfit for so long after it has got a role."""
-_CANNOT_EXECUTE = (126, 127)
-_ERRORS_OF_SETUP = ("ImportError", "ModuleNotFoundError", "FileNotFoundError", "PermissionError")
-_LEAD = 2
-"""A rank must have failed so many more times on its host than its role has on all others."""
+"""For how long after it has got a role a host that came late can be found unfit."""
+_CANNOT_EXECUTE_CODES = (126, 127)
+"""The exit codes of a shell for a program that is not executable, or is not found."""
+_SETUP_ERRORS = ("ImportError", "ModuleNotFoundError", "FileNotFoundError", "PermissionError")
+"""The errors which, before the first step, show that something is missing on a host."""
+_EXCESS_FAILURES = 2
+"""A rank must have failed this many more times on its host than its role has on all others."""
 
 
 def is_on_trial(job: JobState, role: Role, number: int) -> bool:
-    """Tell whether a node has only just got a role that had been started on other hosts before."""
+    """Return whether a node has only just got a role that was started on other hosts before."""
     node = job.nodes[number]
     came_late = node.joined or node.replaces >= 0
     if not came_late or node.has_launcher or node.state != "up":
         return False
-    since = role.moved_in.get(number)
-    return since is not None and job.now < since + TRIAL_S
+    arrival_time = role.arrival_times.get(number)
+    return arrival_time is not None and job.now < arrival_time + TRIAL_S
 
 
 def shows_unfit_host(job: JobState, actor: Actor, death: Death) -> bool:
-    """Tell whether an actor has died because its host lacks something that the other hosts have."""
+    """Return whether an actor has died because its host lacks what the other hosts have."""
     role = job.roles[actor.role]
-    if not (is_on_trial(job, role, actor.node) and _is_of_setup(death)):
+    if not (is_on_trial(job, role, actor.node) and _is_setup_failure(death)):
         return False
+
     # If a host that is beyond doubt has just failed in the same way, the program is broken.
-    trusted = {
+    trusted_hosts = {
         node.name
         for number, node in enumerate(job.nodes)
         if node.state == "up" and not is_on_trial(job, role, number)
     }
-    recent = (other for other in job.failures if job.now < other.job_time + TRIAL_S)
-    return not any(
-        other.role == role.name and other.host in trusted and other.way == death.way
-        for other in recent
-    )
+    for other in job.failures:
+        is_recent = job.now < other.job_time + TRIAL_S
+        is_alike = other.role == role.name and other.category == death.category
+        if is_recent and is_alike and other.host in trusted_hosts:
+            return False
+    return True
 
 
 def count_failures_on_failing_host(job: JobState, actor: Actor, death: Death) -> int:
@@ -52,23 +57,28 @@ def count_failures_on_failing_host(job: JobState, actor: Actor, death: Death) ->
     Return 0 if the host is not to blame.
     """
     role = job.roles[actor.role]
-    left_behind = {job.nodes[number].name for number in role.failing_nodes}
-    here = 1
-    elsewhere = 0
-    for name, host, way in role.first_failures:
-        if name == actor.name and host in left_behind:
-            return 0  # It has been moved once, and the failure has come along.
-        if name == actor.name and host == actor.host:
-            here += 1
-        elif host != actor.host and host not in left_behind and way == death.way:
-            elsewhere += 1
-    return here if here >= elsewhere + _LEAD else 0
+    hosts_left_behind = {job.nodes[number].name for number in role.failing_nodes}
+    failures_here = 1
+    failures_elsewhere = 0
+    for earlier in role.counted_failures:
+        if earlier.host in hosts_left_behind:
+            if earlier.actor == actor.name:
+                return 0  # It has been moved once, and the failure has come along.
+        elif earlier.host == actor.host:
+            if earlier.actor == actor.name:
+                failures_here += 1
+        elif earlier.category == death.category:
+            failures_elsewhere += 1
+
+    if failures_here < failures_elsewhere + _EXCESS_FAILURES:
+        return 0
+    return failures_here
 
 
-def _is_of_setup(death: Death) -> bool:
-    """Tell whether a worker has died of something that was missing before it did any work."""
-    if death.error.get("final"):
+def _is_setup_failure(death: Death) -> bool:
+    """Return whether a worker has died of something that was missing before it did any work."""
+    if death.is_final:
         return True
     if not death.error:
-        return death.code in _CANNOT_EXECUTE
-    return death.step is None and death.error.get("type") in _ERRORS_OF_SETUP
+        return death.code in _CANNOT_EXECUTE_CODES
+    return death.step is None and death.error.get("type") in _SETUP_ERRORS

@@ -1,4 +1,4 @@
-"""What the last screen of a stopped job says about checkpoints. Functions on the `JobState`."""
+"""Keep track of each role's last checkpoint, for the last screen of a stopped job."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ def note_failure(job: JobState, role: str, error: str) -> None:
         save.error = save.error or error
 
 
-def describe(job: JobState) -> list[str]:
+def describe_last_saves(job: JobState) -> list[str]:
     """Say for each role that has saved, or has tried to, what the stop has left of its work."""
     lines = []
     for role, save in job.last_saves.items():
-        what = f"step {save.step} in {save.path}" if save.path else f"step {save.step}"
+        checkpoint = f"step {save.step}"
+        if save.path:
+            checkpoint += f" in {save.path}"
         if save.error:
             lines.append(f"{role} could not save during the stop: {save.error}")
         if save.is_of_stop:
-            lines.append(f"{role} committed {what} during the stop")
+            lines.append(f"{role} committed {checkpoint} during the stop")
         elif save.step is not None:
-            lines.append(f"{role} committed none during the stop; its last is {what}")
+            lines.append(f"{role} committed none during the stop; its last is {checkpoint}")
     return lines

@@ -1,6 +1,7 @@
-"""Finds hosts and devices for actors: of new roles, of lost hosts, and of elastic roles that shrink or grow. Pure.
+"""Find hosts and devices for the actors of new roles, of lost hosts, and of roles that resize.
 
-What is free follows from what reservations and actors hold. An actor has its devices until it is moved or removed.
+What is free follows from what reservations and actors hold. An actor holds its devices until it
+is moved or removed. A *unit* is a list of actors of one host that can only move together.
 """
 
 from __future__ import annotations
@@ -8,197 +9,57 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from math import inf
+from typing import NamedTuple
 
-from runtime.control.membership.state import Actor, JobNode, JobState, Role
+from runtime.control.membership.records import Actor, JobNode, Role
+from runtime.control.membership.state import JobState, Places
 from runtime.errors import Closed, ConfigError
 from runtime.job import Entry, JobSpec, Resource, RoleSpec
+from runtime.plan.devices import SHARE_TOLERANCE
 from runtime.plan.placement import HostCapacity
 from runtime.plan.planning import arrange_roles
 
-Places = list[tuple[int, list[str]]]
-"""Node and devices of each rank."""
+_WHOLE_HOST = -1
+"""In place of the number of a group, this stands for all ranks of a role on one host."""
 
 
-def place_new(job: JobState, roles: Sequence[Role], node_num: int | None) -> dict[str, Places]:
-    """Where these roles would go, by the rules of a plan. Changes nothing; raises `ConfigError`."""
+class _UnitKey(NamedTuple):
+    """What the actors of one unit have in common."""
+
+    node: int
+    roles: str
+    """The name of their role, or the collocation key of their roles."""
+    group: int
+
+
+# -- new roles ----------------------------------------------------------------------------------
+
+
+def place_new_roles(
+    job: JobState, roles: Sequence[Role], node_num: int | None
+) -> dict[str, Places]:
+    """Return where these roles would go, by the rules of a plan. Raise `ConfigError` without room."""
     if all(role.reservation for role in roles):
         return {role.name: _place_on_bundles(job, role) for role in roles}
-    usable = sorted(find_usable_nodes(job), key=lambda n: _order(job.nodes[n]))
+    usable = sorted(find_usable_nodes(job), key=lambda node: _get_node_order(job.nodes[node]))
     if roles[0].per_host:
-        assert roles[0].nnodes is not None
-        counts = {
-            n: job.nodes[n].workers or job.nodes[0].workers for n in usable[: roles[0].nnodes[1]]
-        }
-        return {roles[0].name: [(n, []) for n, count in counts.items() for _ in range(count)]}
-    on, rooms = _by_node(job), {}
-    for n in sorted(usable, key=lambda n: len(on[n])):
-        node = job.nodes[n]
-        taken = _compute_taken_shares(job, n, on[n])
-        rooms[n] = HostCapacity(node.name, node.slots, node.role, node.devices, len(on[n]), taken)
-    sets = dict.fromkeys(role.collocation for role in roles if role.collocation)
-    together = tuple(frozenset(r.name for r in roles if r.collocation == key) for key in sets)
-    spec = JobSpec("", {role.name: _spec(role) for role in roles}, together, node_num=node_num)
-    _, given = arrange_roles(spec, list(rooms.values()))
-    lost_devices = any(node.devices and node.state == "lost" for node in job.nodes)
-    for role in roles:
-        if lost_devices and role.accelerator and not role.implied and not given[role.name][0][1]:
-            raise ConfigError(f"role {role.name}: the hosts that had devices are lost")
-    numbers = {room.name: n for n, room in rooms.items()}
-    return {name: [(numbers[host], own) for host, own in ranks] for name, ranks in given.items()}
+        return {roles[0].name: _place_per_host(job, roles[0], usable)}
 
+    capacities = _compute_capacities(job, usable)
+    _, ranks_by_role = arrange_roles(_make_job_spec(roles, node_num), list(capacities.values()))
 
-def find_usable_nodes(job: JobState) -> list[int]:
-    """Return the numbers of the nodes on which something new may be placed."""
-    return [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
+    # On hosts without devices, a plan lets roles do without. That must not hide a lost host.
+    if any(node.devices and node.state == "lost" for node in job.nodes):
+        for role in roles:
+            _, first_devices = ranks_by_role[role.name][0]
+            if role.accelerator and not role.implied and not first_devices:
+                raise ConfigError(f"role {role.name}: the hosts that had devices are lost")
 
-
-def compute_free_shares(job: JobState) -> dict[int, dict[str, float]]:
-    """Return, for each usable node, how much of each of its devices nobody holds."""
-    actors = _by_node(job)
-    free = {}
-    for node in find_usable_nodes(job):
-        taken = _compute_taken_shares(job, node, actors[node])
-        free[node] = {device: 1.0 - taken[device] for device in job.nodes[node].devices}
-    return free
-
-
-def holders(job: JobState) -> str:
-    """Say in words which roles and reservations have devices."""
-    held = [
-        (role.name, sum(_shares(job, role.actors).values()))
-        for role in job.roles.values()
-        if not _is_covered(job, role)
-    ]
-    for reservation in job.reservations.values():
-        bundles = sum(len(reserved.devices) for reserved in reservation.nodes)
-        held.append((reservation.name, bundles * reservation.gpus_per_bundle))
-    return ", ".join(f"{name} holds {amount:.3g}" for name, amount in held if amount)
-
-
-def promote(job: JobState, spare: int, lost: int) -> None:
-    """Let a spare take the place of a node that is lost, or on which a rank keeps failing."""
-    new, old = job.nodes[spare], job.nodes[lost]
-    new.spare, new.replaces, new.role, new.workers = False, lost, old.role, old.workers
-    if old.state == "lost":
-        job.say(f"the spare {new.name} replaces {old.name}")
-    else:
-        job.say(f"{new.name} is no spare any more; {old.name} stays in the job")
-
-
-def move_homeless(job: JobState) -> None:
-    """Move what is due from lost hosts to where it fits: to a spare first, else to the least crowded host."""
-    on = _by_node(job)
-    for bundle in _bundles(
-        job, filter(job.is_unplaced, [a for there in on.values() for a in there])
-    ):
-        lost = bundle[0].node
-        failing = {n for actor in bundle for n in job.roles[actor.role].failing_nodes}
-        order = sorted(
-            (n in failing, node.replaces != lost, not node.spare, len(on[n]), n)
-            for n, node in enumerate(job.nodes)
-        )
-        for *_, n in order:
-            if not on[n] and _has_other_rank(job.nodes[n], job.nodes[lost]):
-                continue
-            if (devices := _fit(job, bundle, n, on[n])) is not None:
-                _move(job, bundle, n, devices, on[n])
-                break
-
-
-def find_bundle(job: JobState, actor: Actor) -> list[Actor]:
-    """Return the actors that leave a failing host with this one, itself included.
-
-    Those are all of its role there, so that local ranks get no gaps, and what is collocated with
-    them. The list is empty if the actor cannot move.
-    """
-    role = job.roles[actor.role]
-    if role.reservation:
-        return []
-    together = [
-        other
-        for other in job.roles.values()
-        if other is role or (role.collocation and other.collocation == role.collocation)
-    ]
-    return [one for other in together for one in other.actors if one.node == actor.node]
-
-
-def find_stand_in(job: JobState, bundle: list[Actor]) -> int | None:
-    """Return an idle node with room for a bundle: a host that has joined, or else a spare."""
-    on = _by_node(job)
-    old = job.nodes[bundle[0].node]
-    failing = {n for actor in bundle for n in job.roles[actor.role].failing_nodes}
-    idle = [
-        n
-        for n, node in enumerate(job.nodes)
-        if (node.spare or node.joined) and not on[n] and n not in failing
-    ]
-    for n in sorted(idle, key=lambda n: job.nodes[n].spare):
-        if not _has_other_rank(job.nodes[n], old) and _fit(job, bundle, n, []) is not None:
-            return n
-    return None
-
-
-def move_to_stand_in(job: JobState, bundle: list[Actor], n: int) -> None:
-    """Move a bundle that has no processes to the node that `find_stand_in` has given."""
-    devices = _fit(job, bundle, n, [])
-    assert devices is not None
-    for name in dict.fromkeys(actor.role for actor in bundle):
-        job.roles[name].failing_nodes.append(bundle[0].node)
-    job.nodes[n].replaces = bundle[0].node
-    _move(job, bundle, n, devices, [])
-
-
-def resized(job: JobState, role: Role) -> Places | None:
-    """The ranks of an elastic role without its lost hosts, and with those that have room; None if they are too few."""
-    kept = [(a.node, a.devices) for a in role.actors if not job.is_unplaced(a)]
-    if role.kind != "elastic" or role.policy != "gang" or not role.nnodes:
-        return kept if len(kept) == len(role.actors) else None
-    (fewest, most), nodes = role.nnodes, {node for node, _ in kept}
-    others = [n for n, node in enumerate(job.nodes) if not node.spare and n not in nodes]
-    others = [n for n in others if n not in role.failing_nodes]
-    on = _by_node(job) if others else {}
-    pattern = [actor for actor in role.actors if actor.node == role.actors[0].node]
-    for n in others:
-        more = pattern[:1] * job.nodes[n].workers if role.per_host else []
-        more = more or pattern
-        wanted = role.per_host or role.nproc_per_node or len(kept) + len(more) <= role.total
-        if wanted and len(nodes) < most and (devices := _fit(job, more, n, on[n])) is not None:
-            kept += [(n, [devices[old] for old in actor.devices]) for actor in more]
-            nodes.add(n)
-    if not role.collocation:
-        kept.sort(key=lambda place: _order(job.nodes[place[0]]))
-    return kept if len(nodes) >= fewest or len(kept) >= len(role.actors) else None
-
-
-def _order(node: JobNode) -> float:
-    return inf if node.order is None else node.order
-
-
-def _has_other_rank(new: JobNode, old: JobNode) -> bool:
-    """Tell whether `new` has come for the workers of another --node-rank than that of `old`."""
-    return new.order is not None and old.order is not None and new.order != old.order
-
-
-def _may_shrink(job: JobState, role: Role) -> bool:
-    homes = {actor.node for actor in role.actors if not job.is_unplaced(actor)}
-    return role.kind == "elastic" and role.nnodes is not None and len(homes) >= role.nnodes[0]
-
-
-def _spec(role: Role) -> RoleSpec:
-    return RoleSpec(
-        role.name, role.kind, Entry("script", ""), role.total, role.per_group,
-        resource=Resource(accelerator=role.accelerator, implied=role.implied),
-        nnodes=(role.nnodes[0], role.nnodes[1]) if role.nnodes else None,
-        nproc_per_node=role.nproc_per_node,
-    )  # fmt: skip
-
-
-def _by_node(job: JobState) -> dict[int, list[Actor]]:
-    on = defaultdict[int, list[Actor]](list)
-    for actor in job.actors():
-        if job.roles[actor.role].policy != "none":
-            on[actor.node].append(actor)
-    return on
+    nodes_by_host = {capacity.name: node for node, capacity in capacities.items()}
+    places = {}
+    for name, ranks in ranks_by_role.items():
+        places[name] = [(nodes_by_host[host], devices) for host, devices in ranks]
+    return places
 
 
 def _place_on_bundles(job: JobState, role: Role) -> Places:
@@ -216,15 +77,390 @@ def _place_on_bundles(job: JobState, role: Role) -> Places:
     return places
 
 
-def _is_covered(job: JobState, role: Role) -> bool:
-    """Tell whether a reservation holds the devices of this role for it."""
+def _place_per_host(job: JobState, role: Role, usable: list[int]) -> Places:
+    """Give each host as many ranks as it has asked for, as torchrun does."""
+    assert role.nnodes is not None
+    _, most_hosts = role.nnodes
+    places: Places = []
+    for node in usable[:most_hosts]:
+        count = job.nodes[node].workers or job.nodes[0].workers
+        places += [(node, []) for _ in range(count)]
+    return places
+
+
+def _compute_capacities(job: JobState, usable: list[int]) -> dict[int, HostCapacity]:
+    """Return, by node, what each has and what is taken there. The least crowded come first."""
+    residents = _group_by_node(job)
+    capacities = {}
+    for number in sorted(usable, key=lambda number: len(residents[number])):
+        node = job.nodes[number]
+        taken = _compute_taken_shares(job, number, residents[number])
+        used_slots = len(residents[number])
+        capacities[number] = HostCapacity(
+            node.name, node.slots, node.role, node.devices, used_slots, taken
+        )
+    return capacities
+
+
+def _make_job_spec(roles: Sequence[Role], node_num: int | None) -> JobSpec:
+    """Rebuild as much of a `JobSpec` with these roles as a plan needs to place them."""
+    collocated = defaultdict[str, set[str]](set)
+    for role in roles:
+        if role.collocation:
+            collocated[role.collocation].add(role.name)
+    collocations = tuple(frozenset(names) for names in collocated.values())
+    role_specs = {role.name: _make_role_spec(role) for role in roles}
+    return JobSpec("", role_specs, collocations, node_num=node_num)
+
+
+def _make_role_spec(role: Role) -> RoleSpec:
+    return RoleSpec(
+        role.name,
+        role.kind,
+        Entry("script", ""),
+        role.total,
+        role.per_group,
+        resource=Resource(accelerator=role.accelerator, implied=role.implied),
+        nnodes=(role.nnodes[0], role.nnodes[1]) if role.nnodes else None,
+        nproc_per_node=role.nproc_per_node,
+    )
+
+
+# -- lost hosts ---------------------------------------------------------------------------------
+
+
+def promote_spare(job: JobState, spare: int, replaced: int) -> None:
+    """Let a spare take the place of a node that is lost, or on which a rank keeps failing."""
+    new = job.nodes[spare]
+    old = job.nodes[replaced]
+    new.spare = False
+    new.replaces = replaced
+    new.role = old.role
+    new.workers = old.workers
+    if old.state == "lost":
+        job.notify_user(f"the spare {new.name} replaces {old.name}")
+    else:
+        job.notify_user(f"{new.name} is no spare any more; {old.name} stays in the job")
+
+
+def move_unplaced_actors(job: JobState) -> None:
+    """Move the actors that are to start again from their lost hosts to hosts where they fit."""
+    residents = _group_by_node(job)
+    unplaced: list[Actor] = []
+    for actors in residents.values():
+        unplaced += filter(job.is_unplaced, actors)
+
+    for unit in _split_into_units(job, unplaced):
+        lost_node = job.nodes[unit[0].node]
+        for node in _rank_destinations(job, unit, residents):
+            if not residents[node] and _has_other_node_rank(job.nodes[node], lost_node):
+                continue
+            new_devices = _fit_unit(job, unit, node, residents[node])
+            if new_devices is not None:
+                _move_unit(job, unit, node, new_devices, residents[node])
+                break
+
+
+def _split_into_units(job: JobState, actors: Iterable[Actor]) -> list[list[Actor]]:
+    """Divide the actors of lost hosts into units, and return the units that are to start again.
+
+    A unit is a group, or an elastic role's ranks of one host, with what is collocated with it.
+    """
+    movable = [actor for actor in actors if not job.roles[actor.role].reservation]
+
+    def make_whole_host_key(actor: Actor) -> _UnitKey:
+        role = job.roles[actor.role]
+        return _UnitKey(actor.node, role.collocation or role.name, _WHOLE_HOST)
+
+    elastic_keys = {
+        make_whole_host_key(actor) for actor in movable if job.roles[actor.role].kind == "elastic"
+    }
+    units = defaultdict[_UnitKey, list[Actor]](list)
+    for actor in movable:
+        key = make_whole_host_key(actor)
+        if key not in elastic_keys:
+            key = key._replace(group=actor.rank // job.roles[actor.role].per_group)
+        units[key].append(actor)
+
+    # The units that are hardest to place go first, and those that their role can do without last.
+    shrinkable_roles = {name for name, role in job.roles.items() if _may_shrink(job, role)}
+
+    def compute_priority(key: _UnitKey) -> tuple[bool, bool, float]:
+        device_count = sum(_sum_shares(job, units[key]).values())
+        return key.roles in shrinkable_roles, key.group != _WHOLE_HOST, -device_count
+
+    ordered_units = [units[key] for key in sorted(units, key=compute_priority)]
+    return [unit for unit in ordered_units if _has_pending_start(unit)]
+
+
+def _has_pending_start(unit: list[Actor]) -> bool:
+    return any(actor.start_pending for actor in unit)
+
+
+def _may_shrink(job: JobState, role: Role) -> bool:
+    """Return whether an elastic role still has enough hosts without its lost ones."""
+    if role.kind != "elastic" or role.nnodes is None:
+        return False
+    living_nodes = {actor.node for actor in role.actors if not job.is_unplaced(actor)}
+    return len(living_nodes) >= role.nnodes[0]
+
+
+def _rank_destinations(
+    job: JobState, unit: list[Actor], residents: dict[int, list[Actor]]
+) -> list[int]:
+    """Sort all nodes by how well they suit a unit whose host is lost.
+
+    First comes the spare that has replaced that host, then other spares, then the least crowded
+    host. Hosts on which the unit's roles have kept failing come last.
+    """
+    failing_nodes = _collect_failing_nodes(job, unit)
+
+    def compute_priority(number: int) -> tuple[bool, bool, bool, int]:
+        node = job.nodes[number]
+        is_replacement = node.replaces == unit[0].node
+        return number in failing_nodes, not is_replacement, not node.spare, len(residents[number])
+
+    return sorted(range(len(job.nodes)), key=compute_priority)
+
+
+# -- failing hosts ------------------------------------------------------------------------------
+
+
+def find_unit_of(job: JobState, actor: Actor) -> list[Actor]:
+    """Return the actors that leave a failing host with this one, itself included.
+
+    Those are all of its role there, so that local ranks get no gaps, and what is collocated with
+    them. The list is empty if the actor cannot move.
+    """
+    role = job.roles[actor.role]
+    if role.reservation:
+        return []
+    unit = []
+    for other in job.roles.values():
+        is_collocated = role.collocation and other.collocation == role.collocation
+        if other is role or is_collocated:
+            unit += [neighbour for neighbour in other.actors if neighbour.node == actor.node]
+    return unit
+
+
+def find_stand_in(job: JobState, unit: list[Actor]) -> int | None:
+    """Return an idle node with room for a unit: a host that has joined, or else a spare."""
+    residents = _group_by_node(job)
+    failing_nodes = _collect_failing_nodes(job, unit)
+    idle_nodes = [
+        number
+        for number, node in enumerate(job.nodes)
+        if (node.spare or node.joined) and not residents[number] and number not in failing_nodes
+    ]
+    for number in sorted(idle_nodes, key=lambda number: job.nodes[number].spare):
+        if _has_other_node_rank(job.nodes[number], job.nodes[unit[0].node]):
+            continue
+        if _fit_unit(job, unit, number, []) is not None:
+            return number
+    return None
+
+
+def move_to_stand_in(job: JobState, unit: list[Actor], stand_in: int) -> None:
+    """Move a unit that has no processes to the node that `find_stand_in` has returned."""
+    failing_node = unit[0].node
+    new_devices = _fit_unit(job, unit, stand_in, [])
+    assert new_devices is not None
+    for name in dict.fromkeys(actor.role for actor in unit):
+        job.roles[name].failing_nodes.append(failing_node)
+    job.nodes[stand_in].replaces = failing_node
+    _move_unit(job, unit, stand_in, new_devices, [])
+
+
+def _collect_failing_nodes(job: JobState, unit: list[Actor]) -> set[int]:
+    """Return the nodes that any role of a unit has left because it kept failing there."""
+    failing_nodes: set[int] = set()
+    for actor in unit:
+        failing_nodes.update(job.roles[actor.role].failing_nodes)
+    return failing_nodes
+
+
+# -- elastic roles ------------------------------------------------------------------------------
+
+
+def resize_role(job: JobState, role: Role) -> Places | None:
+    """Return the places that a role would have at its next start, or None if they are too few.
+
+    Only an elastic gang changes its size. It gives up its lost hosts and takes those with room.
+    """
+    places = [(actor.node, actor.devices) for actor in role.actors if not job.is_unplaced(actor)]
+    if role.kind != "elastic" or role.policy != "gang" or not role.nnodes:
+        return places if len(places) == len(role.actors) else None
+
+    fewest_hosts, most_hosts = role.nnodes
+    nodes = {node for node, _ in places}
+    candidates = [
+        number
+        for number, node in enumerate(job.nodes)
+        if not node.spare and number not in nodes and number not in role.failing_nodes
+    ]
+    # This looks at every actor of the job, so it is skipped where it is not needed.
+    residents = _group_by_node(job) if candidates else {}
+
+    # A new host gets ranks like those on the host of rank 0, or as many as it has asked for.
+    first_host_ranks = [actor for actor in role.actors if actor.node == role.actors[0].node]
+    for number in candidates:
+        new_ranks = first_host_ranks
+        if role.per_host and job.nodes[number].workers:
+            new_ranks = first_host_ranks[:1] * job.nodes[number].workers
+        has_fixed_total = not role.per_host and not role.nproc_per_node
+        if has_fixed_total and len(places) + len(new_ranks) > role.total:
+            continue
+        if len(nodes) >= most_hosts:
+            break
+        new_devices = _fit_unit(job, new_ranks, number, residents[number])
+        if new_devices is None:
+            continue
+        for actor in new_ranks:
+            places.append((number, [new_devices[device] for device in actor.devices]))
+        nodes.add(number)
+
+    # Collocated ranks keep their order, since each belongs with the same group of its partner.
+    if not role.collocation:
+        places.sort(key=lambda place: _get_node_order(job.nodes[place[0]]))
+    if len(nodes) >= fewest_hosts or len(places) >= len(role.actors):
+        return places
+    return None
+
+
+# -- fitting and moving a unit ------------------------------------------------------------------
+
+
+def _fit_unit(
+    job: JobState, unit: Sequence[Actor], number: int, residents: Sequence[Actor]
+) -> dict[str, str] | None:
+    """Map each device of a unit to one of the node `number`, so that what was shared stays so.
+
+    `residents` are the actors that the node has already. Return None if the unit does not fit.
+    """
+    node = job.nodes[number]
+    if node.state != "up":
+        return None
+    is_kept_for_same_role = node.role == job.nodes[unit[0].node].role
+    takes_any_role = node.role is None and (node.spare or node.joined)
+    if not is_kept_for_same_role and not takes_any_role:
+        return None
+    if not _has_slots_for(job, unit, node, residents):
+        return None
+
+    # The largest shares are placed first, each on the fullest device that has room.
+    taken = _compute_taken_shares(job, number, residents)
+    unused_devices = sorted(node.devices, key=lambda device: -taken[device])
+    shares = _sum_shares(job, unit)
+    new_devices = {}
+    for old_device in sorted(shares, key=lambda device: -shares[device]):
+        for device in unused_devices:
+            if taken[device] + shares[old_device] <= 1 + SHARE_TOLERANCE:
+                new_devices[old_device] = device
+                unused_devices.remove(device)
+                break
+        else:
+            return None
+    return new_devices
+
+
+def _has_slots_for(
+    job: JobState, unit: Sequence[Actor], node: JobNode, residents: Sequence[Actor]
+) -> bool:
+    """Return whether a node can take the elastic ranks of a unit. Other actors need no slots."""
+    elastic_residents = [actor for actor in residents if job.roles[actor.role].kind == "elastic"]
+    for name, count in Counter(actor.role for actor in unit).items():
+        role = job.roles[name]
+        if role.kind != "elastic":
+            continue
+        is_full = node.slots is not None and len(elastic_residents) + count > node.slots
+        wants_other_count = role.per_host and node.workers not in (0, count)
+        has_role_already = any(actor.role == name for actor in elastic_residents)
+        if is_full or wants_other_count or has_role_already:
+            return False
+    return True
+
+
+def _move_unit(
+    job: JobState,
+    unit: list[Actor],
+    number: int,
+    new_devices: dict[str, str],
+    residents: list[Actor],
+) -> None:
+    """Move a unit to the node `number`, and add it to that node's `residents`."""
+    if job.nodes[number].spare:
+        promote_spare(job, number, unit[0].node)
+    for actor in unit:
+        actor.node = number
+        actor.host = job.nodes[number].name
+        actor.devices = [new_devices[device] for device in actor.devices]
+        actor.local_rank = sum(resident.role == actor.role for resident in residents)
+        residents.append(actor)
+        job.roles[actor.role].version = job.publish_update()
+
+
+def _get_node_order(node: JobNode) -> float:
+    """Return the key that sorts nodes by their `--node-rank`, and those without one last."""
+    return inf if node.order is None else node.order
+
+
+def _has_other_node_rank(new: JobNode, old: JobNode) -> bool:
+    """Return whether `new` has come for the workers of another `--node-rank` than that of `old`."""
+    return new.order is not None and old.order is not None and new.order != old.order
+
+
+# -- what is free and what is taken -------------------------------------------------------------
+
+
+def find_usable_nodes(job: JobState) -> list[int]:
+    """Return the numbers of the nodes on which something new may be placed."""
+    return [
+        number for number, node in enumerate(job.nodes) if node.state == "up" and not node.spare
+    ]
+
+
+def compute_free_shares(job: JobState) -> dict[int, dict[str, float]]:
+    """Return, for each usable node, how much of each of its devices nobody holds."""
+    residents = _group_by_node(job)
+    free = {}
+    for node in find_usable_nodes(job):
+        taken = _compute_taken_shares(job, node, residents[node])
+        free[node] = {device: 1.0 - taken[device] for device in job.nodes[node].devices}
+    return free
+
+
+def describe_device_holders(job: JobState) -> str:
+    """Say in words how many devices each role and each reservation holds."""
+    holdings = []
+    for role in job.roles.values():
+        if not _is_covered_by_reservation(job, role):
+            holdings.append((role.name, sum(_sum_shares(job, role.actors).values())))
+    for reservation in job.reservations.values():
+        bundle_count = sum(len(reserved.devices) for reserved in reservation.nodes)
+        holdings.append((reservation.name, bundle_count * reservation.gpus_per_bundle))
+    return ", ".join(f"{name} holds {amount:.3g}" for name, amount in holdings if amount)
+
+
+def _group_by_node(job: JobState) -> dict[int, list[Actor]]:
+    """Return, by node, the actors that the job has placed there. A missing node gives none."""
+    residents = defaultdict[int, list[Actor]](list)
+    for actor in job.iter_actors():
+        if not job.roles[actor.role].is_external:
+            residents[actor.node].append(actor)
+    return residents
+
+
+def _is_covered_by_reservation(job: JobState, role: Role) -> bool:
+    """Return whether a reservation holds the devices of this role for it."""
     return role.reservation in job.reservations
 
 
-def _compute_taken_shares(job: JobState, node: int, there: Iterable[Actor]) -> dict[str, float]:
-    """Return how much of each device of a node is held, by reservations and by the actors `there`."""
-    uncovered = [actor for actor in there if not _is_covered(job, job.roles[actor.role])]
-    taken = _shares(job, uncovered)
+def _compute_taken_shares(job: JobState, node: int, residents: Iterable[Actor]) -> dict[str, float]:
+    """Return how much of each device of a node is held, by reservations and by its `residents`."""
+    uncovered = [
+        actor for actor in residents if not _is_covered_by_reservation(job, job.roles[actor.role])
+    ]
+    taken = _sum_shares(job, uncovered)
     for reservation in job.reservations.values():
         for reserved in reservation.nodes:
             if reserved.node == node:
@@ -233,66 +469,11 @@ def _compute_taken_shares(job: JobState, node: int, there: Iterable[Actor]) -> d
     return taken
 
 
-def _shares(job: JobState, actors: Iterable[Actor]) -> dict[str, float]:
-    """How much of each device these have. An actor's whole devices come first in its list, then its fraction."""
+def _sum_shares(job: JobState, actors: Iterable[Actor]) -> dict[str, float]:
+    """Return how much of each device these actors hold. A missing device gives 0."""
     shares = defaultdict[str, float](float)
     for actor in actors:
-        for number, device in enumerate(actor.devices):
-            shares[device] += min(1.0, job.roles[actor.role].accelerator - number)
+        # An actor's whole devices come first in its list, and then its fraction of one.
+        for index, device in enumerate(actor.devices):
+            shares[device] += min(1.0, job.roles[actor.role].accelerator - index)
     return shares
-
-
-def _bundles(job: JobState, actors: Iterable[Actor]) -> list[list[Actor]]:
-    """Those that must stay together: a group, or an elastic role's ranks of one host, with what is collocated.
-    Those that are hardest to place come first, and last those that their role can do without."""
-    movable = [actor for actor in actors if not job.roles[actor.role].reservation]
-    roles = [(actor, job.roles[actor.role]) for actor in movable]
-    elastic = {(a.node, r.collocation or r.name) for a, r in roles if r.kind == "elastic"}
-    bundles = defaultdict[tuple[int, str, int], list[Actor]](list)
-    for actor, role in roles:
-        unit = actor.node, role.collocation or role.name
-        bundles[*unit, -1 if unit in elastic else actor.rank // role.per_group].append(actor)
-    keys = sorted(bundles, key=lambda key: (key[2] >= 0, -sum(_shares(job, bundles[key]).values())))
-    optional = {name for name, role in job.roles.items() if _may_shrink(job, role)}
-    keys.sort(key=lambda key: key[1] in optional)
-    return [bundles[key] for key in keys if any(actor.start_pending for actor in bundles[key])]
-
-
-def _fit(
-    job: JobState, bundle: Sequence[Actor], n: int, there: Sequence[Actor]
-) -> dict[str, str] | None:
-    """For each device of the bundle one of node `n`, so that what was shared stays so. None: it does not fit."""
-    node, counts = job.nodes[n], Counter(actor.role for actor in bundle)
-    kept_for = job.nodes[bundle[0].node].role
-    is_free = node.role is None and (node.spare or node.joined)
-    if node.state != "up" or (node.role != kept_for and not is_free):
-        return None
-    ranks = [actor for actor in there if job.roles[actor.role].kind == "elastic"]
-    for name, count in counts.items():
-        role = job.roles[name]
-        full = node.slots is not None and len(ranks) + count > node.slots
-        unlike = role.per_host and node.workers not in (0, count)
-        if role.kind == "elastic" and (full or unlike or any(a.role == name for a in ranks)):
-            return None
-    taken = _compute_taken_shares(job, n, there)
-    found = dict[str, str]()
-    fullest = sorted(node.devices, key=lambda device: -taken[device])
-    for old, share in sorted(_shares(job, bundle).items(), key=lambda item: -item[1]):
-        fitting = (d for d in fullest if taken[d] + share <= 1 + 1e-6 and d not in found.values())
-        if (new := next(fitting, None)) is None:
-            return None
-        found[old] = new
-    return found
-
-
-def _move(
-    job: JobState, bundle: list[Actor], n: int, devices: dict[str, str], there: list[Actor]
-) -> None:
-    if job.nodes[n].spare:
-        promote(job, n, bundle[0].node)
-    for actor in bundle:
-        actor.node, actor.host = n, job.nodes[n].name
-        actor.devices = [devices[old] for old in actor.devices]
-        actor.local_rank = sum(other.role == actor.role for other in there)
-        there.append(actor)
-        job.roles[actor.role].version = job.announce()

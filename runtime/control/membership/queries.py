@@ -1,205 +1,265 @@
-"""The questions that the machine "membership" answers. Each takes the roster and the message, and changes nothing."""
+"""Answer the queries of the membership. Nothing here changes the job's state.
+
+A query that has no answer yet returns `Later`, and is asked again when its topic has changed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import asdict
-from itertools import takewhile
-from typing import Any
+from typing import TypeVar, assert_never
 
 from runtime.control.failures import find_root_cause, sort_causes_first
 from runtime.control.membership import last_saves
-from runtime.control.membership.state import Actor, JobState
-from runtime.control.messages import text, whole
-from runtime.control.state_machine import Later, Message
+from runtime.control.membership import messages as requests
+from runtime.control.membership.messages import (
+    ActorAddress,
+    ActorStatus,
+    ActorSummary,
+    DesiredRole,
+    DesiredState,
+    DesiredWorker,
+    JobEnd,
+    JobLayout,
+    MembershipQuery,
+    MembershipStatus,
+    MembershipUpdate,
+)
+from runtime.control.membership.records import Actor, Role
+from runtime.control.membership.state import (
+    STAGE_TOPIC,
+    UPDATE_TOPIC,
+    JobState,
+    make_actor_topic,
+    make_node_topic,
+)
+from runtime.control.state_machine import Later
 from runtime.errors import MisuseError, PeerLostError, join_names
 
-_PUBLIC = (
-    "name",
-    "role",
-    "rank",
-    "host",
-    "state",
-    "incarnation",
-    "address",
-    "metadata",
-    "cause",
-    "code",
-)
+SummaryT = TypeVar("SummaryT", bound=ActorSummary)
 
 
-def wanted(job: JobState, message: Message) -> Any:
-    """The wanted state of a `node`, when it is newer than `since`. Each one is whole, so only the newest counts."""
-    number = whole(message, "node")
-    version = job.nodes[number].version
-    if version <= whole(message, "since"):
-        return Later(f"node {number}", "waiting for something to do")
-    roles, mine = {}, []
+def answer_query(job: JobState, query: MembershipQuery) -> object:
+    """Return the answer that the class of `query` declares, or `Later`."""
+    match query:
+        case requests.GetUpdate():
+            return _describe_update(job, query.since, wait=query.wait)
+        case requests.ResolveActor():
+            return _resolve_actor(job, query.name)
+        case requests.GetDesiredState():
+            return _describe_desired_state(job, query.node, query.since)
+        case requests.GetExitCause():
+            return _find_exit_cause(job, query.peer)
+        case requests.ListActors():
+            return [_summarize(actor, ActorSummary) for actor in job.iter_actors()]
+        case requests.GetMembershipStatus():
+            return _describe_status(job)
+        case requests.GetProgram():
+            return job.programs.get(query.added)
+        case requests.WaitForRemoval():
+            return _wait_for_removal(job, query.role)
+        case requests.WaitForDrivers():
+            return _wait_for_drivers(job)
+        case requests.WaitForEnd():
+            return wait_for_end(job, alone=query.alone)
+        case _:
+            assert_never(query)
+
+
+# -- what agents are to do ----------------------------------------------------------------------
+
+
+def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredState | Later:
+    """Return what the agent of a node is to do, once that is newer than the version `since`."""
+    version = job.nodes[node].version
+    if version <= since:
+        return Later(make_node_topic(node), "waiting for something to do")
+
+    roles = {}
+    is_any_to_run = False
     for role in job.roles.values():
-        here = [actor for actor in role.actors if actor.node == number]
-        mine += here
-        if workers := [
-            _fields(a, "name", "peer", "incarnation", "local_rank", "want")
-            for a in here
-            if a.desired
-        ]:
-            roles[role.name] = {
-                "workers": workers,
-                "devices": [a.devices for a in sorted(here, key=lambda a: a.local_rank)],
-                "added": role.added,
-                "drives": role.drives,
-                "master": [job.nodes[role.actors[0].node].ip, role.port]
-                if role.kind == "elastic"
-                else None,
-                **role.stop,
-            }
-    runs = any(actor.desired == "run" for actor in mine)
-    end = _end(job) if job.stage == "ended" else None
-    return {
-        "version": version,
-        "roles": roles,
-        "layout": layout(job, {}) if runs else None,
-        "code": job.code,
-        "draining": job.draining is not None,
-        "end": end,
-    }
+        actors = [actor for actor in role.actors if actor.node == node]
+        if any(actor.desired for actor in actors):
+            roles[role.name] = _describe_desired_role(job, role, actors)
+        if any(actor.desired == "run" for actor in actors):
+            is_any_to_run = True
+
+    layout = describe_layout(job) if is_any_to_run else None
+    end = _describe_end(job) if job.stage == "ended" else None
+    return DesiredState(version, roles, layout, job.code, job.draining is not None, end)
 
 
-def layout(job: JobState, message: Message) -> dict[str, Any]:
-    """By role, the host of each rank; None for a role that has not changed `since` that version.
-
-    `lost` are the processes that were declared lost since then."""
-    since = whole(message, "since", -1)
-    roles = {
-        name: [actor.host for actor in role.actors] if role.version > since else None
-        for name, role in job.roles.items()
-        if role.actors
-    }
-    lost = [peer for peer, version in job.lost.items() if version > since]
-    return {"version": job.version, "roles": roles, "lost": lost}
-
-
-def news(job: JobState, message: Message) -> Any:
-    """The `layout`, and the processes that have `ended`; with `wait`, when there is something new.
-
-    Starts are no news: every process listens, so telling them would make a job's start quadratic."""
-    since = whole(message, "since")
-    if message.get("wait") and since >= job.version:
-        return Later("news", "waiting for news of the job")
-    peers = takewhile(lambda peer: job.ended[peer][0] > since, reversed(job.ended))
-    return layout(job, message) | {"ended": {peer: job.ended[peer][1] for peer in peers}}
-
-
-def resolve(job: JobState, message: Message) -> Any:
-    """Where an actor listens, once it runs. A role's name means its rank 0."""
-    name = text(message, "name")
-    if (actor := job.find(name) or job.find(f"{name}-0")) is None:
-        if cause := job.removed.get(name):
-            role, _, rank = name.rpartition("-")
-            raise PeerLostError(f"{name} is gone: {cause}", "", role, int(rank), "", cause)
-        raise MisuseError(
-            f"the job has no actor {name!r}; it has {join_names([a.name for a in job.actors()])}"
-        )
-    reason = f": {actor.cause}" if actor.cause else ""
-    if actor.gone:
-        words = f"{actor.name} on {actor.host} is gone{reason}"
-        raise PeerLostError(words, **_fields(actor, "peer", "role", "rank", "host", "cause"))
-    if actor.state != "running":
-        return Later(
-            f"actor {actor.name}", f"waiting for {actor.name} to run; it is {actor.state}{reason}"
-        )
-    return _fields(actor, "peer", "address", "role", "rank", "host", "incarnation")
-
-
-def fate(job: JobState, message: Message) -> Any:
-    """Why a process has ended, once it has; None for one that is not known."""
-    peer = text(message, "peer")
-    if (actor := job.find_by_peer(peer)) and actor.live:
-        return Later(f"actor {actor.name}", f"waiting for the verdict on {peer}")
-    return job.ended.get(peer, [0, None])[1]
-
-
-def members(job: JobState, message: Message) -> Any:
-    return [_fields(actor, *_PUBLIC) for actor in job.actors()]
-
-
-def status(job: JobState, message: Message) -> Any:
-    workers = [a for a in job.actors() if job.roles[a.role].policy != "none"]
-    return {
-        **{key: getattr(job, key) for key in ("stage", "code", "restarts")},
-        "reason": job.reason or _waiting(job),
-        "since_s": job.now - job.stage_since,
-        "members": [
-            _fields(actor, *_PUBLIC, "due", "peer", "node", "devices") for actor in workers
-        ],
-        "nodes": [asdict(node) for node in job.nodes],
-        "reservations": [asdict(reservation) for reservation in job.reservations.values()],
-    }
-
-
-def program(job: JobState, message: Message) -> Any:
-    return job.programs.get(whole(message, "added"))
-
-
-def removed(job: JobState, message: Message) -> Any:
-    """Waits while the `role` is being removed."""
-    role = job.roles.get(text(message, "role"))
-    if role and role.removing and role.has_processes:
-        busy = next(actor.name for actor in role.actors if actor.desired)
-        return Later(f"actor {busy}", f"waiting for {busy} to stop")
-    return None
-
-
-def finished(job: JobState, message: Message) -> Any:
-    """Wait until all drivers have returned or, in a stop, their time is up."""
-    if job.stage == "running" or job.draining is not None:
-        return Later("stage", "waiting for the other drivers")
-    return None
-
-
-def end(job: JobState, message: Message) -> Any:
-    """Say how the job has ended, once it has. `alone` waits for all other agents' last word."""
-    others = message.get("alone") and sum(node.state == "up" for node in job.nodes) > 1
-    if job.stage != "ended" or others:
-        return Later("stage", "waiting for the job's end")
-    # Not in the wanted state: that is sent while checkpoints may still be being written.
-    is_stopped = job.code not in (None, 0)
-    return _end(job) | {"checkpoints": last_saves.describe(job) if is_stopped else []}
-
-
-QUESTIONS: dict[str, Callable[[JobState, Message], Any]] = {
-    question.__name__: question
-    for question in (wanted, news, resolve, fate, members, status, program, removed, finished, end)
-}
-
-
-def _waiting(job: JobState) -> str:
-    """In words, the hosts that the job waits for."""
-    if job.stage == "new":
-        there = sum(node.state == "up" and not node.spare for node in job.nodes)
-        return f"waiting for hosts: {there} of {job.settings.most} are there"
-    waits = ((role.name, role.deadline) for role in job.roles.values() if role.deadline is not None)
-    return "; ".join(
-        f"{name} waits {until - job.now:.0f} s more for a host to join" for name, until in waits
+def _describe_desired_role(job: JobState, role: Role, actors: list[Actor]) -> DesiredRole:
+    """Describe the part of a role that is on one node. `actors` are those that are there."""
+    workers = [
+        DesiredWorker(actor.name, actor.peer, actor.incarnation, actor.local_rank, actor.desired)
+        for actor in actors
+        if actor.desired
+    ]
+    by_local_rank = sorted(actors, key=lambda actor: actor.local_rank)
+    master = None
+    if role.kind == "elastic":
+        master = (job.nodes[role.actors[0].node].ip, role.port)
+    return DesiredRole(
+        workers=workers,
+        devices=[actor.devices for actor in by_local_rank],
+        added=role.added,
+        drives=role.drives,
+        master=master,
+        why=role.stop_reason,
+        grace_s=role.stop_grace_s,
+        limit_s=role.stop_limit_s,
     )
 
 
-def _end(job: JobState) -> dict[str, Any]:
-    current = [f for f in job.failures if not f.recovered and job.code is None]
-    first = find_root_cause(current, job.failures)
-    others = [f for f in sort_causes_first(current) if f is not first]
-    return {
-        "code": first.exit_code if first else job.code,
-        "reason": job.reason,
-        "first": first and asdict(first),
-        "others": [asdict(failure) for failure in others],
-        "restarts": job.restarts,
-        "lost_hosts": [n for n, node in enumerate(job.nodes) if node.cause],
-    }
+# -- where actors are ---------------------------------------------------------------------------
 
 
-def _fields(actor: Actor, *names: str) -> dict[str, Any]:
-    return {
-        name: getattr(actor, {"want": "desired", "due": "start_pending"}.get(name, name))
-        for name in names
-    }
+def describe_layout(job: JobState, since: int = -1) -> JobLayout:
+    """Return where the actors are, leaving out what has not changed since the version `since`."""
+    hosts_by_role: dict[str, list[str] | None] = {}
+    for role in job.roles.values():
+        if not role.actors:
+            continue
+        hosts_by_role[role.name] = None
+        if role.version > since:
+            hosts_by_role[role.name] = [actor.host for actor in role.actors]
+    lost = [peer for peer, version in job.lost.items() if version > since]
+    return JobLayout(job.version, hosts_by_role, lost)
+
+
+def _describe_update(job: JobState, since: int, *, wait: bool) -> MembershipUpdate | Later:
+    """Return the changes of the layout, and the processes that have ended, since a version.
+
+    Starts are left out. Every process listens, so they would make a job's start quadratic.
+    """
+    if wait and since >= job.version:
+        return Later(UPDATE_TOPIC, "waiting for news of the job")
+    causes = {}
+    exit_kinds = {}
+    for peer, ended in reversed(job.ended.items()):
+        if ended.version <= since:
+            break
+        causes[peer] = ended.cause
+        exit_kinds[peer] = ended.kind
+    layout = describe_layout(job, since)
+    return MembershipUpdate(layout.version, layout.roles, layout.lost, causes, exit_kinds)
+
+
+def _resolve_actor(job: JobState, name: str) -> ActorAddress | Later:
+    """Return where an actor takes calls, once it runs. Raise `PeerLostError` if it is gone."""
+    actor = job.find_actor(name) or job.find_actor(f"{name}-0")
+    if actor is None:
+        raise _explain_missing_actor(job, name)
+
+    cause_suffix = f": {actor.cause}" if actor.cause else ""
+    if actor.gone:
+        reason = f"{actor.name} on {actor.host} is gone{cause_suffix}"
+        raise PeerLostError(reason, actor.peer, actor.role, actor.rank, actor.host, actor.cause)
+    if actor.state != "running":
+        why = f"waiting for {actor.name} to run; it is {actor.state}{cause_suffix}"
+        return Later(make_actor_topic(actor.name), why)
+    return ActorAddress(
+        actor.peer, actor.address, actor.role, actor.rank, actor.host, actor.incarnation
+    )
+
+
+def _explain_missing_actor(job: JobState, name: str) -> Exception:
+    """Return the error for an actor that was removed, or that the job has never had."""
+    cause = job.removed.get(name)
+    if cause:
+        role, _, rank = name.rpartition("-")
+        return PeerLostError(f"{name} is gone: {cause}", role=role, rank=int(rank), cause=cause)
+    names = [actor.name for actor in job.iter_actors()]
+    return MisuseError(f"the job has no actor {name!r}; it has {join_names(names)}")
+
+
+def _find_exit_cause(job: JobState, peer: str) -> str | Later | None:
+    """Return why a process has ended, once it has. Return None for one that is not known."""
+    actor = job.find_by_peer(peer)
+    if actor is not None and actor.live:
+        return Later(make_actor_topic(actor.name), f"waiting for the verdict on {peer}")
+    ended = job.ended.get(peer)
+    return None if ended is None else ended.cause
+
+
+# -- the job's status ---------------------------------------------------------------------------
+
+
+def _describe_status(job: JobState) -> MembershipStatus:
+    """Return a snapshot of the whole job."""
+    workers = [actor for actor in job.iter_actors() if not job.roles[actor.role].is_external]
+    return MembershipStatus(
+        stage=job.stage,
+        code=job.code,
+        restarts=job.restarts,
+        reason=job.reason or _describe_awaited_hosts(job),
+        since_s=job.now - job.stage_since,
+        members=[_summarize(actor, ActorStatus) for actor in workers],
+        nodes=job.nodes,
+        reservations=list(job.reservations.values()),
+    )
+
+
+def _summarize(actor: Actor, summary_class: type[SummaryT]) -> SummaryT:
+    """Copy those attributes of an actor that `summary_class` has as fields."""
+    return summary_class(*[getattr(actor, name) for name in summary_class.__struct_fields__])
+
+
+def _describe_awaited_hosts(job: JobState) -> str:
+    """Say in words which hosts the job waits for. The text is empty if it waits for none."""
+    if job.stage == "new":
+        count = sum(node.state == "up" and not node.spare for node in job.nodes)
+        return f"waiting for hosts: {count} of {job.settings.most} are there"
+    return "; ".join(
+        f"{role.name} waits {role.deadline - job.now:.0f} s more for a host to join"
+        for role in job.roles.values()
+        if role.deadline is not None
+    )
+
+
+# -- ends ---------------------------------------------------------------------------------------
+
+
+def _wait_for_removal(job: JobState, name: str) -> Later | None:
+    role = job.roles.get(name)
+    if role is None or not role.removing:
+        return None
+    for actor in role.actors:
+        if actor.desired:
+            return Later(make_actor_topic(actor.name), f"waiting for {actor.name} to stop")
+    return None
+
+
+def _wait_for_drivers(job: JobState) -> Later | None:
+    if job.stage == "running" or job.draining is not None:
+        return Later(STAGE_TOPIC, "waiting for the other drivers")
+    return None
+
+
+def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
+    """Return how the job has ended, once it has. With `alone`, wait for the other agents to go."""
+    awaits_agents = alone and sum(node.state == "up" for node in job.nodes) > 1
+    if job.stage != "ended" or awaits_agents:
+        return Later(STAGE_TOPIC, "waiting for the job's end")
+    end = _describe_end(job)
+    # The desired state has no checkpoints, since it is sent while they may still be being written.
+    was_stopped = job.code not in (None, 0)
+    if was_stopped:
+        end.checkpoints = last_saves.describe_last_saves(job)
+    return end
+
+
+def _describe_end(job: JobState) -> JobEnd:
+    """Return the exit code of a job that has ended, and the failures that have led to its end."""
+    # Failures count only in a job that has neither finished nor been stopped from outside.
+    failures = []
+    if job.code is None:
+        failures = [death for death in job.failures if not death.recovered]
+    first = find_root_cause(failures, job.failures)
+    return JobEnd(
+        code=job.code if first is None else first.exit_code,
+        reason=job.reason,
+        first=first,
+        others=[death for death in sort_causes_first(failures) if death is not first],
+        restarts=job.restarts,
+        lost_hosts=[number for number, node in enumerate(job.nodes) if node.cause],
+    )

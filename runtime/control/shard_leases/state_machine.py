@@ -1,276 +1,377 @@
-"""The pure machine "ledger": which datasets there are, and which of their shards are leased or consumed.
+"""Register datasets, lease their shards to readers, and record how far the readers are.
 
-It knows a shard only by its place in an epoch's order (`datasets/order.py`), and a dataset's index only as bytes. Who
-is assigned what follows from the members and their `changes`, and is computed by whoever asks.
+This state machine knows a shard only by its place in an epoch's order (`datasets/order.py`), and a
+dataset's index only as bytes. Which files belong to which worker is not decided here. Each process
+computes that from the job's members and the changes of their weights.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple, assert_never
 
-from runtime.control.messages import asked, operation, text, whole
-from runtime.control.state_machine import CallId, Changed, Effect, Later, Message, Reply, Waitless
+from msgspec import field
+
+from runtime.base.messages import Payload, decode, encode
+from runtime.control.shard_leases import messages as requests
+from runtime.control.shard_leases.messages import (
+    ClaimResult,
+    DatasetDescription,
+    DatasetRequest,
+    LeaseStatistics,
+    ShardLease,
+    ShardLeasesRequest,
+)
+from runtime.control.state_machine import CallId, Changed, Effect, Later, Reply, StateMachine
 from runtime.errors import LeaseLost, MisuseError, join_names, suggest_name
 
+_TOPIC = "shard_leases"
+"""The topic of all queries that wait here."""
 
-@dataclass(slots=True)
-class _Dataset:
-    """The dicts are by epoch."""
+
+class _OpenShard(Payload):
+    """A shard that has been handed out and is not fully consumed."""
+
+    consumed: int = 0
+    """How many of its samples are consumed."""
+    holder: str = ""
+    """The process that has the lease. It is empty if the shard has been given back."""
+
+
+class _DatasetClaim(NamedTuple):
+    """What one rank has last claimed about a dataset."""
+
+    process: str
+    rank: int
+    round: str
+    facts: str
+
+
+class _DatasetRecord(Payload):
+    """One version of a dataset, and the progress of its readers."""
 
     facts: str
+    """A digest of its files and options."""
     index: bytes
-    shards: int
+    shard_count: int
     version: int
     generation: int
-    """Rises with each rollback and version: acks of older ones are refused."""
+    """This rises with each new version and each restore. Older leases are refused."""
     epoch: int = 0
-    begun: dict[int, int] = field(default_factory=dict)
-    """How many shards have been handed out. Those that are not `open` are consumed."""
-    open: dict[int, dict[int, list[Any]]] = field(default_factory=dict)
-    """By place: [samples consumed, the process that has the lease or ""]."""
-    reached: dict[int, dict[int, int]] = field(default_factory=dict)
-    """In ordered mode, each rank's committed position."""
+    handed_out: dict[int, int] = field(default_factory=dict)
+    """By epoch, how many shards have been handed out. Those that are not open are consumed."""
+    open_shards: dict[int, dict[int, _OpenShard]] = field(default_factory=dict)
+    """The open shards, by epoch and place."""
+    positions: dict[int, dict[int, int]] = field(default_factory=dict)
+    """In ordered mode, the committed positions by epoch and rank."""
+
+    def has_free_shard(self, epoch: int) -> bool:
+        """Return whether a shard of an epoch has never been leased, or has been given back."""
+        if self.handed_out.get(epoch, 0) < self.shard_count:
+            return True
+        return any(not shard.holder for shard in self.open_shards[epoch].values())
+
+    def find_leased_shard(
+        self, request: requests.AckShard | requests.ReleaseShard, holder: str
+    ) -> _OpenShard | None:
+        """Return the shard that a request names, if `holder` still has its lease."""
+        shard = self.open_shards.get(request.epoch, {}).get(request.place)
+        if shard is None or shard.holder != holder or request.generation != self.generation:
+            return None
+        return shard
+
+    def get_committed_position(self, epoch: int) -> int:
+        """Return the position that all ranks have committed in an epoch."""
+        return min(self.positions.get(epoch, {}).values(), default=0)
 
 
-class ShardLeases(Waitless):
-    """Each operation is a method. All but those on workers name a `dataset`."""
+class _ShardLeasesState(Payload, omit_defaults=False):
+    """The whole state of the shard leases."""
 
-    questions = ("scanned", "describe", "changes", "unleased", "snapshot", "statistics", "reached")
+    datasets: dict[str, _DatasetRecord] = field(default_factory=dict)
+    scanners: dict[str, str] = field(default_factory=dict)
+    """By dataset, the process that scans its files for all."""
+    claims: dict[str, _DatasetClaim] = field(default_factory=dict)
+    """By dataset, the last claim of a rank that still lives."""
+    weight_changes: list[tuple[str, int | float]] = field(default_factory=list)
+
+
+class ShardLeases(StateMachine):
+    """The state machine of datasets and their shards."""
+
+    accepts = ShardLeasesRequest
 
     def __init__(self) -> None:
-        self._datasets: dict[str, _Dataset] = {}
-        self._scanning: dict[str, str] = {}
-        """By dataset, the process that reads its files for all."""
-        self._claims: dict[str, list[Any]] = {}
-        """By dataset, the last claim of a rank that still lives: [process, rank, round, facts]."""
-        self._changed: list[list[Any]] = []
-        methods = (
-            self._claim, self._register, self._scanned, self._describe, self._advance, self._change, self._changes,
-            self._lease, self._ack, self._release, self._unleased, self._snapshot, self._restore, self._statistics,
-            self._reach, self._rewind, self._reached,
-        )  # fmt: skip
-        self._operations: dict[str, Callable[[Message, str], Any]] = {
-            m.__name__[1:]: m for m in methods
-        }
+        self._state = _ShardLeasesState()
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call = asked(message, call)
-        answer = operation("shard_leases", self._operations, message)(message, call.client)
-        if message["op"] in self.questions:
-            return [answer if isinstance(answer, Later) else Reply(call, answer)]
-        wakes = message["op"] in ("register", "release", "restore") or (
-            message["op"] == "ack" and answer
+    # -- the interface of a state machine -----------------------------------------------------
+
+    def handle(self, request: ShardLeasesRequest, call: CallId, now: float) -> list[Effect]:
+        """Answer a request, and wake the queries whose wait it may have ended."""
+        answer = self._answer(request, call.client)
+        if isinstance(answer, Later):
+            return [answer]
+
+        frees_something = isinstance(
+            request, requests.RegisterDataset | requests.ReleaseShard | requests.RestoreLeases
         )
-        return [Reply(call, answer), Changed("shard_leases")] if wakes else [Reply(call, answer)]
+        closes_last_shard = isinstance(request, requests.AckShard) and answer
+        if frees_something or closes_last_shard:
+            return [Reply(call, answer), Changed(_TOPIC)]
+        return [Reply(call, answer)]
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        scans = [name for name, scanner in self._scanning.items() if scanner == peer]
-        leases = [
-            one
-            for d in self._datasets.values()
-            for some in d.open.values()
-            for one in some.values()
-            if one[1] == peer
-        ]
-        self._claims = {name: claim for name, claim in self._claims.items() if claim[0] != peer}
-        for name in scans:
-            del self._scanning[name]
-        for lease in leases:
-            lease[1] = ""
-        return [Changed("shard_leases")] if scans or leases else []
+        """End the claims, scans and leases of a process that is gone."""
+        state = self._state
+        state.claims = {
+            name: claim for name, claim in state.claims.items() if claim.process != peer
+        }
+        scanned = [name for name, scanner in state.scanners.items() if scanner == peer]
+        for name in scanned:
+            del state.scanners[name]
+        leased = [shard for shard in self._iter_open_shards() if shard.holder == peer]
+        for shard in leased:
+            shard.holder = ""
+        return [Changed(_TOPIC)] if scanned or leased else []
 
     def dump(self) -> dict[str, Any]:
-        return {
-            "datasets": {n: asdict(d) for n, d in self._datasets.items()},
-            "scanning": self._scanning,
-            "claims": self._claims,
-            "changed": self._changed,
-        }
+        """Return the whole state as plain data."""
+        state: dict[str, Any] = encode(self._state)
+        return state
 
     def load(self, state: dict[str, Any]) -> None:
-        self._datasets = {name: _Dataset(**dataset) for name, dataset in state["datasets"].items()}
-        self._scanning, self._changed = state["scanning"], state["changed"]
-        self._claims = state["claims"]
+        """Take over a state that `dump` has returned."""
+        self._state = decode(state, _ShardLeasesState)
 
-    def _of(self, message: Message) -> _Dataset:
-        if (name := text(message, "dataset")) not in self._datasets:
+    # -- dispatching --------------------------------------------------------------------------
+
+    def _answer(self, request: ShardLeasesRequest, client: str) -> object:
+        """Pass a request to the function that applies it, and return the answer or `Later`."""
+        match request:
+            case requests.LeaseShard():
+                return _lease_shard(self._get_dataset(request), request, client)
+            case requests.AckShard():
+                return _acknowledge(self._get_dataset(request), request, client)
+            case requests.ReleaseShard():
+                shard = self._get_dataset(request).find_leased_shard(request, client)
+                if shard is not None:
+                    shard.holder = ""
+            case requests.WaitForFreeShard():
+                return _wait_for_free_shard(self._get_dataset(request), request, client)
+            case requests.GetLeaseSnapshot():
+                return _take_snapshot(self._get_dataset(request))
+            case requests.RestoreLeases():
+                _restore_snapshot(self._get_dataset(request), request)
+            case requests.GetLeaseStatistics():
+                return _compute_statistics(self._get_dataset(request), request.epoch)
+
+            case requests.CommitPosition():
+                _commit_position(self._get_dataset(request), request)
+            case requests.GetCommittedPosition():
+                return self._get_dataset(request).get_committed_position(request.epoch)
+            case requests.ClearPositions():
+                self._get_dataset(request).positions = {}
+
+            case requests.ClaimDataset():
+                return self._claim(request, client)
+            case requests.RegisterDataset():
+                self._register(request)
+            case requests.WaitForScan():
+                return self._wait_for_scan(request.dataset)
+            case requests.DescribeDataset():
+                return self._wait_for_scan(request.dataset) or self._describe(request)
+            case requests.AdvanceEpoch():
+                dataset = self._get_dataset(request)
+                dataset.epoch += 1
+                return dataset.epoch
+            case requests.SetWorkerWeight():
+                self._set_weight(request.worker, request.weight)
+            case requests.ListWeightChanges():
+                return self._state.weight_changes
+            case _:
+                assert_never(request)
+        return None
+
+    def _get_dataset(self, request: DatasetRequest[Any]) -> _DatasetRecord:
+        """Return the dataset that a request names. Raise `MisuseError` if that version is gone."""
+        name = request.dataset
+        datasets = self._state.datasets
+        if name not in datasets:
             raise MisuseError(
-                f"no dataset {name!r} is registered{suggest_name(name, self._datasets)}; there are: {join_names(list(self._datasets))}. "
-                "Every rank may call register()"
+                f"no dataset {name!r} is registered{suggest_name(name, datasets)}; "
+                f"there are: {join_names(list(datasets))}. Every rank may call register()"
             )
-        dataset = self._datasets[name]
-        if message.get("version", dataset.version) != dataset.version:
+        if request.version not in (None, datasets[name].version):
             raise MisuseError(
-                f"dataset {name!r} was registered anew, with other files or options, since this reader was made"
+                f"dataset {name!r} was registered anew, with other files or options, "
+                "since this reader was made"
             )
-        return dataset
+        return datasets[name]
 
-    # -- datasets and members -----------------------------------------------------------------
+    def _iter_open_shards(self) -> Iterator[_OpenShard]:
+        for dataset in self._state.datasets.values():
+            for shards in dataset.open_shards.values():
+                yield from shards.values()
 
-    def _claim(self, message: Message, client: str) -> str:
-        """{facts}. Gives "known"; "yours": the caller is to scan and `register`; or "taken": it is to wait until `scanned`.
+    # -- registering datasets and workers -----------------------------------------------------
 
-        One of several ranks adds {rank, round}. Ranks that run the same line have the same round, and must agree:
-        a version for each would let them take slices of different orders."""
-        name = text(message, "dataset")
-        if "round" in message:
-            mine = [client, whole(message, "rank"), message["round"], message["facts"]]
-            _, rank, its_round, facts = self._claims.get(name, mine)
-            if rank != mine[1] and its_round == mine[2] and facts != mine[3]:
-                raise MisuseError(
-                    f"ranks {rank} and {mine[1]} register dataset {name!r} with different files or options. "
-                    "All must give the same, also the same seed: the dataset divides the samples among them"
-                )
-            self._claims[name] = mine
-        if name in self._datasets and self._datasets[name].facts == message["facts"]:
+    def _claim(self, request: requests.ClaimDataset, client: str) -> ClaimResult:
+        """Give the caller the turn to scan a dataset, unless it is known or being scanned."""
+        name = request.dataset
+        if request.round is not None:
+            self._record_claim(
+                name, _DatasetClaim(client, request.rank, request.round, request.facts)
+            )
+        dataset = self._state.datasets.get(name)
+        if dataset is not None and dataset.facts == request.facts:
             return "known"
-        return "yours" if self._scanning.setdefault(name, client) == client else "taken"
+        scanner = self._state.scanners.setdefault(name, client)
+        return "yours" if scanner == client else "taken"
 
-    def _register(self, message: Message, client: str) -> None:
-        """{facts, index, shards}; without an index the scan has failed."""
-        old = self._datasets.get(name := text(message, "dataset"))
-        if "index" in message and (old is None or old.facts != message["facts"]):
-            version, generation = (old.version + 1, old.generation + 1) if old else (1, 0)
-            self._datasets[name] = _Dataset(
-                message["facts"], message["index"], whole(message, "shards"), version, generation
+    def _record_claim(self, name: str, claim: _DatasetClaim) -> None:
+        """Remember a rank's claim. Raise `MisuseError` if another rank of its round disagrees.
+
+        A version for each of them would let them take slices of different orders.
+        """
+        last = self._state.claims.get(name, claim)
+        if last.rank != claim.rank and last.round == claim.round and last.facts != claim.facts:
+            raise MisuseError(
+                f"ranks {last.rank} and {claim.rank} register dataset {name!r} with different "
+                "files or options. All must give the same, also the same seed: the dataset "
+                "divides the samples among them"
             )
-        self._scanning.pop(name, None)
+        self._state.claims[name] = claim
 
-    def _scanned(self, message: Message, client: str) -> Later | None:
-        scanner = self._scanning.get(name := text(message, "dataset"))
-        return (
-            Later("shard_leases", f"{_name(scanner)} reads the files of dataset {name!r}")
-            if scanner
-            else None
+    def _register(self, request: requests.RegisterDataset) -> None:
+        """End the scan of a dataset, and make a new version of it if its facts have changed."""
+        name = request.dataset
+        self._state.scanners.pop(name, None)
+        previous = self._state.datasets.get(name)
+        if request.index is None or (previous is not None and previous.facts == request.facts):
+            return
+        dataset = _DatasetRecord(
+            request.facts, request.index, request.shards, version=1, generation=0
         )
+        if previous is not None:
+            dataset.version = previous.version + 1
+            dataset.generation = previous.generation + 1
+        self._state.datasets[name] = dataset
 
-    def _describe(self, message: Message, client: str) -> Any:
-        """The index is left out if the caller `has` that of these facts."""
-        if waiting := self._scanned(message, client):
-            return waiting
-        found = self._of(message)
-        index = None if message.get("has") == found.facts else found.index
-        return {
-            "version": found.version,
-            "epoch": found.epoch,
-            "facts": found.facts,
-            "index": index,
-        }
-
-    def _advance(self, message: Message, client: str) -> int:
-        self._of(message).epoch += 1
-        return self._of(message).epoch
-
-    def _change(self, message: Message, client: str) -> None:
-        """{worker, weight}; weight 0 removes it."""
-        worker, weight = text(message, "worker"), message["weight"]
-        if next((old for name, old in reversed(self._changed) if name == worker), None) != weight:
-            self._changed.append([worker, weight])
-
-    def _changes(self, message: Message, client: str) -> list[list[Any]]:
-        return list(self._changed)
-
-    def _statistics(self, message: Message, client: str) -> dict[str, int]:
-        found = self._of(message)
-        epoch = whole(message, "epoch", found.epoch)
-        unfinished = found.open.get(epoch, {})
-        leased = sum(bool(holder) for _, holder in unfinished.values())
-        return {
-            "version": found.version,
-            "epoch": epoch,
-            "leased_shards": leased,
-            "acked_shards": found.begun.get(epoch, 0) - len(unfinished),
-        }
-
-    # -- leases, in dynamic mode --------------------------------------------------------------
-
-    def _lease(self, message: Message, client: str) -> list[int] | None:
-        """{epoch, generation} of the caller's last lease. Gives [epoch, place, samples consumed, generation]; None when no shard is free."""
-        found, epoch = self._of(message), whole(message, "epoch")
-        if message.get("generation") not in (None, found.generation):  # another has set it back
-            earlier = range(min(found.begun, default=0), epoch)
-            epoch = next((e for e in earlier if _has_free(found, e)), epoch)
-        unfinished, begun = found.open.setdefault(epoch, {}), found.begun.get(epoch, 0)
-        place = next((place for place, (_, holder) in unfinished.items() if not holder), begun)
-        if place == found.shards:
+    def _wait_for_scan(self, name: str) -> Later | None:
+        scanner = self._state.scanners.get(name)
+        if not scanner:
             return None
-        found.begun[epoch] = max(begun, place + 1)
-        unfinished.setdefault(place, [0, ""])[1] = client
-        return [epoch, place, unfinished[place][0], found.generation]
+        return Later(_TOPIC, f"{_get_actor_name(scanner)} reads the files of dataset {name!r}")
 
-    def _ack(self, message: Message, client: str) -> bool:
-        """{epoch, place, generation, consumed}, None for all of it. Gives whether that was the last open shard."""
-        found, place = self._of(message), whole(message, "place")
-        unfinished = found.open.get(whole(message, "epoch"), {})
-        if message["generation"] != found.generation or unfinished.get(place, [0, ""])[1] != client:
-            raise LeaseLost(
-                f"dataset {message['dataset']!r} was set back since this shard was leased: it is handed out again"
-            )
-        if message["consumed"] is None:
-            del unfinished[place]
-        else:
-            unfinished[place][0] = whole(message, "consumed")
-        return not unfinished
+    def _describe(self, request: requests.DescribeDataset) -> DatasetDescription:
+        dataset = self._get_dataset(request)
+        index = None if request.has == dataset.facts else dataset.index
+        return DatasetDescription(dataset.version, dataset.epoch, dataset.facts, index)
 
-    def _release(self, message: Message, client: str) -> None:
-        """{epoch, place, generation}."""
-        found = self._of(message)
-        lease = found.open.get(whole(message, "epoch"), {}).get(whole(message, "place"))
-        if lease and (lease[1], found.generation) == (client, message["generation"]):
-            lease[1] = ""
+    def _set_weight(self, worker: str, weight: int | float) -> None:
+        """Record a worker's new weight. Several ranks may report the same change."""
+        current_weights = dict(self._state.weight_changes)
+        if current_weights.get(worker) != weight:
+            self._state.weight_changes.append((worker, weight))
 
-    def _unleased(self, message: Message, client: str) -> Later | bool:
-        """Whether a shard is free. It waits while others may still give one back, unless they might wait for the caller."""
-        found, epoch = self._of(message), whole(message, "epoch")
-        holders = {holder for _, holder in found.open.get(epoch, {}).values()}
-        if _has_free(found, epoch):
-            return True
-        if not holders or client in holders:
-            return False
-        return Later(
-            "shard_leases",
-            f"the last shards of {message['dataset']!r} are leased to {join_names(sorted(map(_name, holders)), 5)}",
+
+# -- leases, in dynamic mode --------------------------------------------------------------------
+
+
+def _lease_shard(
+    dataset: _DatasetRecord, request: requests.LeaseShard, client: str
+) -> ShardLease | None:
+    """Lease a shard that was given back, or else the next new one. Return None if none is free."""
+    epoch = request.epoch
+    if request.generation not in (None, dataset.generation):
+        # Another process has set the dataset back, so an earlier epoch may be unfinished again.
+        earlier_epochs = range(min(dataset.handed_out, default=0), epoch)
+        epoch = next(filter(dataset.has_free_shard, earlier_epochs), epoch)
+
+    open_shards = dataset.open_shards.setdefault(epoch, {})
+    handed_out = dataset.handed_out.get(epoch, 0)
+    given_back = (place for place, shard in open_shards.items() if not shard.holder)
+    place = next(given_back, handed_out)
+    if place == dataset.shard_count:
+        return None
+
+    dataset.handed_out[epoch] = max(handed_out, place + 1)
+    shard = open_shards.setdefault(place, _OpenShard())
+    shard.holder = client
+    return ShardLease(epoch, place, shard.consumed, dataset.generation)
+
+
+def _acknowledge(dataset: _DatasetRecord, request: requests.AckShard, client: str) -> bool:
+    """Record consumed samples of a shard. Return whether its epoch has no open shard any more."""
+    shard = dataset.find_leased_shard(request, client)
+    if shard is None:
+        raise LeaseLost(
+            f"dataset {request.dataset!r} was set back since this shard was leased: "
+            "it is handed out again"
         )
+    open_shards = dataset.open_shards[request.epoch]
+    if request.consumed is None:
+        del open_shards[request.place]
+    else:
+        shard.consumed = request.consumed
+    return not open_shards
 
-    def _snapshot(self, message: Message, client: str) -> list[list[Any]]:
-        """What is consumed: [epoch, shards begun, [[place, samples consumed] of those that are open]]."""
-        found = self._of(message)
-        return [
-            [e, begun, [[place, lease[0]] for place, lease in found.open[e].items()]]
-            for e, begun in found.begun.items()
+
+def _wait_for_free_shard(
+    dataset: _DatasetRecord, request: requests.WaitForFreeShard, client: str
+) -> Later | bool:
+    """Return whether a shard is free. Wait while other processes may still give one back."""
+    if dataset.has_free_shard(request.epoch):
+        return True
+    holders = {shard.holder for shard in dataset.open_shards.get(request.epoch, {}).values()}
+    # A caller that has a lease must not wait, since the others might be waiting for it.
+    if not holders or client in holders:
+        return False
+    names = join_names(sorted(map(_get_actor_name, holders)), 5)
+    return Later(_TOPIC, f"the last shards of {request.dataset!r} are leased to {names}")
+
+
+def _compute_statistics(dataset: _DatasetRecord, epoch: int | None) -> LeaseStatistics:
+    if epoch is None:
+        epoch = dataset.epoch
+    open_shards = dataset.open_shards.get(epoch, {})
+    leased_count = sum(bool(shard.holder) for shard in open_shards.values())
+    acked_count = dataset.handed_out.get(epoch, 0) - len(open_shards)
+    return LeaseStatistics(dataset.version, epoch, leased_count, acked_count)
+
+
+def _take_snapshot(dataset: _DatasetRecord) -> list[list[Any]]:
+    """Return what has been consumed, in the form of `RestoreLeases.snapshot`."""
+    snapshot = []
+    for epoch, handed_out in dataset.handed_out.items():
+        unfinished = [
+            [place, shard.consumed] for place, shard in dataset.open_shards[epoch].items()
         ]
-
-    def _restore(self, message: Message, client: str) -> None:
-        found, snapshot = self._of(message), message["snapshot"]
-        found.open = {
-            e: {place: [consumed, ""] for place, consumed in some} for e, _, some in snapshot
-        }
-        found.begun = {e: begun for e, begun, _ in snapshot}
-        found.generation += 1
-
-    # -- committed positions, in ordered mode -------------------------------------------------
-
-    def _reach(self, message: Message, client: str) -> None:
-        """{epoch, rank, world, position}."""
-        found, epoch, world = self._of(message), whole(message, "epoch"), whole(message, "world")
-        if len(found.reached.get(epoch, ())) != world:
-            found.reached[epoch] = dict.fromkeys(range(world), self._reached(message, client))
-        found.reached[epoch][whole(message, "rank")] = whole(message, "position")
-
-    def _rewind(self, message: Message, client: str) -> None:
-        self._of(message).reached = {}
-
-    def _reached(self, message: Message, client: str) -> int:
-        return min(self._of(message).reached.get(whole(message, "epoch"), {}).values(), default=0)
+        snapshot.append([epoch, handed_out, unfinished])
+    return snapshot
 
 
-def _has_free(found: _Dataset, epoch: int) -> bool:
-    return found.begun.get(epoch, 0) < found.shards or any(
-        not holder for _, holder in found.open[epoch].values()
-    )
+def _restore_snapshot(dataset: _DatasetRecord, request: requests.RestoreLeases) -> None:
+    dataset.generation += 1
+    dataset.handed_out = {}
+    dataset.open_shards = {}
+    for epoch, handed_out, unfinished in request.snapshot:
+        dataset.handed_out[epoch] = handed_out
+        dataset.open_shards[epoch] = {place: _OpenShard(consumed) for place, consumed in unfinished}
 
 
-def _name(peer: str) -> str:
+# -- committed positions, in ordered mode -------------------------------------------------------
+
+
+def _commit_position(dataset: _DatasetRecord, request: requests.CommitPosition) -> None:
+    epoch = request.epoch
+    if len(dataset.positions.get(epoch, ())) != request.world:
+        # The number of ranks is new. Each of them begins at what all old ranks have committed.
+        start = dataset.get_committed_position(epoch)
+        dataset.positions[epoch] = dict.fromkeys(range(request.world), start)
+    dataset.positions[epoch][request.rank] = request.position
+
+
+def _get_actor_name(peer: str) -> str:
+    """Return the name of the actor, such as "trainer-0", whose process is `peer`."""
     return peer.rpartition(".")[0]

@@ -17,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager, MisuseError
+from runtime.base.messages import encode
 from runtime.checkpoint import blobs, manifests
 from runtime.checkpoint.index import open_node
 from runtime.checkpoint.restoring import StateRestorer
@@ -25,7 +26,7 @@ from runtime.checkpoint.tensors import LocalShard
 from runtime.checkpoint.writer import PartWriter
 from runtime.cli import main
 from runtime.control.commits import state_machine
-from runtime.control.state_machine import CallId, Later
+from runtime.control.state_machine import CallId, Later, decode_request
 from runtime.storage import locks
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
@@ -46,14 +47,15 @@ def save(path, *states, step=1, files=None, keep=None):
         }
 
         def ask(op, **values):
+            request = decode_request(machine, begin | values | {"op": op})
             with changed:
                 while isinstance(
-                    answer := machine.handle(begin | values | {"op": op}, CallId("", 0), 0)[0],
+                    answer := machine.handle(request, CallId("", 0), 0)[0],
                     Later,
                 ):
                     assert changed.wait(30)
                 changed.notify_all()
-                return answer.value
+                return encode(answer.value)
 
         begin["token"], snapshot = ask("begin"), Snapshot(states[rank])
         snapshot.copy_into(memory := memoryview(bytearray(random.randbytes(snapshot.size))))

@@ -1,4 +1,7 @@
-"""The machine "membership", called as a function. What it wants anew of its agents comes back as a list of changes."""
+"""Drive the membership as a function, with requests and answers as they travel.
+
+Each call returns the *changes*: what the membership now wants of its agents and did not before.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,10 @@ from typing import Any
 
 import msgpack
 
+from runtime.base.messages import encode
+from runtime.control.membership.events import ActorsRestarting, UserNotice
 from runtime.control.membership.state_machine import Membership
-from runtime.control.state_machine import CallId, Emit, Fail, Reply
+from runtime.control.state_machine import CallId, Emit, Fail, Reply, decode_request
 
 KILLED = {"code": 0, "signal": 9, "cause": "SIGKILL"}
 STOPPED = {"signal": 15, "cause": "SIGTERM", "stopped": True}
@@ -15,75 +20,102 @@ WELL = {"code": 0, "signal": 0, "cause": "exit 0"}
 
 
 def role(name, count, policy="gang", most=3, driver=True, **more) -> dict[str, Any]:
+    """Describe a role of `count` workers that may be restarted `most` times."""
     return {"name": name, "total": count, "policy": policy, "max": most, "driver": driver, **more}
 
 
 def spread(name, policy="gang", most=3, nnodes=(2, 2), **more) -> dict[str, Any]:
-    """An elastic role with one rank on each host."""
+    """Describe an elastic role with one rank on each host."""
     return role(
         name, nnodes[1], policy, most, kind="elastic", nnodes=list(nnodes), nproc_per_node=1, **more
     )
 
 
+def as_received(value: Any) -> Any:
+    """Return the plain data that another process would get for a value."""
+    return msgpack.unpackb(msgpack.packb(encode(value)), strict_map_key=False)
+
+
 class Rig:
-    """A machine, a clock, and what it has said. `nodes`: the fields of h0, h1, …"""
+    """A membership with a clock and a record of its events. `nodes` has the fields of h0, h1, …"""
 
     def __init__(self, *roles, nodes=None, held=False, **settings) -> None:
-        self.machine, self.now, self.calls = Membership("driver"), 100.0, 0
-        self.peers, self._wanted, self._ended = {}, {}, False
-        self.emitted, self.said = [], []
+        self.machine = Membership("driver")
+        self.now = 100.0
+        self.calls = 0
+        self.peers = {}
+        self.emitted = []
+        self.said = []
+        self._desired = {}
+        self._has_ended = False
+
         nodes = nodes or [{}] * (roles[0].get("nnodes") or [1])[-1]
-        nodes = [{"name": f"h{n}", **node} for n, node in enumerate(nodes)]
+        nodes = [{"name": f"h{number}", **node} for number, node in enumerate(nodes)]
         self.first = self.tell(
             op="begin", roles=roles, nodes=nodes, settings=settings, held=held, address="a"
         )
-        for n in range(1, len(nodes)):
-            self.first += self.tell(f"agent-{n}", op="agent", node=n, address="a")
+        for number in range(1, len(nodes)):
+            self.first += self.tell(f"agent-{number}", op="agent", node=number, address="a")
 
     def tell(self, client="agent-0", **message) -> list[dict[str, Any]]:
+        """Send a request, and return the changes."""
         self.calls += 1
-        return self.sent(self.machine.handle(message, CallId(client, self.calls), self.now))
+        request = decode_request(self.machine, message)
+        return self.sent(self.machine.handle(request, CallId(client, self.calls), self.now))
 
     def ask(self, op, **fields) -> Any:
-        return self.machine.handle({"op": op, **fields}, CallId("c", 0), self.now)[0][-1]
+        """Return the answer to a query, or else why it waits."""
+        query = decode_request(self.machine, {"op": op, **fields})
+        (effect,) = self.machine.handle(query, CallId("c", 0), self.now)
+        return as_received(effect.value) if isinstance(effect, Reply) else effect.why
 
     def sent(self, effects) -> list[dict[str, Any]]:
-        self.answers = [e for e in effects if isinstance(e, Reply | Fail)]
-        events = [e.event for e in effects if isinstance(e, Emit)]
-        self.emitted += [event for event in events if event["kind"] == "restarting"]
-        self.said += [event["text"] for event in events if event["kind"] == "message"]
-        state = msgpack.unpackb(msgpack.packb(self.machine.dump()), strict_map_key=False)
-        self.machine = Membership("driver")  # the state survives a copy at every step
+        """Record the answers and events among these effects, and return the changes."""
+        self.answers = []
+        for effect in effects:
+            match effect:
+                case Reply(call, value):
+                    self.answers.append(Reply(call, as_received(value)))
+                case Fail():
+                    self.answers.append(effect)
+                case Emit(ActorsRestarting() as event):
+                    self.emitted.append(as_received(event))
+                case Emit(UserNotice(text)):
+                    self.said.append(text)
+
+        # The state must survive a copy at every step.
+        state = as_received(self.machine.dump())
+        self.machine = Membership("driver")
         self.machine.load(state)
+
         changes = {}
         for node in range(len(state["nodes"])):
-            wanted = self.ask("wanted", node=node, since=-1)
-            for name, role in wanted["roles"].items():
-                self._note(name, role, changes)
-        if wanted["end"] and not self._ended:
-            self._ended, changes["end"] = True, {"op": "end", **wanted["end"]}
+            desired = self.ask("wanted", node=node, since=-1)
+            for name, role in desired["roles"].items():
+                self._collect_changes(name, role, changes)
+        if desired["end"] and not self._has_ended:
+            self._has_ended = True
+            changes["end"] = {"op": "end", **desired["end"]}
         return list(changes.values())
 
-    def _note(self, name, role, changes) -> None:
+    def _collect_changes(self, name, role, changes) -> None:
         for worker in role["workers"]:
-            if self._wanted.get(worker["peer"]) != (want := worker["want"]):
-                self._wanted[worker["peer"]], self.peers[worker["name"]] = want, worker["peer"]
-                empty = {
-                    **role,
-                    "op": want.replace("run", "start"),
-                    "role": name,
-                    "names": [],
-                    "actors": {},
-                }
-                change = changes.setdefault((name, want), empty)
-                change["names"].append(worker["name"])
-                change["actors"][worker["name"]] = worker["incarnation"]
+            desired = worker["want"]
+            if self._desired.get(worker["peer"]) == desired:
+                continue
+            self._desired[worker["peer"]] = desired
+            self.peers[worker["name"]] = worker["peer"]
+            op = desired.replace("run", "start")
+            empty = {**role, "op": op, "role": name, "names": [], "actors": {}}
+            change = changes.setdefault((name, desired), empty)
+            change["names"].append(worker["name"])
+            change["actors"][worker["name"]] = worker["incarnation"]
 
     def where(self) -> str:
-        """Each worker, its host and its devices."""
+        """Return each worker with its host and its devices."""
         return " ".join(
-            f"{a.name}@{a.host}" + "".join(f":{d}" for d in a.devices)
-            for a in self.machine._job.actors()
+            ":".join([f"{actor.name}@{actor.host}", *actor.devices])
+            for actor in self.machine._job.iter_actors()
         )
 
     def loses(self, node) -> list[dict[str, Any]]:
@@ -99,7 +131,7 @@ class Rig:
         return self.tell(op="add", roles=roles, program=b"", **how)
 
     def waits(self) -> list[dict[str, Any]]:
-        """Until the next deadline."""
+        """Let the time pass until the next deadline."""
         self.now = self.machine.get_deadline()
         return self.sent(self.machine.tick(self.now))
 
@@ -110,12 +142,12 @@ class Rig:
         """
         self.now += 1.0
         peer = self.peers[name]
-        ahead_s = -1000.0 * self.machine._job.find(name).node
+        ahead_s = -1000.0 * self.machine._job.find_actor(name).node
         report = {
             "at": (at or self.now) + ahead_s,
             "host_time": (at or self.now) + ahead_s,
             "sent": self.now + ahead_s,
-            "stopped": at is None and self._wanted[peer] != "run",
+            "stopped": at is None and self._desired[peer] != "run",
             "pid": 77,
         }
         return self.tell(op="exited", peer=peer, **report | how)

@@ -41,7 +41,7 @@ class TestPlane(MachineContract):
             now: float, client: str, number: int, machine: str, op: str, **fields: Any
         ) -> Step:
             message = {"op": op, **fields}
-            return ask(now, client, number, "ask", machine=machine, message=message, open=[])
+            return ask(float(now), client, number, "ask", machine=machine, message=message, open=[])
 
         return [
             plane(0, AGENT, 1, "membership", **_BEGIN),
@@ -174,7 +174,11 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
     _ask(plane, _A, 1, "directory", {"op": "register", "name": "q", "value": 1})
     _ask(plane, _A, 2, "barrier", {"op": "arrive", "name": "x"})
     effects = _ask(plane, "agent", 2, "membership", _KILLED)
-    assert {encode(e.event)["kind"] for e in effects if isinstance(e, Emit)} == {"lost", "member"}
+    assert {encode(e.event)["kind"] for e in effects if isinstance(e, Emit)} == {
+        "lost",
+        "member",
+        "rank exited",
+    }
     assert _A not in plane.dump()["clients"]
     assert plane.state_machines["directory"].dump()["names"] == {}
     (refused,) = _put(plane, 3)

@@ -15,7 +15,7 @@ from runtime.plan.planning import make_plan
 
 TWO = {
     "hosts": [Host("a", local=False), Host("b", local=False)],
-    "found": {"a": (9, 4), "b": (9, 4)},
+    "probed": {"a": (9, 4), "b": (9, 4)},
 }
 
 
@@ -147,7 +147,7 @@ def test_fractions_of_an_elastic_role_share_no_gpu_while_another_host_has_some()
 
 
 def test_a_head_node_without_gpus_is_not_refused_and_gives_none():
-    hosts = TWO | {"found": {"a": (9, 0), "b": (9, 4)}}
+    hosts = TWO | {"probed": {"a": (9, 0), "b": (9, 4)}}
     assert seen({"r": role(2)}, job={"device_type": "GPU", "device_per_node": 4}, **hosts) == [
         "b:0 b:1"
     ]

@@ -48,7 +48,7 @@ def where(plan: Plan) -> dict[str, int]:
 
 # How many, and where
 
-ASKED = {"found": {"h1": (8, 2), "h2": (16, 0)}}
+ASKED = {"probed": {"h1": (8, 2), "h2": (16, 0)}}
 
 
 @pytest.mark.parametrize(

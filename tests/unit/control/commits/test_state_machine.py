@@ -1,4 +1,4 @@
-"""The machine "commits", with writers and workers that fail at any step."""
+"""Test the commits, with writers and workers that fail at any step."""
 
 import random
 from collections import Counter
@@ -8,8 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from runtime.base.messages import encode
+from runtime.control.commits.events import RankExited
+from runtime.control.commits.messages import OfferedBlob
 from runtime.control.commits.state_machine import BEGIN_TIMEOUT_S, Commits, divide_writes
-from runtime.control.state_machine import CallId, Later
+from runtime.control.events import MemberChanged
+from runtime.control.state_machine import CallId, Later, decode_request
 
 
 class Rig:
@@ -21,10 +25,9 @@ class Rig:
     def ask(self, op, rank=0, token="", **values):
         state, self.machine = msgpack.packb(self.machine.dump()), Commits()
         self.machine.load(msgpack.unpackb(state, strict_map_key=False))
-        answer = self.machine.handle(
-            {"op": op, "rank": rank, "token": token, **values}, CallId(f"@agent-{rank}.a", 0), 0.0
-        )[0]
-        return answer if isinstance(answer, Later) else answer.value
+        request = decode_request(self.machine, {"op": op, "rank": rank, "token": token, **values})
+        answer = self.machine.handle(request, CallId(f"@agent-{rank}.a", 0), 0.0)[0]
+        return answer if isinstance(answer, Later) else encode(answer.value)
 
     def begin(self, rank, step):
         self.count += 1
@@ -42,7 +45,7 @@ class Rig:
 )
 def test_each_byte_is_written_once_by_a_rank_that_has_it(sizes):
     extents, shares = divide_writes(
-        {rank: {n: [str(n), n] for n in own} for rank, own in enumerate(sizes)}
+        {rank: {n: OfferedBlob(str(n), n) for n in own} for rank, own in enumerate(sizes)}
     )
     places = {}
     for rank, share in shares.items():
@@ -59,7 +62,7 @@ def test_each_byte_is_written_once_by_a_rank_that_has_it(sizes):
 
 
 def test_replicas_write_equal_shares():
-    _, shares = divide_writes({rank: {"w": ["w", 1 << 30]} for rank in range(8)})
+    _, shares = divide_writes({rank: {"w": OfferedBlob("w", 1 << 30)} for rank in range(8)})
     assert {share[0][2] for share in shares.values()} == {1 << 27}
 
 
@@ -94,7 +97,7 @@ def test_whoever_dies_whenever_all_hear_one_outcome_and_no_manifest_lacks_a_part
                 break
             rank, fault = dice.choice(list(writers)), dice.randrange(40)
             if fault < 2:
-                rig.machine.handle_loss(f"t-{rank}.0", "SIGKILL", 0)
+                rig.machine.handle_event(RankExited("t", rank, "SIGKILL", is_clean=False), 0)
             if fault == 0:
                 rig.machine.handle_loss(f"@agent-{rank}.a", "no power", 0)
             if died := fault == 2 and rank in tokens:
@@ -132,6 +135,6 @@ def test_a_rank_that_does_not_come_is_named():
 def test_a_restarted_gang_does_not_meet_the_failure_of_the_one_before():
     rig = Rig()
     old = rig.begin(0, 1)
-    rig.machine.handle_loss("t-1.0", "SIGKILL", 0)
-    rig.machine.handle({"op": "member", "role": "t", "name": "t-1", "state": "starting"}, None, 0)
+    rig.machine.handle_event(RankExited("t", 1, "SIGKILL", is_clean=False), 0)
+    rig.machine.handle_event(MemberChanged("t-1", "t", "starting", "t-1.1", gone=False), 0)
     assert rig.begin(1, 1) == rig.begin(0, 1) != old

@@ -16,7 +16,7 @@ BUG = {"code": 1, "error": {"type": "ValueError", "message": "bad"}}
 def stop_the_others(rig: Rig) -> list:
     """Let all obey that were asked to stop, and return what follows."""
     changes = []
-    for name in [actor.name for actor in rig.machine._job.actors() if actor.desired == "stop"]:
+    for name in [actor.name for actor in rig.machine._job.iter_actors() if actor.desired == "stop"]:
         changes += rig.exits(name, **STOPPED)
     return changes
 

@@ -1,11 +1,17 @@
-"""Reservations in the machine "membership". The rig copies the state after each step, as a new master would."""
+"""Test reservations. The rig copies the state after each step, as a new master would."""
 
 import random
 from collections import Counter
 
 import pytest
 
-from runtime.control.membership.reservations import Assign, Release, Reserve, Vacate
+from runtime.base.messages import encode
+from runtime.control.membership.messages import (
+    AssignBundles,
+    ReleaseReservation,
+    ReserveBundles,
+    VacateBundles,
+)
 from runtime.control.state_machine import CallId, Fail
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError
 from tests.unit.control.rig import KILLED, STOPPED, Rig, role, spread
@@ -25,19 +31,19 @@ def let_hosts_join(rig):
 
 def send(rig, entry, by="main-0"):
     """Send an entry as a worker does, and return its answer, or None if it waits."""
-    rig.tell(rig.peers[by], **entry.to_message())
+    rig.tell(rig.peers[by], **encode(entry))
     own = [answer for answer in rig.answers if answer.call == CallId(rig.peers[by], rig.calls)]
     return own[0][-1] if own else None
 
 
 def reserve(rig, key, counts, by="main-0", **options):
     """Return the host and the GPUs of each node, or None if the request waits."""
-    nodes = send(rig, Reserve(key, key, counts, **options), by)
+    nodes = send(rig, ReserveBundles(key, key, counts, **options), by)
     return nodes and [(node["node"], "".join(node["devices"])) for node in nodes]
 
 
 def add_group(rig, key, name, share=1, **options):
-    tied = send(rig, Assign(key, name, **options))
+    tied = send(rig, AssignBundles(key, name, **options))
     size = sum(len(bundles) for _, bundles in tied)
     rig.adds(role(name, size, "one", 0, driver=False, accelerator=share, reservation=key))
 
@@ -116,9 +122,9 @@ def test_a_request_waits_for_room_and_holds_nobody_up():
     waiting = CallId(rig.peers["main-0"], rig.calls)
     assert "a holds 1" in rig.machine.explain_wait(waiting)
     assert reserve(rig, "c", [1]) == [(0, "1")]
-    send(rig, Release("a"))
+    send(rig, ReleaseReservation("a"))
     assert rig.machine.explain_wait(waiting)
-    send(rig, Release("c"))
+    send(rig, ReleaseReservation("c"))
     assert rig.answers[-1] == (waiting, [{"node": 0, "bundle_count": 2, "devices": ["0", "1"]}])
 
 
@@ -140,9 +146,9 @@ def test_a_request_that_is_released_while_it_waits_is_never_granted():
     rig = job_on(TWO)
     reserve(rig, "a", [2])
     reserve(rig, "b", [2], wait=True)
-    send(rig, Release("b"))
+    send(rig, ReleaseReservation("b"))
     assert [type(one.error) for one in rig.answers if isinstance(one, Fail)] == [Closed]
-    send(rig, Release("a"))
+    send(rig, ReleaseReservation("a"))
     assert rig.ask("status")["reservations"] == []
 
 
@@ -160,7 +166,7 @@ def test_a_group_ends_with_its_owner_and_keeps_its_gpus_until_it_has_ended(how):
 
     # As the owner's successor would, this asks without `wait`, and still is not refused.
     assert reserve(rig, "c", [1], by="main-1") is None
-    assert rig.machine._job.find("group-0").desired == "stop"
+    assert rig.machine._job.find_actor("group-0").desired == "stop"
     rig.exits("group-0", **STOPPED)
     assert list_reserved() == [["1"], ["0"]]
     with pytest.raises(ResourceInsufficientError, match="b holds 1, c holds 1"):
@@ -175,7 +181,7 @@ def test_a_worker_of_a_group_does_not_wait_for_a_host_to_join():
     members = rig.ask("status")["members"]
     states = {member["name"]: member["state"] for member in members}
     assert states["group-1"] == "failed"
-    assert rig.machine._job.find("group-0").desired == "run"
+    assert rig.machine._job.find_actor("group-0").desired == "run"
     assert rig.machine.get_deadline() is None
 
 
@@ -190,17 +196,17 @@ def test_workers_of_a_lost_host_are_not_moved_onto_reserved_gpus():
 def test_groups_take_free_bundles_and_share_them_only_as_allowed():
     rig = job_on(FOUR)
     reserve(rig, "a", [3])
-    assert send(rig, Assign("a", "one", counts=[1])) == [[0, [0]]]
-    assert send(rig, Assign("a", "two")) == [[0, [1]], [0, [2]]]
+    assert send(rig, AssignBundles("a", "one", counts=[1])) == [[0, [0]]]
+    assert send(rig, AssignBundles("a", "two")) == [[0, [1]], [0, [2]]]
     with pytest.raises(ResourceInsufficientError, match="one, two has these bundles of a; enable_"):
-        send(rig, Assign("a", "three"))
-    assert send(rig, Assign("a", "three", max_roles=2, tied=[(0, [2, 0])])) == [[0, [2, 0]]]
+        send(rig, AssignBundles("a", "three"))
+    assert send(rig, AssignBundles("a", "three", max_roles=2, tied=[(0, [2, 0])])) == [[0, [2, 0]]]
     with pytest.raises(ResourceInsufficientError, match="max_colocated_worker_groups is 2"):
-        send(rig, Assign("a", "four", max_roles=2, counts=[2]))
-    assert len(send(rig, Assign("a", "four", max_roles=None))) == 3
+        send(rig, AssignBundles("a", "four", max_roles=2, counts=[2]))
+    assert len(send(rig, AssignBundles("a", "four", max_roles=None))) == 3
     for name in ("two", "four"):
-        send(rig, Vacate("a", name))
-    assert send(rig, Assign("a", "five")) == [[0, [1]]]
+        send(rig, VacateBundles("a", name))
+    assert send(rig, AssignBundles("a", "five")) == [[0, [1]]]
 
 
 def test_a_group_cannot_start_without_its_bundles():
@@ -221,7 +227,7 @@ def test_wrong_entries_change_nothing():
         reserve(rig, "a", [1])
     with pytest.raises(MisuseError, match="at most one GPU"):
         reserve(rig, "b", [1], gpus_per_bundle=2)
-    with pytest.raises(MisuseError, match="needs name, bundle_counts"):
+    with pytest.raises(MisuseError, match="needs 'name'"):
         rig.tell(op="reserve", key="c")
     assert rig.machine.dump() == before
 
@@ -246,7 +252,7 @@ def test_no_gpu_is_ever_given_out_more_than_whole(seed):
             role_shares[f"r{step}"] = share
             rig.adds(role(f"r{step}", 1, "one", driver=False, accelerator=share), wait=True)
         elif action == "release" and keys:
-            send(rig, Release(chance.choice(keys)))
+            send(rig, ReleaseReservation(chance.choice(keys)))
         elif action == "remove" and roles:
             member = chance.choice(roles)
             rig.tell(op="remove", role=member["role"])

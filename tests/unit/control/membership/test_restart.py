@@ -19,7 +19,7 @@ def test_begin_starts_every_role_at_its_first_incarnation() -> None:
 def test_begin_twice_is_refused() -> None:
     rig = Rig(role("a", 1))
     with pytest.raises(MisuseError, match="begun"):
-        rig.tell(op="begin", settings={}, roles=[role("a", 1)])
+        rig.tell(op="begin", settings={}, nodes=[], roles=[role("a", 1)], address="a")
 
 
 def test_the_job_ends_with_0_when_all_have_returned() -> None:
@@ -187,7 +187,7 @@ def test_of_very_many_failures_the_latest_are_kept(monkeypatch: pytest.MonkeyPat
         rig.exits("w-0", **KILLED)
     state = rig.machine.dump()
     assert [failure["incarnation"] for failure in state["failures"]] == list(range(4, 12))
-    assert len(state["roles"]["w"]["first_failures"]) == 8
+    assert len(state["roles"]["w"]["counted_failures"]) == 8
 
 
 def test_a_stop_from_outside_gives_its_own_code() -> None:

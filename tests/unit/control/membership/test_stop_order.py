@@ -2,6 +2,8 @@
 
 import pytest
 
+from runtime.control.commits.events import SaveCommitted, SaveFailed
+from runtime.control.membership.messages import WaitForDrivers
 from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.state_machine import CallId, Later
@@ -47,7 +49,7 @@ def test_a_driver_that_returns_during_the_stop_waits_for_the_other_drivers():
     rig = make_rig()
     rig.tell(**SIGTERM)
     rig.tell(rig.peers["trainer-0"], op="returned")
-    (answer,) = rig.machine.handle({"op": "finished"}, CallId("c", 0), rig.now)
+    (answer,) = rig.machine.handle(WaitForDrivers(), CallId("c", 0), rig.now)
     assert isinstance(answer, Later)
     assert asked(rig.exits("trainer-1", **STOPPED)) == ["rollout-0"]
     assert rig.ask("finished") is None
@@ -110,7 +112,8 @@ def test_the_end_says_whether_a_checkpoint_was_committed(before, during, lines):
 
     def saves(event):
         if event is not None:
-            rig.machine.handle({"kind": "save", "role": "trainer", **event}, None, rig.now)
+            event_class = SaveFailed if "error" in event else SaveCommitted
+            rig.machine.handle_event(event_class("trainer", **event), rig.now)
 
     saves(before)
     rig.tell(**SIGTERM)

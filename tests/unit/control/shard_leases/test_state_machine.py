@@ -8,8 +8,10 @@ from itertools import count, islice
 import msgpack
 import pytest
 
+from runtime.base.messages import encode
+from runtime.control.shard_leases import state_machine
 from runtime.control.shard_leases.state_machine import ShardLeases
-from runtime.control.state_machine import CallId, Later
+from runtime.control.state_machine import CallId, Later, decode_request
 from runtime.coordinator.links import ControlLink
 from runtime.datasets import registry
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
@@ -37,8 +39,10 @@ class Rank:
         self.tasks, self.ahead = None, deque()
 
     def ask(self, machine, message):
-        answer = self.run.ledger.handle(message, CallId(self.peer, 0), 0)[0]
-        return isinstance(answer, Later) or answer.value  # it comes back instead of waiting
+        answer = self.run.ledger.handle(
+            decode_request(ShardLeases, message), CallId(self.peer, 0), 0
+        )[0]
+        return isinstance(answer, Later) or encode(answer.value)  # it comes back instead of waiting
 
     def step(self):
         self.cursor.acknowledge()
@@ -131,8 +135,8 @@ def test_what_is_committed_has_each_sample_once_in_each_epoch():
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
-        (ShardLeases, "_restore"),
-        (ShardLeases, "lost"),
+        (state_machine, "_restore_snapshot"),
+        (ShardLeases, "handle_loss"),
         (DynamicCursor, "acknowledge"),
         (OrderedCursor, "load"),
     ],
@@ -154,7 +158,9 @@ def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path
     def register(peer, seed):
         link = ControlLink()
         link.rank, link.world_size = int(peer[2]), 2
-        link.ask = lambda _, message: ledger.handle(message, CallId(peer, 0), 0)[0].value
+        link.ask = lambda _, message: encode(
+            ledger.handle(decode_request(ledger, message), CallId(peer, 0), 0)[0].value
+        )
         monkeypatch.setattr(registry, "get_link", lambda _: link)
         monkeypatch.setattr(registry, "_said", memories[peer], raising=False)
         registry.DatasetRegistry().register("d", tmp_path, "text", shuffle=True, seed=seed)

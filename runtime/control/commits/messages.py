@@ -1,0 +1,195 @@
+"""Declare the requests that the commits take, and their answers."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from runtime.base.messages import AnswerT, Message, Payload
+from runtime.control.state_machine import ControlRequest
+
+
+class OfferedBlob(NamedTuple):
+    """A blob that a rank has. Blobs with the same content have the same id."""
+
+    id: str
+    size: int
+
+
+class BlobSlice(NamedTuple):
+    """A run of a blob's bytes that one rank is to write."""
+
+    blob: str
+    start: int
+    length: int
+
+
+# -- answers ------------------------------------------------------------------------------------
+
+
+class SaveOutcome(Message, tag="outcome"):
+    """How a save has ended. This answers every request about a save that is over."""
+
+    error: str
+    """Why the save has failed. It is empty if the step is committed."""
+    discard: bool
+    """Whether no manifest can name the save's parts, so that they may be deleted."""
+
+
+class SaveGoesOn(Message, tag="goes on"):
+    """The request was noted, and the save is not over yet."""
+
+
+class OtherSteps(Message, tag="others"):
+    """The other steps that are being saved to the same path."""
+
+    steps: list[int]
+
+
+class WriteShare(Message, tag="share"):
+    """What one rank is to write to its part file, in this order."""
+
+    share: list[BlobSlice]
+
+
+class ManifestDraft(Payload):
+    """The content of a step's manifest, as far as the control plane knows it."""
+
+    step: int
+    metadata: str
+    """The user's metadata as JSON."""
+    ranks: list[dict[str, str]]
+    """For each rank, the id of each of its blobs by name."""
+    blobs: dict[str, list[list[int]]]
+    """By id, the extents of each blob: the rank, the offset in its part file, and the length."""
+
+
+class WriteManifest(Message, tag="manifest"):
+    """All shares are durable. The rank that gets this answer is to write the manifest."""
+
+    manifest: ManifestDraft
+
+
+class LatestCheckpoint(Payload):
+    """The checkpoint that was last committed or reported in the job."""
+
+    step: int
+    path: str
+    worker_id: str
+    size: int | None
+    metadata: str
+    """The user's metadata as JSON."""
+
+
+# -- requests -----------------------------------------------------------------------------------
+
+
+class _CommitsRequest(ControlRequest[AnswerT]):
+    state_machine = "commits"
+
+
+class BeginSave(_CommitsRequest[str], tag="begin"):
+    """Report that a rank has handed its state to its agent.
+
+    The answer is the token of the save, which is the `token` that its first rank has proposed.
+    """
+
+    token: str
+    path: str
+    role: str
+    step: int
+    world: int
+    rank: int
+
+
+class SaveRequest(_CommitsRequest[AnswerT]):
+    """The base of the requests that one rank makes about a save that it has begun."""
+
+    token: str
+    rank: int
+
+
+class ListOtherSteps(SaveRequest[OtherSteps | SaveOutcome], tag="others"):
+    """Ask which other steps are being saved to this path. Their parts are no leftovers."""
+
+    read_only = True
+
+
+class OfferBlobs(SaveRequest[SaveGoesOn | SaveOutcome], tag="offer"):
+    """Report the blobs that a rank has, by name."""
+
+    blobs: dict[str, OfferedBlob]
+    metadata: str = ""
+    """The user's metadata as JSON. Only that of rank 0 counts."""
+
+
+class GetShare(SaveRequest[WriteShare | SaveOutcome], tag="share"):
+    """Wait until all ranks have offered their blobs, and ask what this rank is to write."""
+
+    read_only = True
+
+
+class ReportWritten(SaveRequest[WriteManifest | SaveGoesOn | SaveOutcome], tag="written"):
+    """Report that a rank's share is durable. The last rank to do so gets the manifest."""
+
+
+class ReportCommitted(SaveRequest[SaveOutcome], tag="committed"):
+    """Report that the manifest is durable, so that the step counts."""
+
+    path: str
+    name: str
+    """The name of the actor whose writer has written the manifest."""
+    size: int | None = None
+
+
+class ReportSaveFailed(SaveRequest[SaveGoesOn | SaveOutcome], tag="failed"):
+    """Report that a rank's writer has failed. The save goes on if it can do without that writer."""
+
+    error: str
+    discard: bool = False
+    """Whether the writer knows that no manifest was written."""
+
+
+class GetSaveOutcome(SaveRequest[SaveOutcome], tag="outcome"):
+    """Wait until the save is over, and ask how it has ended."""
+
+    read_only = True
+
+
+class WaitForSaves(_CommitsRequest[None], tag="settled"):
+    """Wait for the saves that all their ranks have begun. `path` and `role` select among them."""
+
+    read_only = True
+    path: str | None = None
+    role: str | None = None
+
+
+class NotifyCheckpoint(_CommitsRequest[None], tag="notify"):
+    """Report a checkpoint that was written in another way than by `save`."""
+
+    step: int
+    path: str
+    size: int | None = None
+    metadata: str = "{}"
+    """The user's metadata as JSON."""
+    name: str | None = None
+    """The worker that has written it. None means the caller."""
+
+
+class GetLatestCheckpoint(_CommitsRequest[LatestCheckpoint | None], tag="latest"):
+    """Ask for the checkpoint that was last committed or reported."""
+
+    read_only = True
+
+
+StepRequest = (
+    ListOtherSteps
+    | OfferBlobs
+    | GetShare
+    | ReportWritten
+    | ReportCommitted
+    | ReportSaveFailed
+    | GetSaveOutcome
+)
+"""The requests about a save that has begun."""
+
+CommitsRequest = BeginSave | StepRequest | WaitForSaves | NotifyCheckpoint | GetLatestCheckpoint

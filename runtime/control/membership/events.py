@@ -1,0 +1,39 @@
+"""Declare the events of the membership, except those that `control/events.py` has."""
+
+from __future__ import annotations
+
+from runtime.control.failures import Death
+from runtime.control.membership.records import JobNode
+from runtime.control.state_machine import Event
+
+
+class UserNotice(Event, tag="message"):
+    """A line that is to be shown to the user."""
+
+    text: str
+
+
+class JobBegun(Event, tag="begun"):
+    """The job has its hosts, and its workers are being started. A new master repeats this."""
+
+
+class HostsChanged(Event, tag="hosts"):
+    """The record by which commands find the job's hosts and logs is out of date."""
+
+    nodes: list[JobNode]
+    placed: dict[str, int]
+    """By the name of each actor that runs or is about to, the number of its node."""
+
+
+class ActorsRestarting(Event, tag="restarting"):
+    """A gang, or a single actor, is started again."""
+
+    role: str
+    names: list[str]
+    hosts: list[str]
+    attempt: int
+    """How many restarts are used up, including this one if it follows a failure."""
+    max: int
+    """How many restarts are allowed."""
+    failure: Death | None
+    """The failure that has caused the restart. None means that the restart uses up none."""

@@ -1,0 +1,82 @@
+"""Take a host out of the job, when it is lost or when it leaves."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from runtime.control.events import ProcessLost
+from runtime.control.failures import HOST_LOST, Death
+from runtime.control.membership import job_end, placement, restart
+from runtime.control.membership.messages import ReportExit
+from runtime.control.membership.records import Actor
+from runtime.control.membership.state import JobState
+from runtime.job import WITNESS
+
+
+def lose_host(job: JobState, number: int, cause: str, verb: str = "lost") -> None:
+    """Take a node out of the job, with its processes. The user reads that the host is `verb`."""
+    node = job.nodes[number]
+    if node.state == "lost":
+        return
+    node.state = "lost"
+    node.cause = cause
+    job.mark_stage_changed()
+    if job.stage in ("new", "running"):
+        job.notify_user(f"host {node.name} is {verb}: {cause}")
+        job.mark_hosts_changed()
+
+    for actor in job.iter_actors():
+        if actor.node == number:
+            _lose_actor(job, actor, cause)
+
+    # The loss of an actor may have just ended the job.
+    if job.stage in ("new", "running") and not node.spare:
+        _replace_by_spare(job, number)
+    if node.has_launcher:
+        reason = f"host {node.name}, where the job was launched, was lost: {cause}"
+        job_end.stop_job(job, reason, HOST_LOST, grace_s=restart.RESTART_GRACE_S)
+    if node.agent:
+        job.drop_claims(node.agent)
+        job.emit(ProcessLost(node.agent, cause))
+
+
+def _lose_actor(job: JobState, actor: Actor, cause: str) -> None:
+    """Count the process of an actor on a lost host as dead, though it may still run."""
+    if actor.desired or actor.live:
+        job.declare_lost(actor)
+        code = 0 if actor.returned else HOST_LOST
+        restart.handle_exit(job, actor, ReportExit(actor.peer, cause=cause, code=code, lost=True))
+    actor.displaced = actor.start_pending
+    # If its role was waiting for a host already, that wait begins anew.
+    job.roles[actor.role].deadline = None
+
+
+def _replace_by_spare(job: JobState, lost: int) -> None:
+    """Let the first spare take the place of a lost node, unless one has done so before."""
+    if any(node.replaces == lost for node in job.nodes):
+        return
+    for number, node in enumerate(job.nodes):
+        if node.spare and node.role != WITNESS and node.state != "lost":
+            placement.promote_spare(job, number, lost)
+            return
+
+
+def stop_gangs_of_leaving_host(job: JobState, number: int, grace_s: float | None) -> None:
+    """Restart the gangs that have ranks on a host that leaves. So all their ranks can save."""
+    if job.stage != "running":
+        return
+    for role in job.roles.values():
+        runs_there = any(actor.node == number and actor.desired == "run" for actor in role.actors)
+        if role.policy == "gang" and runs_there:
+            restart.renew_role(job, role, f"host {job.nodes[number].name} leaves", grace_s)
+
+
+def add_final_reports(job: JobState, reports: list[Death]) -> None:
+    """Add to the job's failures what only their host knows: the stderr tail and the log folder."""
+    reports_by_process = {(report.name, report.incarnation): report for report in reports}
+    for index, death in enumerate(job.failures):
+        report = reports_by_process.get((death.name, death.incarnation))
+        if report is not None:
+            job.failures[index] = replace(
+                death, last_lines=report.last_lines, log_dir=report.log_dir
+            )

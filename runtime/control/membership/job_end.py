@@ -1,0 +1,112 @@
+"""End the job: when its drivers are done, when it has failed, or when it is stopped from outside."""
+
+from __future__ import annotations
+
+from runtime.control.events import JobEnded
+from runtime.control.failures import HOST_LOST, TIMED_OUT
+from runtime.control.membership import stop_order
+from runtime.control.membership.messages import StopJob
+from runtime.control.membership.records import Role, Stage
+from runtime.control.membership.state import JobState
+
+
+def stop_job(
+    job: JobState,
+    reason: str,
+    code: int | None = None,
+    stage: Stage = "stopping",
+    grace_s: float | None = None,
+) -> None:
+    """Begin the job's end. Without `code` the job fails, with the code of its first failure."""
+    # A job that has failed, or has lost its launcher, cannot finish a step any more.
+    is_orderly = code not in (None, HOST_LOST)
+
+    if job.stage not in ("stopping", "ended"):
+        job.enter_stage(stage)
+        job.reason = reason
+        job.code = code
+        for role in job.roles.values():
+            role.deadline = None
+            job.set_start_pending(role.actors, False)
+        default_reason = "the job has failed" if code is None else "the job is finished"
+        grace_s = grace_s or job.settings.stop_timeout_s
+        stop_order.stop_drivers(job, reason or default_reason, grace_s)
+
+    if not is_orderly:
+        stop_order.stop_the_rest(job)
+
+
+def stop_on_request(job: JobState, request: StopJob) -> None:
+    """Stop the job because a user, an agent or a scheduler has asked for it."""
+    is_first_request = job.stage == "running"
+    stop_job(job, request.reason, request.code, grace_s=request.grace_s)
+    if job.draining is None:
+        return
+    # A scheduler also signals the program that holds the job, which may then save. The stop waits
+    # for that program until somebody else, such as the program itself, asks for the stop.
+    if not request.by_scheduler:
+        job.draining.awaits_program = False
+    elif is_first_request:
+        job.draining.awaits_program = True
+
+
+def stop_for_timeout(job: JobState) -> None:
+    """Stop a job whose time is up."""
+    timeout_s = job.settings.timeout_s
+    if timeout_s is not None:
+        stop_job(job, f"the job did not end within {timeout_s:g} s", TIMED_OUT)
+
+
+def kill_all_workers(job: JobState) -> None:
+    """Have the agents kill every worker at once."""
+    for actor in job.iter_actors():
+        if actor.desired:
+            actor.desired = "kill"
+            job.wake_agent(actor.node)
+
+
+def finish_if_drivers_are_done(job: JobState) -> None:
+    """Begin the job's end, with exit code 0, if all its drivers have returned."""
+    for role in job.roles.values():
+        if role.restarting and role.has_processes and role.actors[0].restarts >= role.max:
+            return  # Its failure may yet end the job.
+
+    drivers = [role for role in job.roles.values() if role.driver]
+    working = [role for role in drivers if _is_working(role)]
+    if not working:
+        # A job that has never had a driver runs until it is stopped.
+        if drivers or job.had_drivers:
+            stop_job(job, "", 0, "finishing")
+    elif all(role.serves for role in working):
+        _warn_of_serving_drivers(job, working, len(drivers))
+
+
+def end_if_workers_are_gone(job: JobState) -> None:
+    """Complete the job's end once its last process has ended."""
+    if job.stage not in ("stopping", "finishing"):
+        return
+    if any(role.has_processes for role in job.roles.values()):
+        return
+    job.enter_stage("ended")
+    job.draining = None
+    job.deadline = None
+    job.emit(JobEnded())
+    job.wake_all_agents()
+
+
+def _is_working(role: Role) -> bool:
+    """Return whether any actor of a role has not returned yet, or is going to start again."""
+    return any(actor.start_pending or not (actor.gone or actor.returned) for actor in role.actors)
+
+
+def _warn_of_serving_drivers(job: JobState, serving: list[Role], driver_count: int) -> None:
+    """Warn once that the job waits only for roles that never return."""
+    if job.has_warned_of_serving_driver:
+        return
+    job.has_warned_of_serving_driver = True
+    names = ", ".join(role.name for role in serving)
+    if len(serving) < driver_count:
+        advice = "driver = false (.not_driver()) lets it end"
+    else:
+        advice = "all its drivers only serve calls, so it runs until it is stopped"
+    job.notify_user(f"the job waits for {names}, which never returns; {advice}")

@@ -1,0 +1,502 @@
+"""Declare the requests that the membership takes, and their answers."""
+
+from __future__ import annotations
+
+from typing import Any, Self
+
+from msgspec import field
+
+from runtime.base.messages import AnswerT, Payload
+from runtime.control.failures import Death
+from runtime.control.membership.records import (
+    ActorState,
+    Desired,
+    ExitKind,
+    JobNode,
+    Reservation,
+    ReservedNode,
+    Stage,
+    TiedBundles,
+)
+from runtime.control.state_machine import ControlRequest
+from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
+
+# -- answers ------------------------------------------------------------------------------------
+
+
+class JobLayout(Payload):
+    """Where the job's actors are, as of one version of the membership."""
+
+    version: int
+    roles: dict[str, list[str] | None]
+    """By role, the host of each rank. None means that the role has not changed."""
+    lost: list[str]
+    """The processes that were declared lost, and may still run."""
+
+
+class MembershipUpdate(JobLayout):
+    """What has changed in the job since the version that a process knows."""
+
+    ended: dict[str, str]
+    """By each process that has ended, the cause in words."""
+    exit_kinds: dict[str, ExitKind]
+    """By each process that has ended, how it has ended."""
+
+
+class JobEnd(Payload, omit_defaults=False):
+    """How a job has ended."""
+
+    code: int | None
+    reason: str
+    first: Death | None
+    """The failure that has most likely caused the end."""
+    others: list[Death]
+    """The other failures, with causes before their consequences."""
+    restarts: int
+    lost_hosts: list[int]
+    """The numbers of the nodes that were lost."""
+    checkpoints: list[str] = field(default_factory=list)
+    """For a job that was stopped, a sentence on the last checkpoint of each role."""
+
+
+class DesiredWorker(Payload):
+    """One worker process of a host, and what its agent is to do with it."""
+
+    name: str
+    peer: str
+    incarnation: int
+    local_rank: int
+    desired: Desired = field(name="want")
+
+
+class DesiredRole(Payload):
+    """The part of one role that is on one host."""
+
+    workers: list[DesiredWorker]
+    devices: list[list[str]]
+    """By local rank, the devices of each actor of the role on this host."""
+    added: int
+    """The number with which `GetProgram` gives the role's code. 0 means the launch."""
+    drives: bool
+    """Whether the workers do work of their own, for which they may need other roles."""
+    master: tuple[str, int] | None
+    """For an elastic role, the IP address and port of rank 0. The port is 0 until `OfferPort`."""
+    why: str
+    """Why the workers are to stop. This and the next two matter only for those that are."""
+    grace_s: float
+    """How long the workers have before SIGKILL."""
+    limit_s: float
+    """How long the whole stop may take. The drivers may have used a part of that."""
+
+
+class DesiredState(Payload):
+    """Everything that one agent is to do. Each state is complete, so only the newest counts."""
+
+    version: int
+    roles: dict[str, DesiredRole]
+    layout: JobLayout | None
+    """The whole layout, if any worker is to run on this host."""
+    code: int | None
+    """The job's exit code, once the job has finished or is being stopped from outside."""
+    draining: bool
+    """Whether the job is stopping, and only its drivers have been asked so far."""
+    end: JobEnd | None
+
+
+class Attachment(Payload):
+    """The identity that a program gets when it attaches to the job."""
+
+    name: str
+    peer: str
+    incarnation: int
+    layout: JobLayout
+
+
+class ActorAddress(Payload):
+    """Where the current process of an actor takes calls."""
+
+    peer: str
+    address: str
+    role: str
+    rank: int
+    host: str
+    incarnation: int
+
+
+class ActorSummary(Payload):
+    """What any process may know of an actor. The fields are those of `records.Actor`."""
+
+    name: str
+    role: str
+    rank: int
+    host: str
+    state: ActorState
+    incarnation: int
+    address: str
+    metadata: dict[str, Any]
+    cause: str
+    code: int | None
+
+
+class ActorStatus(ActorSummary):
+    """An actor together with its process and its place."""
+
+    start_pending: bool = field(name="due")
+    peer: str
+    node: int
+    devices: list[str]
+
+
+class MembershipStatus(Payload):
+    """A snapshot of the whole job."""
+
+    stage: Stage
+    code: int | None
+    restarts: int
+    reason: str
+    """Why the job ends, or else which hosts it waits for."""
+    since_s: float
+    """How long the job has been in this stage."""
+    members: list[ActorStatus]
+    """The actors whose processes the job starts itself."""
+    nodes: list[JobNode]
+    reservations: list[Reservation]
+
+
+class _MembershipRequest(ControlRequest[AnswerT]):
+    state_machine = "membership"
+
+
+class _MembershipQuery(_MembershipRequest[AnswerT]):
+    read_only = True
+
+
+# -- requests of agents -------------------------------------------------------------------------
+
+
+class BeginJob(_MembershipRequest[None], tag="begin"):
+    """Begin the job with the fields of a `JobSetup`, and register the caller as the first agent."""
+
+    settings: JobSettings
+    nodes: list[HostDescription]
+    roles: list[RoleDescription]
+    address: str
+    ip: str = ""
+    held: bool = False
+    placed: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
+
+    @classmethod
+    def from_setup(cls, setup: JobSetup, address: str, ip: str = "") -> Self:
+        """Make the request of the agent that takes calls at `address`."""
+        return cls(setup.settings, setup.nodes, setup.roles, address, ip, setup.held, setup.placed)
+
+
+class RegisterAgent(_MembershipRequest[int], tag="agent"):
+    """Register the caller as the agent of a node. The answer is the node's number."""
+
+    address: str
+    ip: str = ""
+    node: int = -1
+    """The number of a node that the job expects."""
+    joins: HostDescription | None = None
+    """In place of `node`, a host that the job does not know yet."""
+
+
+class ReportNewMaster(_MembershipRequest[None], tag="moved"):
+    """Report that the caller has become the master."""
+
+
+class ReportHostLeaving(_MembershipRequest[None], tag="leaving"):
+    """Report that a host stops its workers. `ReportHostGone` follows when they have ended."""
+
+    node: int
+    grace_s: float | None = None
+
+
+class ReportHostGone(_MembershipRequest[None], tag="gone"):
+    """Take a host out of the job. Each agent also sends this after the job's end."""
+
+    node: int
+    cause: str = ""
+    failures: list[Death] = field(default_factory=list)
+    """After the job's end, the failures on this host with their stderr tails and log folders."""
+
+
+class OfferPort(_MembershipRequest[None], tag="port"):
+    """Report the port on which the process `peer`, rank 0 of an elastic role, will listen."""
+
+    peer: str
+    port: int
+
+
+class ReportExit(_MembershipRequest[None], tag="exited"):
+    """Report that the process `peer` has ended. Most fields are those of a `Death`."""
+
+    peer: str
+    cause: str = ""
+    code: int = 0
+    signal: int = 0
+    pid: int = 0
+    at: float = 0.0
+    error: dict[str, Any] = field(default_factory=dict)
+    step: int | None = None
+    evidence: str = ""
+    lost: bool = False
+    host_time: float | None = None
+    stopped: bool = False
+    """Whether the process has ended because its agent has asked it to."""
+    sent: float = 0.0
+    """When the report was sent, by the same clock as `host_time`."""
+
+    @classmethod
+    def from_death(cls, peer: str, death: Death, *, stopped: bool, sent: float) -> Self:
+        """Make the report of a death that an agent has seen."""
+        return cls(
+            peer,
+            cause=death.cause,
+            code=death.code,
+            signal=death.signal,
+            pid=death.pid,
+            at=death.at,
+            error=death.error,
+            step=death.step,
+            evidence=death.evidence,
+            host_time=death.host_time,
+            stopped=stopped,
+            sent=sent,
+        )
+
+
+class AttachProgram(_MembershipRequest[Attachment], tag="attach"):
+    """Make a program that runs on `host` an actor of the job."""
+
+    host: str
+    owner: bool
+    """Whether the program has started the job. That one gets rank 0."""
+
+
+# -- requests of workers ------------------------------------------------------------------------
+
+
+class JoinJob(_MembershipRequest[None], tag="join"):
+    """Report that the caller takes calls at `address`."""
+
+    address: str
+    metadata: dict[str, Any] = field(default_factory=dict)
+
+
+class LeaveJob(_MembershipRequest[None], tag="leave"):
+    """Report that the caller is about to end or, if `final`, goes on without the job."""
+
+    final: bool = False
+
+
+class ReportReturned(_MembershipRequest[None], tag="returned"):
+    """Report that the caller's program has returned. Its process stays to serve others."""
+
+
+class ReportServing(_MembershipRequest[None], tag="serves"):
+    """Report that the caller's role only answers calls, and so never returns."""
+
+
+# -- requests of users --------------------------------------------------------------------------
+
+
+class AddRoles(_MembershipRequest[None], tag="add"):
+    """Start more roles in the running job."""
+
+    roles: list[RoleDescription]
+    program: bytes
+    """What agents need to start the roles. The control plane does not open it."""
+    node_num: int | None = None
+    wait: bool = False
+    """Whether to wait for room, and not to refuse roles that do not fit now."""
+    exist_ok: bool = False
+
+
+class RemoveRole(_MembershipRequest[bool], tag="remove"):
+    """Stop the workers of a role and forget it. The answer is whether the caller is one of them."""
+
+    role: str
+    grace_s: float | None = None
+
+
+class RestartRoles(_MembershipRequest[None], tag="restart"):
+    """Restart one role, or all roles if `role` is None. That uses up no restart."""
+
+    role: str | None = None
+    only_gone: bool = False
+    """Whether to start only the actors that have ended for good."""
+    grace_s: float | None = None
+
+
+class HoldJob(_MembershipRequest[None], tag="hold"):
+    """Set whether the program that has started the job keeps it alive, as a driver does."""
+
+    held: bool
+
+
+class StopJob(_MembershipRequest[None], tag="stop"):
+    """Ask all workers to stop, drivers first, and end the job with the exit code `code`."""
+
+    reason: str
+    code: int
+    grace_s: float | None = None
+    by_scheduler: bool = False
+    """Whether a scheduler's signal is the reason. Every process may then have got it, too."""
+
+
+class KillJob(StopJob, tag="kill"):
+    """End the job as `StopJob` does, but kill all workers at once."""
+
+
+# -- reservations -------------------------------------------------------------------------------
+
+
+class ReserveBundles(_MembershipRequest[list[ReservedNode]], tag="reserve"):
+    """Make a reservation. The answer leaves out the nodes that have no bundles."""
+
+    key: str
+    """The caller chooses the key, so that it can release a reservation whose answer never came."""
+    name: str
+    """What messages call the reservation."""
+    bundle_counts: list[int]
+    gpus_per_bundle: float = 1.0
+    use_gpus: bool | None = None
+    """None means to use GPUs if the hosts have any."""
+    gpu_ids: list[list[int]] = field(default_factory=list)
+    """For each node, the GPUs of its host that the bundles must be on. Empty means any."""
+    hosts: list[str] = field(default_factory=list)
+    """The hosts that may be used. Empty means all."""
+    apart: bool = False
+    """Whether each bundle needs a different GPU, as NCCL demands."""
+    wait: bool = False
+
+
+class AssignBundles(_MembershipRequest[list[TiedBundles]], tag="assign"):
+    """Give bundles of the reservation `key` to a role."""
+
+    key: str
+    role: str
+    max_roles: int | None = 1
+    """How many roles may share one bundle. None means any number."""
+    counts: list[int] = field(default_factory=list)
+    """How many bundles to take of each node. Empty means all that are free."""
+    tied: list[TiedBundles] = field(default_factory=list)
+    """Exactly these bundles, in place of `counts`."""
+
+
+class VacateBundles(_MembershipRequest[None], tag="vacate"):
+    """Give the bundles of a role back to the reservation `key`."""
+
+    key: str
+    role: str
+
+
+class ReleaseReservation(_MembershipRequest[None], tag="release"):
+    """End the reservation `key`, or withdraw the waiting request for it."""
+
+    key: str
+
+
+# -- queries ------------------------------------------------------------------------------------
+
+
+class GetDesiredState(_MembershipQuery[DesiredState], tag="wanted"):
+    """Wait until the desired state of a node is newer than the version `since`."""
+
+    node: int
+    since: int
+
+
+class GetUpdate(_MembershipQuery[MembershipUpdate], tag="news"):
+    """Ask what has changed since the version `since`. With `wait`, wait for a change."""
+
+    since: int
+    wait: bool = False
+
+
+class ResolveActor(_MembershipQuery[ActorAddress], tag="resolve"):
+    """Wait until an actor runs, and ask for its address. A role's name means its rank 0."""
+
+    name: str
+
+
+class GetExitCause(_MembershipQuery[str | None], tag="fate"):
+    """Wait until a process has ended, and ask why. The answer is None for an unknown process."""
+
+    peer: str
+
+
+class ListActors(_MembershipQuery[list[ActorSummary]], tag="members"):
+    """Ask for all actors, in the order of their roles and ranks."""
+
+
+class GetMembershipStatus(_MembershipQuery[MembershipStatus], tag="status"):
+    """Ask for a snapshot of the whole job."""
+
+
+class GetProgram(_MembershipQuery[bytes | None], tag="program"):
+    """Ask for the `AddRoles.program` of the roles whose `DesiredRole.added` is `added`."""
+
+    added: int
+
+
+class WaitForRemoval(_MembershipQuery[None], tag="removed"):
+    """Wait until the workers of a role that is being removed have ended."""
+
+    role: str
+
+
+class WaitForDrivers(_MembershipQuery[None], tag="finished"):
+    """Wait until all drivers have returned or, in a stop, until their time is up."""
+
+
+class WaitForEnd(_MembershipQuery[JobEnd], tag="end"):
+    """Wait until the job has ended, and ask how."""
+
+    alone: bool = False
+    """Whether to wait also until all other agents have sent `ReportHostGone`."""
+
+
+MembershipQuery = (
+    GetDesiredState
+    | GetUpdate
+    | ResolveActor
+    | GetExitCause
+    | ListActors
+    | GetMembershipStatus
+    | GetProgram
+    | WaitForRemoval
+    | WaitForDrivers
+    | WaitForEnd
+)
+"""The requests that change nothing."""
+
+MembershipChange = (
+    BeginJob
+    | RegisterAgent
+    | ReportNewMaster
+    | ReportHostLeaving
+    | ReportHostGone
+    | OfferPort
+    | ReportExit
+    | AttachProgram
+    | JoinJob
+    | LeaveJob
+    | ReportReturned
+    | ReportServing
+    | AddRoles
+    | RemoveRole
+    | RestartRoles
+    | HoldJob
+    | StopJob
+    | KillJob
+    | ReserveBundles
+    | AssignBundles
+    | VacateBundles
+    | ReleaseReservation
+)
+"""The requests that become log entries."""
+
+MembershipRequest = MembershipQuery | MembershipChange

@@ -1,0 +1,48 @@
+"""Do whatever has become possible after a change of the job's state."""
+
+from __future__ import annotations
+
+from runtime.control.membership import admission, evictions, job_end, restart, stop_order
+from runtime.control.membership.state import JobState
+
+
+def reconcile(job: JobState) -> None:
+    """Begin the job, start the actors that can start, or end the job, as far as is possible now."""
+    if job.stage == "new" and job.nodes:
+        admission.start_when_hosts_are_there(job)
+
+    if job.stage == "running":
+        _remove_orphaned_groups(job)
+        _forget_removed_roles(job)
+        evictions.drop_unfit_hosts(job)
+        held_back = evictions.leave_failing_hosts(job)
+        restart.start_pending_actors(job, held_back)
+
+    # A restart that was refused has just changed the stage.
+    if job.stage == "running" and not job.held:
+        job_end.finish_if_drivers_are_done(job)
+    stop_order.stop_the_rest_if_unneeded(job)
+    job_end.end_if_workers_are_gone(job)
+
+    admission.retry_waiting_requests(job)
+
+
+def _remove_orphaned_groups(job: JobState) -> None:
+    """Remove the worker groups whose cluster has ended, as it does with the process that made it.
+
+    Nobody could restart or shut down such a group, and its GPUs would be lost to the job.
+    """
+    for role in job.roles.values():
+        if job.is_orphaned(role) and not role.removing:
+            restart.remove_role(job, role, "the process that made its group has ended")
+
+
+def _forget_removed_roles(job: JobState) -> None:
+    """Delete the roles that are being removed and whose last process has ended."""
+    for role in list(job.roles.values()):
+        if role.removing and not role.has_processes:
+            job.lay_out(role, [], "its role was removed")
+            del job.roles[role.name]
+            is_program_needed = any(other.added == role.added for other in job.roles.values())
+            if not is_program_needed:
+                job.programs.pop(role.added, None)

@@ -1,0 +1,190 @@
+"""Declare the records that make up a job's state: its hosts, roles, actors and reservations."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, NamedTuple
+
+from msgspec import field
+
+from runtime.base.messages import Payload
+from runtime.plan.job_setup import HostDescription, RoleDescription
+
+Stage = Literal["new", "running", "finishing", "stopping", "ended"]
+"""A job is "new" while its hosts gather, and "finishing" once all its drivers have returned."""
+
+ActorState = Literal["expected", "starting", "running", "restarting", "exited", "failed"]
+"""The state of an actor as users see it."""
+
+Desired = Literal["run", "stop", "kill", ""]
+"""What an agent is to do with an actor's process. It is empty when there is no process."""
+
+ExitKind = Literal["left", "succeeded", "terminated", "killed", "failed"]
+"""How a process has ended. Code reads this, and never the cause, which is for people.
+
+"left" means that it has left the job by itself, "terminated" stands for SIGTERM or its exit code
+143, and "killed" for SIGKILL.
+"""
+
+TiedBundles = tuple[int, list[int]]
+"""A node of a reservation, and bundles there whose workers get the same data."""
+
+
+class JobNode(HostDescription, omit_defaults=False):
+    """One host with one agent. A host that comes back after its loss is a new node."""
+
+    state: Literal["expected", "up", "lost"] = "expected"
+    agent: str = ""
+    """The peer name of the agent."""
+    address: str = ""
+    """The address at which the agent takes calls."""
+    ip: str = ""
+    """The host's IP address. It is empty in a job that stays on one host."""
+    cause: str = ""
+    """Why the host was lost."""
+    replaces: int = -1
+    """The number of the node whose workers this one has taken over, or -1."""
+    version: int = 0
+    """The version of the node's desired state."""
+    started: dict[str, int] = field(default_factory=dict)
+    """By actor, the first incarnation that was started here. Its logs are on this host."""
+
+    @property
+    def joined(self) -> bool:
+        """Return whether the host has joined by itself, and was not named at the launch."""
+        return bool(self.record)
+
+
+class ErrorSignature(NamedTuple):
+    """The parts of a failure that are equal when the same error happens again."""
+
+    type: Any
+    message: Any
+    traceback: Any
+    step: int | None
+
+
+class Actor(Payload):
+    """One rank of a role. Each start of it is an *incarnation*, with a process of its own."""
+
+    name: str
+    role: str
+    rank: int
+    node: int = 0
+    host: str = ""
+    local_rank: int = 0
+    devices: list[str] = field(default_factory=list)
+    incarnation: int = -1
+    peer: str = ""
+    """The name of its newest process."""
+    desired: Desired = ""
+    live: bool = False
+    """Whether its process takes part in the job: it has neither left nor ended."""
+    start_pending: bool = False
+    """Whether it is to start again, once its last process has ended and it has a host."""
+    displaced: bool = False
+    """Whether it starts again only because it must change its host. That uses up no restart."""
+    returned: bool = False
+    """Whether its program has returned, while its process stays to serve others."""
+    restarts: int = 0
+    """How many of its role's `max` restarts it has used up. A gang counts them at rank 0."""
+    last_errors: list[ErrorSignature] = field(default_factory=list)
+    """What its last incarnations have failed with. A gang keeps these at rank 0."""
+    address: str = ""
+    metadata: dict[str, Any] = field(default_factory=dict)
+    cause: str = ""
+    """Why its last process has ended, in words."""
+    code: int | None = None
+    """The exit code of its last process."""
+
+    @property
+    def state(self) -> ActorState:
+        """Return the state that users see."""
+        if self.live:
+            return "running" if self.address else "starting"
+        if self.incarnation < 0:
+            return "expected"
+        if self.start_pending or self.desired:
+            return "restarting"
+        return "exited" if self.code == 0 else "failed"
+
+    @property
+    def gone(self) -> bool:
+        """Return whether the actor has ended and will not start again."""
+        return self.state in ("exited", "failed")
+
+
+class CountedFailure(NamedTuple):
+    """A failure that has used up one of a role's restarts."""
+
+    actor: str
+    host: str
+    category: str
+    """The `Death.category` of the failure."""
+
+
+class Role(RoleDescription):
+    """A role of the running job, with its actors."""
+
+    added: int = 0
+    """The number of the `add_roles` call that has brought the role. 0 means the launch."""
+    actors: list[Actor] = field(default_factory=list)
+    version: int = 0
+    """The version of the membership update that last changed where its actors are."""
+    port: int = 0
+    """The `MASTER_PORT` of this attempt, once the agent of rank 0 has chosen it."""
+    restarting: bool = False
+    """Whether all its actors must end before any starts again."""
+    renewing: bool = False
+    """Whether it restarts though no actor has failed. Their exits are then no failures."""
+    removing: bool = False
+    """Whether it is forgotten as soon as its processes have ended."""
+    serves: bool = False
+    """Whether its entry only answers calls, and so never returns."""
+    deadline: float | None = None
+    """Until when it waits for a host to join."""
+    arrival_times: dict[int, float | None] = field(default_factory=dict)
+    """By node, when the node first got actors of this role. None stands for the role's start."""
+    counted_failures: list[CountedFailure] = field(default_factory=list)
+    failing_nodes: list[int] = field(default_factory=list)
+    """The nodes that it has left because it kept failing there. It returns only if it must."""
+    stop_reason: str = ""
+    """Why its actors were last asked to stop."""
+    stop_grace_s: float = 0.0
+    """How long they were given to end."""
+    stop_limit_s: float = 0.0
+    """How long the whole stop may take. The drivers may have used a part of that."""
+
+    @property
+    def drives(self) -> bool:
+        """Return whether its actors do work of their own, for which they may need other roles."""
+        return self.driver and not self.serves
+
+    @property
+    def has_processes(self) -> bool:
+        """Return whether any of its actors has a process, or is being started."""
+        return any(actor.desired for actor in self.actors)
+
+    @property
+    def is_external(self) -> bool:
+        """Return whether somebody else starts its processes, as with a program that attaches."""
+        return self.policy == "none"
+
+
+class ReservedNode(Payload):
+    """The bundles that one node of a reservation has on the job's node `node`."""
+
+    node: int
+    bundle_count: int
+    devices: list[str]
+    """The GPU of each bundle. It is empty in a reservation without GPUs."""
+
+
+class Reservation(Payload, omit_defaults=False):
+    """Bundles that are held for the process `owner`. `reservations.py` makes and ends them."""
+
+    name: str
+    owner: str
+    gpus_per_bundle: float
+    nodes: list[ReservedNode]
+    roles: dict[str, list[TiedBundles]] = field(default_factory=dict)
+    """By the name of a role, its bundles in the order of its ranks."""

@@ -48,11 +48,11 @@ if TYPE_CHECKING:
     from runtime.checkpoint.manager import CheckpointWriter as CheckpointWriter
     from runtime.checkpoint.staging import SaveHandle as SaveHandle
     from runtime.cluster.batches import BatchedDataDict as BatchedDataDict
-    from runtime.cluster.calls import MultiWorkerFuture as MultiWorkerFuture
+    from runtime.cluster.builder import WorkerBuilder as WorkerBuilder
     from runtime.cluster.group import ResourceUsage as ResourceUsage
     from runtime.cluster.group import WorkerGroup as WorkerGroup
+    from runtime.cluster.multi_future import MultiWorkerFuture as MultiWorkerFuture
     from runtime.cluster.sharding import NamedSharding as NamedSharding
-    from runtime.cluster.supervisor import WorkerBuilder as WorkerBuilder
     from runtime.cluster.virtual import VirtualCluster as VirtualCluster
     from runtime.config import Config as Config
     from runtime.control.client import Member as Member
@@ -202,8 +202,8 @@ _NAMES_BY_MODULE = {
     "runtime.config": ("Config",),
     "runtime.cluster.virtual": ("VirtualCluster",),
     "runtime.cluster.group": ("WorkerGroup", "ResourceUsage"),
-    "runtime.cluster.supervisor": ("WorkerBuilder",),
-    "runtime.cluster.calls": ("MultiWorkerFuture",),
+    "runtime.cluster.builder": ("WorkerBuilder",),
+    "runtime.cluster.multi_future": ("MultiWorkerFuture",),
     "runtime.cluster.sharding": ("NamedSharding",),
     "runtime.cluster.batches": ("BatchedDataDict",),
     "runtime.dataflow": (

@@ -1,4 +1,8 @@
-"""The one job that all clusters of a program share, and the questions to its master and agents."""
+"""Start and end the one job that all clusters and pipelines of a program share.
+
+A program that is already part of a job uses that one. Otherwise its first cluster or pipeline
+starts a job, and the last one ends it.
+"""
 
 from __future__ import annotations
 
@@ -11,80 +15,95 @@ from typing import Any
 from runtime.api import run
 from runtime.base import program
 from runtime.calls import context
+from runtime.calls.directory import PeerAddress
+from runtime.control.membership.records import JobNode
 from runtime.control.public import run_with_client
 from runtime.errors import MisuseError
 from runtime.job import OpenJob
 from runtime.plan import by_value
 
+_AGENT_TIMEOUT_S = 10.0
+_OWN_ENTRY_PACKAGES = ("runtime.cluster.", "runtime.dataflow.")
+"""The packages whose entries run in the workers of groups and of pipelines."""
+
 lock = threading.RLock()
-"""Held while the job is started or ended, and while a group gets its name."""
+"""Held while the job is started or ended, and while a group is added or removed."""
 clusters: list[Any] = []
 """The `Bundles` of all clusters that have them, or wait for them."""
-_started: list[run.Run] = []
+_started_run: run.Run | None = None
+"""The job, if this module has started it."""
 _other_users: set[object] = set()
-_AGENT_S = 10.0
+"""One token for each `use` block that is open."""
 
 
 def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
-    """Start the job, unless this program has one."""
-    if (spec := context.get_identity()) is None:
+    """Start a job on `hosts`, unless this program is part of one. `options` are for `start`."""
+    global _started_run
+    spec = context.get_identity()
+    if spec is None:
         if clusters:
             raise MisuseError(
-                "the job of this program's clusters has ended: shut them down before making a new one"
+                "the job of this program's clusters has ended: shut them down before making a new "
+                "one"
             )
-        _started[:] = [run.start(OpenJob(program.find_name(), {}), hosts, **options)]
-    elif spec.entry.target.startswith(("runtime.cluster.", "runtime.dataflow.")):
+        _started_run = run.start(OpenJob(program.find_name(), {}), hosts, **options)
+    elif spec.entry.target.startswith(_OWN_ENTRY_PACKAGES):
         raise MisuseError(
-            'a worker of a group or pipeline would start one itself; if its module does that, put it under `if __name__ == "__main__":`'
+            "a worker of a group or pipeline would start one itself; if its module does that, put "
+            'it under `if __name__ == "__main__":`'
         )
     by_value.enable(program=True)
 
 
-def list_supervisors() -> list[Any]:
-    """Return the `GroupSupervisor` of each group that has not ended."""
-    return [supervisor for bundles in list(clusters) for supervisor in bundles.supervisors]
-
-
 def end_if_unused(error: BaseException | None = None) -> None:
-    """End the job that `join` has started, if no cluster needs it."""
-    if _started and not clusters and not _other_users and threading.main_thread().is_alive():
-        _started.pop().__exit__(None, error, None)
+    """End the job that `join` has started, if nothing uses it. With `error` it counts as failed."""
+    global _started_run
+    if _started_run is None or clusters or _other_users:
+        return
+    # Once the main thread has ended, the job's own exit handler ends it.
+    if threading.main_thread().is_alive():
+        ending_run = _started_run
+        _started_run = None
+        ending_run.__exit__(None, error, None)
 
 
 @contextmanager
 def use(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterator[None]:
-    """The job, for the time of a block."""
+    """Call `join`, and keep the job running for the time of a block."""
+    token = object()
     with lock:
         join(hosts, options)
-        _other_users.add(user := object())
+        _other_users.add(token)
     try:
         yield
     except Exception as error:
-        if not threading.main_thread().is_alive():  # the program has ended without waiting
+        if not threading.main_thread().is_alive():  # The program has ended without waiting.
             program.fail_at_exit(str(error))
         raise
     finally:
         with lock:
-            _other_users.remove(user)
+            _other_users.remove(token)
             end_if_unused(sys.exception())
 
 
 def ask(op: str, *, timeout: float | None = None, **values: Any) -> Any:
-    """Ask the master's machine "membership", and wait for the answer."""
+    """Send a request to the master's membership, and wait for the answer."""
     message = {"op": op, **values}
     return run_with_client(
         lambda client: client.ask("membership", message, timeout), "asyncio.to_thread"
     )
 
 
-def get_agent_address(node: Mapping[str, Any]) -> context.PeerAddress:
-    return context.PeerAddress(node["agent"], node["address"], "@agent", host=node["name"])
+def get_agent_address(node: JobNode) -> PeerAddress:
+    """Return where the agent of one of the job's hosts takes calls."""
+    return PeerAddress(node.agent, node.address, "@agent", host=node.name)
 
 
-def ask_agent(agent: context.PeerAddress, method: str, *args: Any) -> Any:
+def ask_agent(agent: PeerAddress, method: str, *args: Any) -> Any:
+    """Call a method of an agent, and wait for its result."""
+
     async def call(_: object) -> Any:
-        return await context.get_current().endpoint.call(
-            agent, f"agent.{method}", args, timeout=_AGENT_S
-        )
+        endpoint = context.get_current().endpoint
+        return await endpoint.call(agent, f"agent.{method}", args, timeout=_AGENT_TIMEOUT_S)
 
     return run_with_client(call, "asyncio.to_thread")

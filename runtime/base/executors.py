@@ -28,6 +28,7 @@ class DaemonExecutor(ThreadPoolExecutor):
         future: Future[T] = Future()
 
         def work() -> None:
+            """Call the function on the process's GPU, unless its future was cancelled."""
             if not future.set_running_or_notify_cancel():
                 return
             try:

@@ -1,4 +1,27 @@
-"""Worker groups: one program drives many workers. A group is a role that is added to the program's job."""
+"""Worker groups: one program drives many workers.
 
-from runtime.cluster.group_worker import ddp as ddp
-from runtime.cluster.group_worker import init_process_group as init_process_group
+A `VirtualCluster` reserves *bundles* (room for one worker each) in the program's job. A
+`WorkerGroup` adds a role on them, constructs the user's class in each worker, and calls it.
+
+Begin with `group.py`. In the program:
+
+    virtual, bundles      the cluster, and its reservation in the master
+    builder, layout       what each worker constructs, and which GPUs and variables it gets
+    supervisor            starts, restarts and ends the workers of one group
+    lifetimes             ends groups that are shut down or dropped
+    spreading, balancing  decide which worker gets which arguments
+    calls, role_group     send the calls; `multi_future` and `call_errors` give their outcome
+    lockstep              keeps the ranks of a process group in step after a failure
+
+In each worker, connected to the program by `messages`:
+
+    group_worker          the entry, which constructs the user's object
+    step_gate             holds a call after a failed step, with the help of `collectives`
+    hosted_object         calls the user's methods
+    distributed           `init_process_group` and `ddp`; `compression` and `usage` assist
+
+On both sides: `batches` (with `columns`, `packing` and `token_budget`) and `sharding`.
+"""
+
+from runtime.cluster.distributed import ddp as ddp
+from runtime.cluster.distributed import init_process_group as init_process_group

@@ -1,4 +1,8 @@
-"""Chooses which worker of a group, or which tied workers, get an item."""
+"""Choose which worker of a group gets an item, when load balancing is on.
+
+A *target* is a list of ranks that get an item together: one worker, or several tied ones. The load
+of a target is the number of unanswered calls to its first rank.
+"""
 
 from __future__ import annotations
 
@@ -15,40 +19,62 @@ STRATEGIES = ("round_robin", "least_loaded", "random")
 
 
 class Balancer:
-    """A *target* is the ranks that get an item together. Those that are known to be dead are left out."""
+    """Assigns items to targets by one of the `STRATEGIES`, and avoids those with a dead rank."""
 
     def __init__(self, caller: GroupCaller, strategy: str) -> None:
-        self._caller, self._strategy, self._turn = caller, strategy, itertools.count()
+        self._caller = caller
+        self._strategy = strategy
+        self._turns = itertools.count()
 
-    def spread(self, items: list[CallPart], targets: list[list[int]]) -> list[CallPart]:
-        """The items with their ranks."""
-        targets, parts = self._living(targets), []
-        load = Counter({ranks[0]: len(self._caller.open[ranks[0]]) for ranks in targets})
+    def assign(self, items: list[CallPart], targets: list[list[int]]) -> list[CallPart]:
+        """Return the items, each with the ranks of the target that is to get it."""
+        targets = self._keep_living(targets)
+        loads = Counter({target[0]: len(self._caller.open_calls[target[0]]) for target in targets})
+        parts = []
         for item in items:
-            if self._strategy == "random":  # not by the generator that the program has seeded
-                first = random.SystemRandom().randrange(len(targets))
-            else:
-                first = next(self._turn) % len(targets)
-            ranks = targets[first]
-            if self._strategy == "least_loaded":
-                ranks = min(targets[first:] + targets[:first], key=lambda ranks: load[ranks[0]])
-            load[ranks[0]] += 1
-            parts.append(item._replace(ranks=ranks))
+            target = self._choose(targets, loads)
+            loads[target[0]] += 1
+            parts.append(item._replace(ranks=target))
         return parts
 
     def send(
-        self, method: str, items: list[CallPart], targets: list[list[int]], *, waits: bool
+        self, method: str, items: list[CallPart], targets: list[list[int]], *, may_block: bool
     ) -> list[tuple[int, Future[Any]]]:
-        """If it `waits`, "least_loaded" gives each item to the next that is free, until one dies."""
-        sent = []
-        left = items[::-1]
-        lost = set(self._caller.lost)
-        while left and waits and self._strategy == "least_loaded" and self._caller.lost == lost:
-            loads = [list(self._caller.open[ranks[0]]) for ranks in self._living(targets)]
-            if all(loads):
-                wait_for_any(list(itertools.chain(*loads)))
-            sent += self._caller.send(method, self.spread([left.pop()], targets))
-        return sent + self._caller.send(method, self.spread(left[::-1], targets))
+        """Assign and send all items. Return the rank and the future of each call.
 
-    def _living(self, targets: list[list[int]]) -> list[list[int]]:
-        return [ranks for ranks in targets if self._caller.lost.isdisjoint(ranks)] or targets
+        With `may_block`, "least_loaded" holds each item back until a target is idle.
+        """
+        sent = []
+        sent_count = 0
+        if may_block and self._strategy == "least_loaded":
+            dead_at_start = set(self._caller.dead_ranks)
+            # After a death the rest is sent at once, so that the caller soon gets its error.
+            while sent_count < len(items) and self._caller.dead_ranks == dead_at_start:
+                self._wait_for_answer_unless_idle(targets)
+                sent += self._caller.send(method, self.assign([items[sent_count]], targets))
+                sent_count += 1
+        return sent + self._caller.send(method, self.assign(items[sent_count:], targets))
+
+    def _choose(self, targets: list[list[int]], loads: Counter[int]) -> list[int]:
+        """Return the target for the next item. `loads` is by the first rank of each target."""
+        if self._strategy == "random":
+            # This leaves alone the generator that the program has seeded.
+            return random.SystemRandom().choice(targets)
+        turn = next(self._turns) % len(targets)
+        if self._strategy == "round_robin":
+            return targets[turn]
+        # Among equally loaded targets, the one whose turn it is wins.
+        rotated = targets[turn:] + targets[:turn]
+        return min(rotated, key=lambda target: loads[target[0]])
+
+    def _wait_for_answer_unless_idle(self, targets: list[list[int]]) -> None:
+        """Wait for the next answer from any target, unless one of them has nothing to do."""
+        open_calls = self._caller.open_calls
+        calls_by_target = [list(open_calls[target[0]]) for target in self._keep_living(targets)]
+        if all(calls_by_target):
+            wait_for_any(list(itertools.chain(*calls_by_target)))
+
+    def _keep_living(self, targets: list[list[int]]) -> list[list[int]]:
+        """Return the targets without a dead rank. If none is left, return all, whose calls fail."""
+        living = [target for target in targets if self._caller.dead_ranks.isdisjoint(target)]
+        return living or targets

@@ -1,11 +1,10 @@
-"""`BatchedDataDict`: columns of one length, and the ways to cut and join their rows."""
+"""Provide `BatchedDataDict`: columns of one length, and the ways to cut and join their rows."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
-from difflib import get_close_matches
 from functools import cache
 from itertools import accumulate, chain, pairwise
 from typing import Any, Self
@@ -16,10 +15,9 @@ import torch
 from runtime.base.checks import check_int
 from runtime.cluster import packing
 from runtime.cluster.columns import (
-    Joiner,
+    ColumnJoiner,
     copy_objects,
     count_rows,
-    is_pandas,
     is_tensordict,
     move,
     require_same_columns,
@@ -27,62 +25,57 @@ from runtime.cluster.columns import (
     take_rows,
     truncate,
 )
+from runtime.cluster.token_budget import read_token_budget
 from runtime.errors import MisuseError, suggest_name
 
 log = logging.getLogger(__name__)
 
-_BUDGET, _LENGTHS = "max_tokens_per_microbatch", "input_lengths_key"
-_ROUND, _PAD = "sequence_length_round", "sequence_length_pad_multiple"
-_SETTINGS = (_BUDGET, _LENGTHS, _ROUND, _PAD, "input_key", "algorithm")
-_ALGORITHMS = (
-    "concatenative",
-    "first_fit_decreasing",
-    "modified_first_fit_decreasing",
-    "first_fit_shuffle",
-    "best_fit_decreasing",
-)
-
 
 class BatchedDataDict(dict[str, Any]):
-    """A dict of columns, whose first dimension is the row: tensors, arrays, lists, pandas columns
-    and TensorDicts. It can be made of a TensorDict, a DataFrame or a tokenizer's result. Methods give
-    a new one unless they say otherwise.
+    """A dict of columns that all have the same number of rows.
 
-    A shard for dynamic batching or packing has `micro_batch_indices` and `micro_batch_lengths`, each a list for each global batch."""
+    A column is a tensor, an array, a list, a pandas column or a TensorDict, and its first dimension
+    is the row. A batch can be made from a TensorDict, a DataFrame or a tokenizer's result. Methods
+    return a new batch unless they say that they work in place.
+
+    A shard for dynamic batching or packing also has `micro_batch_indices` (the start and end of
+    each micro-batch) and `micro_batch_lengths`. Both hold one list for each global batch.
+    """
 
     micro_batch_indices: list[list[list[int]]] | None = None
     micro_batch_lengths: list[list[int]] | None = None
     _input_key: str | None = ""
-    """None in a packed shard."""
+    """The column of token ids in a shard for dynamic batching. It is None in a packed shard."""
 
     def __init__(self, data: Mapping[str, Any] | None = None, **columns: Any) -> None:
-        given = {} if data is None else split_into_columns(data)
-        super().__init__(given, **columns)
+        data_columns = {} if data is None else split_into_columns(data)
+        super().__init__(data_columns, **columns)
 
     @property
     def size(self) -> int:
-        """The number of rows. Raises `MisuseError` if the columns differ in that."""
-        sizes = {key: count_rows(column) for key, column in self.items()}
-        distinct = set(sizes.values())
-        if len(distinct) > 1 or None in distinct:
-            found = ", ".join(
-                f"{key} has {'no' if size is None else size}" for key, size in sizes.items()
-            )
+        """Return the number of rows. Raises `MisuseError` if the columns differ in that."""
+        row_counts = {key: count_rows(column) for key, column in self.items()}
+        distinct_counts = set(row_counts.values())
+        if len(distinct_counts) > 1 or None in distinct_counts:
             raise MisuseError(
-                f"all columns must be tensors, arrays or lists with one number of rows: {found} rows"
+                "all columns must be tensors, arrays or lists with one number of rows: "
+                f"{_describe_row_counts(row_counts)} rows"
             )
-        return next(iter(distinct), None) or 0
+        return next(iter(distinct_counts), None) or 0
 
     @classmethod
     def from_batches(
         cls, batches: Iterable[Mapping[str, Any]], pad_value_dict: Mapping[str, Any] | None = None
     ) -> Self:
-        """Join the rows of all batches, in their order. Tensors and arrays of numbers are padded
-        at the end, with 0 or the key's pad value. A batch without rows may lack columns."""
+        """Join the rows of all batches, in their order.
+
+        Tensors and arrays of numbers are padded at the end, with 0 or the key's pad value. A batch
+        without rows may lack columns.
+        """
         tables = [split_into_columns(batch) for batch in batches]
         keys = _find_shared_keys(tables)
         pad_values = pad_value_dict or {}
-        joiner = Joiner(pad_values)
+        joiner = ColumnJoiner(pad_values)
         joined = cls()
         for key in keys:
             joined[key] = joiner.join((key,), [table[key] for table in tables if key in table])
@@ -94,20 +87,22 @@ class BatchedDataDict(dict[str, Any]):
         return joined
 
     def get_dict(self) -> dict[str, Any]:
-        """As a plain dict."""
+        """Return the columns as an ordinary dict."""
         return dict(self)
 
     def copy(self) -> Self:
-        """With the same columns."""
+        """Return a new batch that shares its columns with this one."""
         return copy(self)
 
+    # -- taking rows --------------------------------------------------------------------------
+
     def slice(self, start: int, end: int) -> Self:
-        """These rows; tensors are views."""
+        """Return the rows from `start` up to `end`. Its tensors are views of this batch's."""
         rows = range(self.size)[start:end]
-        return self._take(slice(rows.start, rows.stop))
+        return self._take_rows(slice(rows.start, rows.stop))
 
     def select_indices(self, indices: Any) -> Self:
-        """The rows of a list or tensor of numbers, or of a mask."""
+        """Return the rows that a list or tensor names, by their numbers or as a mask."""
         indices = indices.tolist() if hasattr(indices, "tolist") else list(indices)
         if np.ndim(indices) != 1:
             raise MisuseError(f"select_indices takes a flat list, not {indices!s:.100}")
@@ -115,36 +110,46 @@ class BatchedDataDict(dict[str, Any]):
             rows = np.arange(self.size)[indices].tolist()
         except IndexError as error:
             raise MisuseError(f"select_indices: {error}") from None
-        return self._take(rows)
-
-    def _take(self, rows: Any) -> Self:
-        return type(self)({key: take_rows(column, rows) for key, column in self.items()})
+        return self._take_rows(rows)
 
     def chunk(self, rank: int, chunks: int) -> Self:
-        """One of so many equal parts."""
-        if self.size % check_int("chunks", chunks, 1) or check_int("rank", rank, 0) >= chunks:
+        """Cut the rows into `chunks` equal parts, and return the part with the number `rank`."""
+        size = self.size
+        if size % check_int("chunks", chunks, 1) or check_int("rank", rank, 0) >= chunks:
             raise MisuseError(
-                f"chunk({rank}, {chunks}): the chunks must divide the {self.size} rows, and rank be one of them"
+                f"chunk({rank}, {chunks}): the chunks must divide the {size} rows, and rank be one "
+                "of them"
             )
-        return self.slice(rank * self.size // chunks, (rank + 1) * self.size // chunks)
+        rows_per_chunk = size // chunks
+        return self.slice(rank * rows_per_chunk, (rank + 1) * rows_per_chunk)
 
     def repeat_interleave(self, repeats: int) -> Self:
-        """Each row so many times. Items of lists and object arrays are copied, so that each can be changed by itself."""
-        made = self.select_indices(np.arange(self.size).repeat(check_int("repeats", repeats, 0)))
-        for key, column in made.items():
-            made[key] = copy_objects(column)
-        return made
+        """Return a batch that has each row `repeats` times in a row.
+
+        Items of lists and object arrays are copied, so that each can be changed by itself.
+        """
+        rows = np.arange(self.size).repeat(check_int("repeats", repeats, 0))
+        repeated = self.select_indices(rows)
+        for key, column in repeated.items():
+            repeated[key] = copy_objects(column)
+        return repeated
 
     def reorder_data(self, indices: Any) -> Self:
-        """In place: row `i` goes to `indices[i]`. That undoes the order which `shard_by_batch_size` gives."""
-        places = list(map(int, indices))
-        if sorted(places) != list(range(self.size)):
+        """Move row `i` to `indices[i]`, in place, which undoes `shard_by_batch_size`'s order."""
+        destinations = list(map(int, indices))
+        if sorted(destinations) != list(range(self.size)):
             raise MisuseError(
-                f"reorder_data takes each of the {self.size} rows once, not {places!s:.100}"
+                f"reorder_data takes each of the {self.size} rows once, not {destinations!s:.100}"
             )
-        self.update(self.select_indices(np.argsort(places)))
-        self.micro_batch_indices = self.micro_batch_lengths = None
+        self.update(self.select_indices(np.argsort(destinations)))
+        self.micro_batch_indices = None
+        self.micro_batch_lengths = None
         return self
+
+    def _take_rows(self, rows: Any) -> Self:
+        return type(self)({key: take_rows(column, rows) for key, column in self.items()})
+
+    # -- shards -------------------------------------------------------------------------------
 
     def shard_by_batch_size(
         self,
@@ -156,156 +161,221 @@ class BatchedDataDict(dict[str, Any]):
         *,
         return_order: bool = False,
     ) -> Any:
-        """Each shard gets its part of each global batch of `batch_size` (None: all rows).
+        """Return a list of `shards` batches, each with its part of every global batch.
 
-        With `return_order` it gives `(shards, order)`, for `reorder_data` after the shards are joined.
-        With dynamic batching or packing it always does, and all shards have equally many micro-batches. Both take
-        `max_tokens_per_microbatch`, `input_lengths_key` and `input_key`; the first `sequence_length_round`, the second
-        `sequence_length_pad_multiple` and `algorithm`."""
-        shards, total = check_int("shards", shards, 1), self.size
-        size = (total or shards) if batch_size is None else check_int("batch_size", batch_size, 1)
-        if (total % size or size % shards) and not allow_uneven_shards:
-            raise MisuseError(
-                f"{total} rows in batches of {size} cannot be {shards} equal shards; allow_uneven_shards=True accepts that"
-            )
-        batches = [range(start, min(total, start + size)) for start in range(0, total, size)]
+        A global batch has `batch_size` rows, or by default all. With `return_order` the result is
+        `(shards, order)`, where `order` is for `reorder_data` after the shards are joined again.
+
+        With dynamic batching or packing the result always has the order, and all shards have
+        equally many micro-batches. Both take `max_tokens_per_microbatch`, `input_lengths_key` and
+        `input_key`. Dynamic batching also takes `sequence_length_round`, and packing takes
+        `sequence_length_pad_multiple` and `algorithm`.
+        """
+        shards = check_int("shards", shards, 1)
+        global_batches = self._list_global_batches(shards, batch_size, allow_uneven_shards)
         if dynamic_batching_args is not None and sequence_packing_args is not None:
             raise MisuseError("give dynamic_batching_args or sequence_packing_args, not both")
         if dynamic_batching_args is not None:
-            return self._by_tokens(batches, shards, dynamic_batching_args, packs=False)
+            return self._shard_by_tokens(global_batches, shards, dynamic_batching_args, False)
         if sequence_packing_args is not None:
-            return self._by_tokens(batches, shards, sequence_packing_args, packs=True)
-        parts = [np.array_split(rows, shards) for rows in batches]
-        rows_by_shard = [
-            [int(row) for part in parts for row in part[shard]] for shard in range(shards)
-        ]
-        found = [self.select_indices(rows) for rows in rows_by_shard]
-        if return_order:
-            return found, list(chain(*rows_by_shard))
-        return found
+            return self._shard_by_tokens(global_batches, shards, sequence_packing_args, True)
 
-    def _by_tokens(
-        self, batches: list[range], shards: int, settings: Mapping[str, Any], *, packs: bool
+        rows_by_shard: list[list[int]] = [[] for _ in range(shards)]
+        for global_batch in global_batches:
+            for shard, rows in enumerate(np.array_split(global_batch, shards)):
+                rows_by_shard[shard] += rows.tolist()
+        shard_batches = [self.select_indices(rows) for rows in rows_by_shard]
+        if return_order:
+            return shard_batches, list(chain(*rows_by_shard))
+        return shard_batches
+
+    def _list_global_batches(
+        self, shards: int, batch_size: int | None, allow_uneven: bool
+    ) -> list[range]:
+        """Return the rows of each global batch. Raises `MisuseError` if shards would differ."""
+        total = self.size
+        if batch_size is None:
+            batch_size = total or shards
+        else:
+            batch_size = check_int("batch_size", batch_size, 1)
+        is_uneven = total % batch_size != 0 or batch_size % shards != 0
+        if is_uneven and not allow_uneven:
+            raise MisuseError(
+                f"{total} rows in batches of {batch_size} cannot be {shards} equal shards; "
+                "allow_uneven_shards=True accepts that"
+            )
+        starts = range(0, total, batch_size)
+        return [range(start, min(total, start + batch_size)) for start in starts]
+
+    def _shard_by_tokens(
+        self, global_batches: list[range], shards: int, settings: Mapping[str, Any], is_packed: bool
     ) -> tuple[list[Self], list[int]]:
-        lengths, budget, in_order = _limits(self, settings, packs)
-        plans = [
-            packing.plan_packed(rows, lengths, shards, budget, in_order=in_order)
-            if packs
-            else packing.plan_padded(rows, lengths, shards, budget)
-            for rows in batches
-        ]
-        found, order = [], list[int]()
-        for own in ([plan[shard] for plan in plans] for shard in range(shards)):
-            rows = [row for micro in own for some in micro for row in some]
-            made = self.select_indices(rows)
-            made.micro_batch_indices = [
-                list(map(list, pairwise(accumulate(map(len, micro), initial=0)))) for micro in own
-            ]
-            tokens = [[[lengths[row] for row in some] for some in micro] for micro in own]
-            made.micro_batch_lengths = [
-                [sum(some) if packs else max(some) for some in micro] for micro in tokens
-            ]
-            made._input_key = None if packs else settings["input_key"]
-            found.append(made)
-            order += rows
-        return found, order
+        """Return shards whose micro-batches fit a budget of tokens, and the order of their rows."""
+        lengths, max_tokens, keeps_order = read_token_budget(
+            self, self.size, settings, is_packed=is_packed
+        )
+        # Each shard gets one plan of micro-batches for each global batch.
+        plans_by_shard: list[list[packing.MicroBatches]] = [[] for _ in range(shards)]
+        for rows in global_batches:
+            if is_packed:
+                plans = packing.plan_packed(rows, lengths, shards, max_tokens, in_order=keeps_order)
+            else:
+                plans = packing.plan_padded(rows, lengths, shards, max_tokens)
+            for shard, plan in enumerate(plans):
+                plans_by_shard[shard].append(plan)
+
+        shard_batches = []
+        order: list[int] = []
+        for plans in plans_by_shard:
+            shard_rows = list(chain.from_iterable(chain.from_iterable(plans)))
+            batch = self.select_indices(shard_rows)
+            batch.micro_batch_indices = [_list_bounds(plan) for plan in plans]
+            batch.micro_batch_lengths = [_list_lengths(plan, lengths, is_packed) for plan in plans]
+            batch._input_key = None if is_packed else settings["input_key"]
+            shard_batches.append(batch)
+            order += shard_rows
+        return shard_batches, order
 
     def get_batch(self, batch_idx: int, batch_size: int | None = None) -> Self:
-        """A shard's part of one global batch. `batch_size` is the shard's own; one with micro-batches knows it."""
+        """Return this shard's part of the global batch with the number `batch_idx`.
+
+        `batch_size` is the size of that part. A shard with micro-batches knows it by itself.
+        """
         if self.micro_batch_indices is None or self.micro_batch_lengths is None:
             size = check_int("batch_size", batch_size, 1)
             starts: Sequence[int] = range(0, self.size + size, size)
         else:
-            starts = list(
-                accumulate((ranges[-1][1] for ranges in self.micro_batch_indices), initial=0)
-            )
-        if check_int("batch_idx", batch_idx, 0) >= len(starts) - 1:
-            raise MisuseError(f"batch_idx={batch_idx}: there are {len(starts) - 1} batches")
-        made = self.slice(starts[batch_idx], starts[batch_idx + 1])
+            # The end of a global batch's last micro-batch is its number of rows.
+            sizes = [bounds[-1][1] for bounds in self.micro_batch_indices]
+            starts = list(accumulate(sizes, initial=0))
+        batch_count = len(starts) - 1
+        if check_int("batch_idx", batch_idx, 0) >= batch_count:
+            raise MisuseError(f"batch_idx={batch_idx}: there are {batch_count} batches")
+
+        batch = self.slice(starts[batch_idx], starts[batch_idx + 1])
         if self.micro_batch_indices and self.micro_batch_lengths:
-            made._input_key = self._input_key
-            made.micro_batch_indices = [self.micro_batch_indices[batch_idx]]
-            made.micro_batch_lengths = [self.micro_batch_lengths[batch_idx]]
-        return made
+            batch._input_key = self._input_key
+            batch.micro_batch_indices = [self.micro_batch_indices[batch_idx]]
+            batch.micro_batch_lengths = [self.micro_batch_lengths[batch_idx]]
+        return batch
+
+    # -- micro-batches ------------------------------------------------------------------------
 
     def make_microbatch_iterator(self, microbatch_size: int) -> Iterator[Self]:
-        """Slices of that size, which must divide the rows."""
+        """Iterate over slices of `microbatch_size` rows, which must divide the number of rows."""
         if self.size % check_int("microbatch_size", microbatch_size, 1):
             raise MisuseError(
                 f"microbatch_size={microbatch_size} does not divide the {self.size} rows"
             )
-        return (
-            self.slice(start, start + microbatch_size)
-            for start in range(0, self.size, microbatch_size)
-        )
+        starts = range(0, self.size, microbatch_size)
+        return (self.slice(start, start + microbatch_size) for start in starts)
 
     def make_microbatch_iterator_with_dynamic_shapes(self, sequence_dim: int = 1) -> Iterator[Self]:
-        """The micro-batches of dynamic batching. Tensors that are as wide as `input_key`'s are cut to the longest row."""
+        """Iterate over the micro-batches of dynamic batching.
+
+        In each, the tensors that are as wide as that of `input_key` are cut to its longest row.
+        """
         if self._input_key is None:
             raise MisuseError(
-                "padded, the micro-batches of sequence packing exceed their limit: use make_microbatch_iterator_for_packable_sequences"
+                "padded, the micro-batches of sequence packing exceed their limit: use "
+                "make_microbatch_iterator_for_packable_sequences"
             )
-        whole_rows = self.make_microbatch_iterator_for_packable_sequences()
-        shape = getattr(self.get(self._input_key), "shape", ())
-        for micro, length in zip(whole_rows, self._lengths(), strict=True):
-            if len(shape) > sequence_dim:
-                for key, column in micro.items():
-                    micro[key] = truncate(column, sequence_dim, length, shape[sequence_dim])
-            yield micro
+        micro_batches = self.make_microbatch_iterator_for_packable_sequences()
+        input_shape = getattr(self.get(self._input_key), "shape", ())
+        for micro_batch, length in zip(micro_batches, self._list_all_lengths(), strict=True):
+            if len(input_shape) > sequence_dim:
+                input_width = input_shape[sequence_dim]
+                for key, column in micro_batch.items():
+                    micro_batch[key] = truncate(column, sequence_dim, length, input_width)
+            yield micro_batch
 
     def make_microbatch_iterator_for_packable_sequences(self) -> Iterator[Self]:
-        """The micro-batches of sequence packing: rows, still padded, whose tokens fit into one sequence."""
-        self._lengths()  # raises if there are none
-        sizes = (end - start for start, end in chain(*self.micro_batch_indices or ()))
-        if (ends := list(accumulate(sizes, initial=0)))[-1] != self.size:
+        """Iterate over the micro-batches of sequence packing.
+
+        The rows of each are still padded, but their tokens fit into one sequence.
+        """
+        self._list_all_lengths()  # This raises if there are no micro-batches.
+        all_bounds = chain.from_iterable(self.micro_batch_indices or ())
+        sizes = [end - start for start, end in all_bounds]
+        if sum(sizes) != self.size:
             raise MisuseError(
-                f"the micro-batches were made for {ends[-1]} rows, and now there are {self.size}: shard it anew"
+                f"the micro-batches were made for {sum(sizes)} rows, and now there are "
+                f"{self.size}: shard it anew"
             )
-        return (self.slice(*rows) for rows in pairwise(ends))
+        return (self.slice(start, end) for start, end in pairwise(accumulate(sizes, initial=0)))
 
     def get_microbatch_iterator_dynamic_shapes_len(self) -> int:
-        """The number of micro-batches."""
-        return len(self._lengths())
+        """Return the number of micro-batches."""
+        return len(self._list_all_lengths())
 
     def get_microbatch_iterator_for_packable_sequences_len(self) -> tuple[int, int]:
-        """The number of micro-batches, and the tokens of the fullest."""
-        return len(self._lengths()), max(self._lengths(), default=0)
+        """Return the number of micro-batches, and the tokens of the fullest one."""
+        lengths = self._list_all_lengths()
+        return len(lengths), max(lengths, default=0)
 
-    def _lengths(self) -> list[int]:
+    def _list_all_lengths(self) -> list[int]:
+        """Return the sequence length of each micro-batch, over all global batches."""
         if self.micro_batch_lengths is None:
             raise MisuseError(
-                "micro-batches by tokens come from shard_by_batch_size, with dynamic_batching_args or sequence_packing_args"
+                "micro-batches by tokens come from shard_by_batch_size, with dynamic_batching_args "
+                "or sequence_packing_args"
             )
         return list(chain(*self.micro_batch_lengths))
 
+    # -- tensors ------------------------------------------------------------------------------
+
     def truncate_tensors(self, dim: int, truncated_len: int) -> Self:
-        """In place: cut all that have this dimension."""
-        dim, length = check_int("dim", dim, 0), check_int("truncated_len", truncated_len, 0)
+        """Cut dimension `dim` to `truncated_len` in all columns that have it, in place."""
+        dim = check_int("dim", dim, 0)
+        length = check_int("truncated_len", truncated_len, 0)
         for key, column in self.items():
             self[key] = truncate(column, dim, length)
         return self
 
     def to(self, device: Any) -> Self:
-        """In place: move the tensors, also those in lists, dicts and TensorDicts."""
+        """Move all tensors to `device` in place, also those in lists, dicts and TensorDicts."""
         for key, column in self.items():
             self[key] = move(column, device)
         return self
 
     def to_device(self, device: Any) -> Self:
-        """With the tensors moved."""
+        """Return a new batch whose tensors are on `device`."""
         return copy(self).to(device)
 
     def all_gather(self, group: Any = None) -> Self:
-        """In all ranks of a process group: the rows of all, as `from_batches` joins them."""
-        found: list[Any] = [None] * torch.distributed.get_world_size(group)
-        own = {key: _copy_to_cpu(column) for key, column in self.items()}
-        torch.distributed.all_gather_object(found, own, group)
-        made = self.from_batches(found)
+        """Return the rows of all ranks of a process group, joined as by `from_batches`.
+
+        All ranks of the group must call it.
+        """
+        batches_by_rank: list[Any] = [None] * torch.distributed.get_world_size(group)
+        own_columns = {key: _copy_to_cpu(column) for key, column in self.items()}
+        torch.distributed.all_gather_object(batches_by_rank, own_columns, group)
+        gathered = self.from_batches(batches_by_rank)
         for key, column in self.items():
             has_device = isinstance(column, torch.Tensor) or is_tensordict(column)
-            if has_device and column.device is not None and key in made:
-                made[key] = move(made[key], column.device)
-        return made
+            if has_device and column.device is not None and key in gathered:
+                gathered[key] = move(gathered[key], column.device)
+        return gathered
+
+
+def _describe_row_counts(row_counts: Mapping[str, int | None]) -> str:
+    texts = []
+    for key, count in row_counts.items():
+        count_text = "no" if count is None else count
+        texts.append(f"{key} has {count_text}")
+    return ", ".join(texts)
+
+
+def _list_bounds(plan: packing.MicroBatches) -> list[list[int]]:
+    """Return the start and end of each micro-batch, once their rows stand one after the other."""
+    starts = accumulate(map(len, plan), initial=0)
+    return [[start, end] for start, end in pairwise(starts)]
+
+
+def _list_lengths(plan: packing.MicroBatches, lengths: list[int], is_packed: bool) -> list[int]:
+    """Return the sequence length of each micro-batch: all its tokens, or its longest row."""
+    combine = sum if is_packed else max
+    return [combine(map(lengths.__getitem__, rows)) for rows in plan]
 
 
 def _copy_to_cpu(column: Any) -> Any:
@@ -317,13 +387,16 @@ def _copy_to_cpu(column: Any) -> Any:
     return column
 
 
+def _has_rows(table: Mapping[str, Any]) -> bool:
+    return any(count_rows(column) != 0 for column in table.values())
+
+
 def _find_shared_keys(tables: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the columns of the batches that have rows, which must all have the same."""
-    with_rows = [
-        table for table in tables if any(count_rows(column) != 0 for column in table.values())
-    ]
-    require_same_columns(with_rows)
-    return list(dict.fromkeys(chain(*(with_rows or tables))))
+    tables_with_rows = [table for table in tables if _has_rows(table)]
+    require_same_columns(tables_with_rows)
+    all_keys = chain.from_iterable(tables_with_rows or tables)
+    return list(dict.fromkeys(all_keys))
 
 
 @cache
@@ -333,58 +406,4 @@ def _warn_of_unused_pad_value(key: Any, padded: tuple[str, ...]) -> None:
         key,
         suggest_name(str(key), padded, quoted=True),
         ", ".join(padded),
-    )
-
-
-def _refuse_misspelt(given: Iterable[str]) -> None:
-    """Other keys are allowed: settings often come from a larger config."""
-    for key in given:
-        if key not in _SETTINGS and (near := get_close_matches(str(key), _SETTINGS, 1, 0.88)):
-            raise MisuseError(f"{key!r}: did you mean {near[0]!r}?")
-
-
-def _limits(
-    batch: BatchedDataDict, settings: Mapping[str, Any], packs: bool
-) -> tuple[list[int], int, bool]:
-    """The rounded length of each row, the tokens of a micro-batch, and whether packing keeps the order of the rows."""
-    needed = [_BUDGET, _LENGTHS] if packs else [_BUDGET, _LENGTHS, "input_key"]
-    _refuse_misspelt(settings)
-    columns = {settings[key] for key in settings if key.endswith("_key")}
-    if any(key not in settings for key in needed) or not columns <= batch.keys():
-        raise MisuseError(
-            f"{settings}: needs {' and '.join(needed)}, and its keys must be among {list(batch)}"
-        )
-    if (algorithm := settings.get("algorithm", _ALGORITHMS[-1])) not in _ALGORITHMS:
-        raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_ALGORITHMS)}")
-    key = _PAD if packs else _ROUND
-    unit, budget = check_int(key, settings.get(key, 1), 1), check_int(_BUDGET, settings[_BUDGET], 1)
-    column = batch[settings[_LENGTHS]]
-    if is_pandas(column):  # torch would read it by label
-        column = column.to_numpy().tolist()
-    exact = torch.as_tensor(column).flatten().tolist()
-    lengths = [int(length + -length % unit) for length in exact]
-    if len(lengths) != batch.size:
-        raise MisuseError(f"{settings[_LENGTHS]!r} must have one length for each row")
-    if max(lengths, default=0) > budget:
-        raise MisuseError(
-            f"row {lengths.index(max(lengths))} has {max(lengths)} tokens; max_tokens_per_microbatch is {budget}"
-        )
-    if not packs and _has_tokens_behind(batch[settings["input_key"]], exact):
-        _warn_of_padding(settings["input_key"])
-    return lengths, budget, algorithm == "concatenative"
-
-
-def _has_tokens_behind(ids: Any, lengths: list[int]) -> bool:
-    """Whether what follows the lengths of the rows is more than one value."""
-    if getattr(ids, "ndim", 0) != 2:
-        return False
-    behind = ids[np.arange(ids.shape[1]) >= np.array(lengths)[:, None]]
-    return bool((behind != behind[:1]).any())
-
-
-@cache
-def _warn_of_padding(key: str) -> None:
-    log.warning(
-        "%r has more than padding behind its rows' lengths, and dynamic batching cuts that off: pad on the right",
-        key,
     )

@@ -1,4 +1,4 @@
-"""Counts the collectives that this process has begun, in each of its process groups.
+"""Count the collectives that this process has begun, in each of its process groups.
 
 torch numbers them to debug ranks that are out of step, but has no public way to read the number.
 Where a version or a backend of torch lacks the private one, nothing is counted.
@@ -14,16 +14,17 @@ from weakref import WeakKeyDictionary
 
 from runtime.worker import process_group
 
-Counts = dict[str, int]
-"""By a name for the group and its backend, which is the same in all of its ranks."""
+CollectiveCounts = dict[str, int]
+"""A count for each process group and backend, under a name that is the same in all ranks."""
 
 _readers: WeakKeyDictionary[Any, dict[str, Callable[[], int]]] = WeakKeyDictionary()
+"""For each process group, the functions that read its counts."""
 
 
-def count_collectives(workers: int) -> Counts | None:
+def count_collectives(group_size: int) -> CollectiveCounts | None:
     """Return the counts, or None if this worker shares no process group with others.
 
-    `workers` is the size of its worker group.
+    `group_size` is the number of workers in its worker group.
     """
     if not process_group.is_member():
         return None
@@ -34,7 +35,7 @@ def count_collectives(workers: int) -> Counts | None:
         return {}
     if size == 1:
         return None
-    if size < workers:
+    if size < group_size:
         # Several engines have a default group each, and their names do not tell them apart.
         return {}
 
@@ -43,7 +44,8 @@ def count_collectives(workers: int) -> Counts | None:
         for group in list(c10d._world.pg_map):
             readers = _readers.get(group)
             if readers is None:
-                readers = _readers[group] = _find_readers(group)
+                readers = _find_readers(group)
+                _readers[group] = readers
             for name, read in readers.items():
                 counts[name] = read()
     return counts
@@ -56,6 +58,6 @@ def _find_readers(group: Any) -> dict[str, Callable[[], int]]:
         with suppress(AttributeError, RuntimeError):
             backend = group._get_backend(device)
             read = backend._get_sequence_number_for_group
-            read()
+            read()  # A backend that cannot count raises here.
             readers[f"{group.group_name}:{backend.name()}"] = read
     return readers

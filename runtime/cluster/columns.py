@@ -1,7 +1,7 @@
-"""One column of a batch: how the rows of each kind are counted, taken, joined and moved.
+"""Count, take, join and move the rows of one column of a batch, whatever its type.
 
 A column is a tensor, an array, a list, a pandas object or a TensorDict. Rows are always meant by
-position. pandas and tensordict are never imported here: who has one of their objects has done that.
+position. pandas and tensordict are never imported here, since their objects imply the import.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections import UserDict
 from collections.abc import Mapping, Sequence
 from copy import copy, deepcopy
 from functools import reduce
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -19,20 +20,21 @@ import torch
 from runtime.base.imports import get_imported
 from runtime.errors import MisuseError
 
-Path = tuple[str, ...]
+KeyPath = tuple[str, ...]
 """The name of a column, followed by the keys that lead to an entry of a TensorDict in it."""
 
 _NOT_NUMBERS = "OSUT"
-"""numpy's kinds of objects, bytes and text."""
+"""The codes of numpy's `dtype.kind` for objects, bytes and text."""
 
 
 def is_pandas(column: Any) -> bool:
+    """Return whether `column` is a pandas Series or DataFrame."""
     pandas = get_imported("pandas")
     return pandas is not None and isinstance(column, pandas.Series | pandas.DataFrame)
 
 
 def is_tensordict(column: Any) -> bool:
-    """Tell whether it is a TensorDict or a tensorclass."""
+    """Return whether `column` is a TensorDict or a tensorclass."""
     tensordict = get_imported("tensordict")
     return tensordict is not None and bool(tensordict.is_tensor_collection(type(column)))
 
@@ -44,20 +46,22 @@ def split_into_columns(batch: Any) -> dict[str, Any]:
     tensordict = sys.modules["tensordict"]
     if tensordict.is_tensorclass(batch):
         batch = batch.to_tensordict(retain_none=False)
-    return {
-        key: entry.tolist() if tensordict.is_non_tensor(entry) else entry
-        for key, entry in batch.items()
-    }
+    columns = dict(batch.items())
+    for key, entry in columns.items():
+        if tensordict.is_non_tensor(entry):
+            columns[key] = entry.tolist()
+    return columns
 
 
 def count_rows(column: Any) -> int | None:
-    """Return None for a single value, such as a number or a text."""
+    """Return the number of rows, or None for a single value such as a number or a text."""
     if isinstance(column, list | tuple) or getattr(column, "ndim", 0) > 0:
         return len(column)
     return None
 
 
 def take_rows(column: Any, rows: slice | list[int]) -> Any:
+    """Return the rows of `column` at these positions."""
     if is_pandas(column):
         return column.iloc[rows]
     if isinstance(rows, slice) or hasattr(column, "ndim"):
@@ -77,7 +81,7 @@ def copy_objects(column: Any) -> Any:
 
 
 def truncate(column: Any, dim: int, length: int, only_width: int | None = None) -> Any:
-    """Cut a dimension to `length` if the column has it, and if it is `only_width` wide."""
+    """Cut `dim` to `length` if the column has it. With `only_width`, only if it is that wide."""
     has_dim = getattr(column, "ndim", 0) > dim
     if is_tensordict(column) and not has_dim:
         return column.apply(lambda entry: truncate(entry, dim, length, only_width))
@@ -87,12 +91,14 @@ def truncate(column: Any, dim: int, length: int, only_width: int | None = None) 
         return column
     if dim == 0:
         return take_rows(column, slice(length))
-    return column[*[slice(None)] * dim, :length]
+    whole_dims = [slice(None)] * dim
+    return column[*whole_dims, :length]
 
 
 def move(value: Any, device: Any) -> Any:
     """Return `value` with all tensors in it on the device. What holds none is not copied."""
-    if isinstance(value, int | float | str):  # lists of token ids are long
+    # This check comes first, since lists of token ids are long.
+    if isinstance(value, int | float | str):
         return value
     if isinstance(value, torch.Tensor) or is_tensordict(value):
         return value.to(device)
@@ -101,28 +107,30 @@ def move(value: Any, device: Any) -> Any:
         moved = move(items, device)
         if moved is items:
             return value
-        return getattr(value, "_make", tuple)(moved)
+        make_tuple = getattr(value, "_make", tuple)  # A named tuple keeps its class.
+        return make_tuple(moved)
 
-    places: Any
+    entries: Any
     if isinstance(value, list):
-        places = enumerate(value)
+        entries = enumerate(value)
     elif isinstance(value, dict | UserDict):
-        places = value.items()
+        entries = value.items()
     elif isinstance(value, np.ndarray) and value.dtype == object:
-        places = np.ndenumerate(value)
+        entries = np.ndenumerate(value)
     else:
         return value
+    # The container is copied when the first of its items changes.
     result: Any = value
-    for place, item in places:
+    for index, item in entries:
         moved = move(item, device)
         if moved is not item:
             if result is value:
                 result = copy(value)
-            result[place] = moved
+            result[index] = moved
     return result
 
 
-class Joiner:
+class ColumnJoiner:
     """Joins the parts of columns, and notes which pad values it has looked for.
 
     `pad_values` are by column. For an entry of a TensorDict the key is its path, else its own name,
@@ -132,9 +140,11 @@ class Joiner:
     def __init__(self, pad_values: Mapping[Any, Any]) -> None:
         self._pad_values = pad_values
         self.known_keys: set[Any] = set()
+        """The keys under which a pad value would have been found."""
         self.padded_with_zero: list[str] = []
+        """The names of the columns that were padded without having a pad value."""
 
-    def join(self, path: Path, parts: Sequence[Any]) -> Any:
+    def join(self, path: KeyPath, parts: Sequence[Any]) -> Any:
         """Return the rows of all parts. A single value, such as a number or a text, is one row."""
         self.known_keys.update([path, path[-1]])
         parts = [_as_rows(part) for part in parts]
@@ -147,35 +157,37 @@ class Joiner:
         if all(isinstance(part, np.ndarray) for part in parts):
             return self._join_arrays(path, parts)
         if all(isinstance(part, torch.Tensor) for part in parts):
-            shape = _joined_shape(path, parts)
+            shape = _compute_joined_shape(path, parts)
             dtype = reduce(torch.promote_types, (part.dtype for part in parts))
             pad = self._choose_pad(path, parts, dtype)
-            return _fill(path, parts[0].new_full(shape, pad, dtype=dtype), parts)
+            return _copy_parts_into(path, parts[0].new_full(shape, pad, dtype=dtype), parts)
         if any(map(_cannot_be_listed, parts)):
-            raise _differs(path)
-        return [row for part in parts for row in part]
+            raise _build_mismatch_error(path)
+        return list(chain.from_iterable(parts))
 
-    def _join_arrays(self, path: Path, parts: Sequence[Any]) -> Any:
+    def _join_arrays(self, path: KeyPath, parts: Sequence[Any]) -> Any:
+        """Join numpy arrays, and pad them if their widths differ."""
         dtype = np.result_type(*parts)
         has_numbers = dtype.kind not in _NOT_NUMBERS
         if not has_numbers and _is_ragged(parts):
             key = self._find_pad_key(path)
             if key is None or len({part.ndim for part in parts}) > 1:
                 # No value means "nothing" among objects, so each row keeps its own length.
-                rows = [row for part in parts for row in part.tolist()]
+                rows = list(chain.from_iterable(part.tolist() for part in parts))
                 return np.fromiter(rows, dtype=object, count=len(rows))
-            if dtype.kind in "SU":  # the pad value may be the longest text
+            if dtype.kind in "SU":  # The pad value may be the longest text.
                 dtype = np.result_type(dtype, np.array(self._pad_values[key], dtype.kind))
-        shape = _joined_shape(path, parts)
+        shape = _compute_joined_shape(path, parts)
         pad = self._choose_pad(path, parts, dtype)
-        return _fill(path, np.full(shape, pad, dtype), parts)
+        return _copy_parts_into(path, np.full(shape, pad, dtype), parts)
 
-    def _join_tensordicts(self, path: Path, parts: Sequence[Any]) -> Any:
+    def _join_tensordicts(self, path: KeyPath, parts: Sequence[Any]) -> Any:
+        """Join TensorDicts or tensorclasses, entry by entry."""
         tensordict = sys.modules["tensordict"]
         tables = [split_into_columns(part) for part in parts]
         require_same_columns(tables)
         joined = tensordict.TensorDict(
-            batch_size=_joined_shape(path, parts), device=parts[0].device
+            batch_size=_compute_joined_shape(path, parts), device=parts[0].device
         )
         for key in tables[0]:
             entry = self.join((*path, key), [table[key] for table in tables])
@@ -186,34 +198,38 @@ class Joiner:
             return type(parts[0]).from_tensordict(joined)
         return joined
 
-    def _find_pad_key(self, path: Path) -> Any:
+    def _find_pad_key(self, path: KeyPath) -> Any:
+        """Return the most specific key that has a pad value for `path`, or None."""
         keys = (path, path[-1], path[0])
         return next((key for key in keys if key in self._pad_values), None)
 
-    def _choose_pad(self, path: Path, parts: Sequence[Any], dtype: Any) -> Any:
+    def _choose_pad(self, path: KeyPath, parts: Sequence[Any], dtype: Any) -> Any:
+        """Return the pad value for a column. Raises `MisuseError` if `dtype` cannot hold it."""
         if not _is_ragged(parts):
             return 0  # The parts overwrite all of it.
         key = self._find_pad_key(path)
         if key is None:
-            self.padded_with_zero.append(_name(path))
+            self.padded_with_zero.append(_format_path(path))
             return 0
         pad = self._pad_values[key]
         if not _can_hold(dtype, pad):
             raise MisuseError(
-                f"{_name(path)!r} is of {dtype}, which cannot hold the pad value {pad!r}: "
+                f"{_format_path(path)!r} is of {dtype}, which cannot hold the pad value {pad!r}: "
                 "give it another pad value or another dtype"
             )
         return pad
 
 
 def require_same_columns(batches: Sequence[Mapping[str, Any]]) -> None:
+    """Raise `MisuseError` unless all batches have the same keys."""
     for batch in batches:
-        odd = batch.keys() ^ batches[0].keys()
-        if odd:
-            raise MisuseError(f"only some of the batches have {sorted(odd)}")
+        unshared_keys = batch.keys() ^ batches[0].keys()
+        if unshared_keys:
+            raise MisuseError(f"only some of the batches have {sorted(unshared_keys)}")
 
 
 def _as_rows(part: Any) -> Any:
+    """Return a single value as a column of one row, and a column as it is."""
     if count_rows(part) is not None:
         return part
     if isinstance(part, torch.Tensor | np.ndarray):
@@ -222,74 +238,81 @@ def _as_rows(part: Any) -> Any:
 
 
 def _cannot_be_listed(part: Any) -> bool:
-    """Tell whether the column would lose its meaning as a part of a list."""
+    """Return whether the column would lose its meaning as a part of a list."""
     if is_pandas(part):
         return bool(part.ndim > 1)
     return isinstance(part, torch.Tensor | np.ndarray) or is_tensordict(part)
 
 
 def _is_ragged(parts: Sequence[Any]) -> bool:
+    """Return whether the rows of the parts differ in shape."""
     return len({tuple(part.shape[1:]) for part in parts}) > 1
 
 
-def _joined_shape(path: Path, parts: Sequence[Any]) -> list[int]:
+def _compute_joined_shape(path: KeyPath, parts: Sequence[Any]) -> list[int]:
+    """Return the shape that has the rows of all parts, and the greatest of each other size."""
     if len({part.ndim for part in parts}) > 1:
-        raise _differs(path)
+        raise _build_mismatch_error(path)
     widths = zip(*(part.shape[1:] for part in parts), strict=True)
-    return [sum(map(len, parts)), *map(max, widths)]
+    row_count = sum(map(len, parts))
+    return [row_count, *map(max, widths)]
 
 
-def _find_whole_range(dtype: Any) -> tuple[int, int] | None:
+def _find_integer_range(dtype: Any) -> tuple[int, int] | None:
     """Return the least and the greatest value of a dtype of whole numbers, else None."""
     if isinstance(dtype, torch.dtype):
         if dtype.is_floating_point or dtype.is_complex:
             return None
-        limits: Any = None if dtype == torch.bool else torch.iinfo(dtype)
-    elif dtype.kind in "biu":
-        limits = None if dtype.kind == "b" else np.iinfo(dtype)
-    else:
-        return None
-    return (0, 1) if limits is None else (limits.min, limits.max)
+        if dtype == torch.bool:
+            return 0, 1
+        return torch.iinfo(dtype).min, torch.iinfo(dtype).max
+    if dtype.kind == "b":
+        return 0, 1
+    if dtype.kind in "iu":
+        return np.iinfo(dtype).min, np.iinfo(dtype).max
+    return None
 
 
 def _can_hold(dtype: Any, pad: Any) -> bool:
-    """Tell whether a pad value keeps its meaning in a dtype. Rounding to a float does."""
-    whole_range = _find_whole_range(dtype)
-    if whole_range is None:
+    """Return whether a pad value keeps its meaning in a dtype. Rounding to a float is allowed."""
+    integer_range = _find_integer_range(dtype)
+    if integer_range is None:
         return True
-    least, greatest = whole_range
+    least, greatest = integer_range
     return bool(least <= pad <= greatest and pad == int(pad))
 
 
-def _fill(path: Path, joined: Any, parts: Sequence[Any]) -> Any:
+def _copy_parts_into(path: KeyPath, joined: Any, parts: Sequence[Any]) -> Any:
+    """Copy the parts into `joined`, one below the other, and return it."""
     start = 0
     for part in parts:
         end = start + len(part)
-        place = (slice(start, end), *map(slice, part.shape[1:]))
-        joined[place] = part
-        if _has_rounded(part, joined[place]):
+        region = (slice(start, end), *map(slice, part.shape[1:]))
+        joined[region] = part
+        if _has_rounded(part, joined[region]):
             raise MisuseError(
-                f"{_name(path)!r} is of {part.dtype} in one batch, and would be rounded when it "
-                f"is joined as {joined.dtype}: give it one dtype in all batches"
+                f"{_format_path(path)!r} is of {part.dtype} in one batch, and would be rounded "
+                f"when it is joined as {joined.dtype}: give it one dtype in all batches"
             )
         start = end
     return joined
 
 
 def _has_rounded(part: Any, stored: Any) -> bool:
-    """Tell whether whole numbers have lost digits, as they may when they are joined with floats."""
-    if part.dtype == stored.dtype or _find_whole_range(part.dtype) is None:
+    """Return whether integers have lost digits, as they may when joined with floats."""
+    if part.dtype == stored.dtype or _find_integer_range(part.dtype) is None:
         return False
     if isinstance(part, torch.Tensor):
         return not torch.equal(stored.to(part), part)
     return stored.dtype.kind == "f" and not np.array_equal(stored.astype(part.dtype), part)
 
 
-def _name(path: Path) -> str:
+def _format_path(path: KeyPath) -> str:
     return ".".join(map(str, path))
 
 
-def _differs(path: Path) -> MisuseError:
+def _build_mismatch_error(path: KeyPath) -> MisuseError:
     return MisuseError(
-        f"{_name(path)!r} differs between the batches in its type or its number of dimensions"
+        f"{_format_path(path)!r} differs between the batches in its type or its number of "
+        "dimensions"
     )

@@ -1,4 +1,4 @@
-"""Warns a worker whose group asks for gradient compression, while no model of it gets any."""
+"""Warn if a group asks for gradient compression, but none of its models gets any."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 
 log = logging.getLogger(__name__)
 
-_is_settled = False
-"""Whether `ddp` has been called, or the warning given."""
+_is_used_or_warned = False
+"""True once `ddp` has been called, or the warning has been given."""
 
 
 def expect_use() -> None:
@@ -27,14 +27,14 @@ def expect_use() -> None:
 
 def note_use() -> None:
     """Note that `ddp` is about to wrap a model."""
-    global _is_settled
-    _is_settled = True
+    global _is_used_or_warned
+    _is_used_or_warned = True
 
 
 def _warn_unless_used() -> None:
-    global _is_settled
-    if not _is_settled:
-        _is_settled = True
+    global _is_used_or_warned
+    if not _is_used_or_warned:
+        _is_used_or_warned = True
         log.warning(
             "enable_gradient_compression has no effect here: it acts only on a model that the "
             "worker wraps with runtime.cluster.ddp(model)"

@@ -1,4 +1,4 @@
-"""`WorkerGroup`: one object of a class on each bundle of a cluster, and the ways to call them."""
+"""Provide `WorkerGroup`: one object of a class on each bundle of a cluster, and calls to them."""
 
 from __future__ import annotations
 
@@ -8,24 +8,32 @@ import logging
 import re
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from typing import Any, NamedTuple, Self
 
+from msgspec.structs import asdict
+
 from runtime.api import implicit_job
 from runtime.base import program
-from runtime.base.checks import check_int
+from runtime.base.checks import check_choice, check_int, parse_size
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.cluster import lifetimes, spreading
 from runtime.cluster.balancing import STRATEGIES, Balancer
-from runtime.cluster.calls import CallPart, MultiWorkerFuture
+from runtime.cluster.builder import WorkerBuilder
+from runtime.cluster.calls import CallPart
+from runtime.cluster.messages import GroupSettings
+from runtime.cluster.multi_future import MultiWorkerFuture
 from runtime.cluster.role_group import LockstepRoleGroup
 from runtime.cluster.sharding import NamedSharding
 from runtime.cluster.spreading import Axes
-from runtime.cluster.supervisor import GroupSupervisor, WorkerBuilder
+from runtime.cluster.supervisor import GroupSupervisor
 from runtime.cluster.virtual import VirtualCluster
+from runtime.control.membership.messages import ListActors
 from runtime.control.membership.records import TiedBundles
+from runtime.control.public import ask_sync
 from runtime.errors import (
     MisuseError,
     NotExposedError,
@@ -40,17 +48,23 @@ from runtime.status.records import WorkerStatus
 log = logging.getLogger(__name__)
 
 _COMPRESSIONS = (False, True, "bf16", "fp16", "powersgd")
-_NEEDS_ARGUMENTS = (
+_NEEDS_ARGUMENTS_HINT = (
     "To give the constructor arguments, write WorkerGroup(cluster, WorkerBuilder(Class, arguments))"
 )
-_NO_LIMIT_S = 1e6
-_USUAL_RESTARTS = 3
+_NO_TIMEOUT_S = 1e6
+_DEFAULT_MAX_RESTARTS = 3
+_MIN_MEMORY_LIMIT = 2**20
+"""A smaller limit is a number whose unit was forgotten."""
+_MAX_NAME_LENGTH = 50
 _UNREAD_S = 1.0
 """With `async_communication`, an error is logged if nobody has asked for it in this time."""
 
 
 class ResourceUsage(NamedTuple):
-    """Of one worker; None where it does not answer. `cpu_percent` is since the last question; on the GPU, what torch has reserved."""
+    """What one worker uses. All but `rank` are None if the worker does not answer.
+
+    `cpu_percent` is the average since the last query. The GPU's memory is what torch has reserved.
+    """
 
     rank: int
     cpu_percent: float | None = None
@@ -61,16 +75,23 @@ class ResourceUsage(NamedTuple):
 
 
 class WorkerGroup:
-    """Starts a worker on each free bundle, or `workers_per_node`, and returns when all are constructed.
+    """A group of workers that each hold one object of a class, and are called together.
 
-    `bundle_indices_list`, [(node, [bundle, ...]), ...], makes tied workers, which get the same data. `sharding_annotations`
-    names axes of the ranks. A worker above `memory_limit`, such as "8GB" of host memory, is killed.
-    `enable_gradient_compression` is True (bf16), "fp16" or "powersgd", for `runtime.cluster.ddp`. With `async_communication`
-    the `run_…` calls give futures, as their `…_async` twins do. A worker that raises or dies is a `WorkerFailureError`.
-    With `rank_based_gpu_selection` a worker sees all GPUs of the group on its node, and its own is `cuda:LOCAL_RANK`, as
-    under torchrun. accelerate and the `Trainer` of transformers need that.
+    It starts a worker on each free bundle of the cluster, or `workers_per_node` of them, and
+    returns when all are constructed. A worker that raises or dies gives a `WorkerFailureError`.
 
-    `name`, `world_size`, `dp_size` (the number of tied groups). Sent to a worker, it arrives as a `RoleGroup`."""
+    - `bundle_indices_list`, as `[(node, [bundle, ...]), ...]`, makes *tied* workers, which get the
+      same data.
+    - `sharding_annotations` gives names to the axes of the ranks.
+    - `memory_limit`, such as "8GB", has a worker killed that uses more of the host's memory.
+    - `enable_gradient_compression` is True (bf16), "fp16" or "powersgd", for `runtime.cluster.ddp`.
+    - `async_communication` makes the `run_…` methods return futures, as their `…_async` forms do.
+    - `rank_based_gpu_selection` lets a worker see all the group's GPUs on its node, with its own as
+      `cuda:LOCAL_RANK`, as under torchrun. accelerate and the `Trainer` of transformers need that.
+
+    Its attributes are `name`, `world_size` and `dp_size` (the number of tied groups). A group that
+    is sent to a worker arrives there as a `RoleGroup`.
+    """
 
     def __init__(
         self,
@@ -84,65 +105,76 @@ class WorkerGroup:
         name_prefix: str = "",
         memory_limit: str | int | None = None,
         restart_on_failure: bool = False,
-        max_restarts: int = _USUAL_RESTARTS,
+        max_restarts: int = _DEFAULT_MAX_RESTARTS,
         enable_load_balancing: bool = False,
         load_balancing_strategy: str | None = None,
         enable_gradient_compression: bool | str = False,
         async_communication: bool = False,
         rank_based_gpu_selection: bool = False,
     ) -> None:
-        if not isinstance(cluster := virtual_cluster, VirtualCluster):
+        cluster = virtual_cluster
+        if not isinstance(cluster, VirtualCluster):
             raise MisuseError(f"a WorkerGroup takes a VirtualCluster first, not {cluster!r:.60}")
-        self.cluster, self.sharding_annotations = cluster, sharding_annotations
-        self._balances, self._async = enable_load_balancing, async_communication
-        builder = (
-            worker_class if isinstance(worker_class, WorkerBuilder) else WorkerBuilder(worker_class)
-        )
+        self.cluster = cluster
+        self.sharding_annotations = sharding_annotations
+        self._balances_load = enable_load_balancing
+        self._returns_futures = async_communication
+
+        # All options are checked before a job is started.
+        builder = worker_class
+        if not isinstance(builder, WorkerBuilder):
+            builder = WorkerBuilder(worker_class)
         strategy = _choose_strategy(load_balancing_strategy, enable_load_balancing)
-        kind = _one_of("enable_gradient_compression", enable_gradient_compression, _COMPRESSIONS)
+        settings = GroupSettings(
+            backend=cluster.communication_backend,
+            monitor_memory=bool(cluster.monitor_memory),
+            env_vars={name: str(value) for name, value in (env_vars or {}).items()},
+            rank_based_gpu_selection=bool(rank_based_gpu_selection),
+            compression=_choose_compression(enable_gradient_compression),
+        )
         restarts = _count_restarts(max_restarts, restart_on_failure)
-        limit = _bytes(memory_limit)
-        settings = {
-            "backend": cluster.communication_backend,
-            "monitor_memory": cluster.monitor_memory,
-            "env_vars": {name: str(value) for name, value in (env_vars or {}).items()},
-            "rank_based_gpu_selection": bool(rank_based_gpu_selection),
-            "compression": {True: "bf16"}.get(kind, kind),
-        }
-        cluster.get_placement_groups()  # outside of the lock, since it may wait for room
+        memory_limit_bytes = _parse_memory_limit(memory_limit)
+
+        cluster.get_placement_groups()  # This may wait for room, so it must not hold the lock.
         with implicit_job.lock:
-            self.name = _free_name(name_prefix or re.split(r"[.:]", builder.entry.target)[-1])
+            class_name = re.split(r"[.:]", builder.entry.target)[-1]
+            self.name = _choose_role_name(name_prefix or class_name)
             bundles, tied = cluster._assign(self.name, workers_per_node, bundle_indices_list)
             self._supervisor = GroupSupervisor(
                 self.name, bundles, tied, builder, settings, restarts
             )
             lifetimes.register(self, self._supervisor)
         self._balancer = Balancer(self._supervisor.caller, strategy)
+        self._tied_ranks = _assign_ranks(tied)
+        self.world_size = sum(map(len, self._tied_ranks))
+        self.dp_size = len(tied)
+
         try:
-            self._start(tied, limit)
+            self._start_workers(memory_limit_bytes)
         except WorkerFailureError as error:
             if isinstance(error.__cause__, TypeError) and _may_need_arguments(worker_class):
-                error.args = (f"{error}\n{_NEEDS_ARGUMENTS}",)
+                error.args = (f"{error}\n{_NEEDS_ARGUMENTS_HINT}",)
             raise
 
-    def _start(self, tied: list[TiedBundles], memory_limit: int) -> None:
-        ranks, sharding = itertools.count(), self.sharding_annotations
-        self._tied = [[next(ranks) for _ in bundles] for _, bundles in tied]
-        self.world_size, self.dp_size = next(ranks), len(tied)
+    def _start_workers(self, memory_limit: int) -> None:
+        """Start the processes and run the constructors. After any failure, end them again."""
+        sharding = self.sharding_annotations
+        all_ranks = range(self.world_size)
         try:
-            if sharding and sharding.get_ranks_by_coord() != list(range(self.world_size)):
+            if sharding and sharding.get_ranks_by_coord() != list(all_ranks):
                 raise MisuseError(
-                    f"sharding_annotations must have the group's ranks, 0 to {self.world_size - 1}: {sharding}"
+                    "sharding_annotations must have the group's ranks, "
+                    f"0 to {self.world_size - 1}: {sharding}"
                 )
-            self._supervisor.add(memory_limit)
-            self._supervisor.create(range(self.world_size))
+            self._supervisor.start_processes(memory_limit)
+            self._supervisor.construct(all_ranks)
         except BaseException:
             self.shutdown(force=True)
             raise
 
     @property
     def workers(self) -> RoleGroup:
-        """For streams, timeouts and `broadcast`."""
+        """Return the workers as a `RoleGroup`, which has streams, timeouts and `broadcast`."""
         return LockstepRoleGroup(self.name, self._supervisor.caller)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -152,15 +184,22 @@ class WorkerGroup:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        lifetimes.shut_down_unasked([self._supervisor], force=program.is_failure(error))
+        lifetimes.shut_down_implicitly([self._supervisor], force=program.is_failure(error))
+
+    # -- calling all workers ------------------------------------------------------------------
 
     def run_all_workers_single_data(self, method_name: str, *args: Any, **kwargs: Any) -> Any:
-        """The same arguments for all; results by rank. `run_rank_0_only_axes=["tp"]` calls only the first on those axes."""
-        return self._outcome(self.run_all_workers_single_data_async(method_name, *args, **kwargs))
+        """Call all workers with the same arguments, and return their results by rank.
+
+        `run_rank_0_only_axes=["tp"]` calls only the first worker along those axes.
+        """
+        future = self.run_all_workers_single_data_async(method_name, *args, **kwargs)
+        return self._wait_unless_async(future)
 
     def run_all_workers_single_data_async(
         self, method_name: str, *args: Any, run_rank_0_only_axes: Axes = None, **kwargs: Any
     ) -> MultiWorkerFuture:
+        """Start `run_all_workers_single_data`, and return its future."""
         ranks = spreading.list_leading_ranks(
             self.sharding_annotations, self.world_size, run_rank_0_only_axes
         )
@@ -169,16 +208,21 @@ class WorkerGroup:
     def run_all_workers_multiple_data(
         self, method_name: str, data_list: Any = None, **kwargs: Any
     ) -> Any:
-        """One item and one result for each worker, or each tied group; with `enable_load_balancing` any number of them.
+        """Give one item to each worker or tied group, and return one result for each item.
 
-        Beside a `data_list`, keywords go to all. Without one each keyword is a list, and `common_kwargs=` go to all.
-        `run_rank_0_only_axes=` as above."""
-        return self._outcome(self._multiple(method_name, data_list, kwargs, waits=not self._async))
+        With `enable_load_balancing` there may be any number of items. Beside a `data_list`, the
+        keywords go to all workers. Without one, each keyword is a list of items, and
+        `common_kwargs=` go to all. `run_rank_0_only_axes=` calls only the first along those axes.
+        """
+        may_block = not self._returns_futures
+        future = self._send_items(method_name, data_list, kwargs, may_block=may_block)
+        return self._wait_unless_async(future)
 
     def run_all_workers_multiple_data_async(
         self, method_name: str, data_list: Any = None, **kwargs: Any
     ) -> MultiWorkerFuture:
-        return self._multiple(method_name, data_list, kwargs, waits=False)
+        """Start `run_all_workers_multiple_data`, and return its future."""
+        return self._send_items(method_name, data_list, kwargs, may_block=False)
 
     def run_all_workers_sharded_data(
         self,
@@ -191,119 +235,144 @@ class WorkerGroup:
         common_kwargs: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> MultiWorkerFuture:
-        """Each argument is a list, nested as `in_sharded_axes`. All workers along `replicate_on_axes` get an item. Along other
-        axes only the first does, and with dummy calls the rest get None. Results are in the order of the items: from the
-        first on those other axes and on `output_is_replicated`."""
-        if (sharding := self.sharding_annotations) is None:
+        """Spread the arguments over the axes of `sharding_annotations`, and return the future.
+
+        Each argument is a list of items, nested as `in_sharded_axes`. All workers along
+        `replicate_on_axes` get an item. Along the other, *free* axes only the first does, and with
+        dummy calls the rest get None. The results are in the order of the items. They come from
+        the first worker along the free axes and along `output_is_replicated`.
+        """
+        if self.sharding_annotations is None:
             raise MisuseError(
                 f"{self.name} has no axes: make it with sharding_annotations=NamedSharding(...)"
             )
-        axes = in_sharded_axes, replicate_on_axes, output_is_replicated
-        given, dummies = (
+        parts, result_ranks = spreading.split_over_axes(
+            self.sharding_annotations,
             CallPart(range(self.world_size), args, kwargs),
+            (in_sharded_axes, replicate_on_axes, output_is_replicated),
             make_dummy_calls_to_free_axes,
+            common_kwargs,
         )
-        parts, kept = spreading.split_over_axes(sharding, given, axes, dummies, common_kwargs)
-        return self._send(method_name, parts, kept)
+        return self._send(method_name, parts, result_ranks)
 
     def get_all_worker_results(self, future_bundle: list[Any]) -> list[Any]:
-        """As `future_bundle.result()`; results stay as they are."""
+        """Return `future_bundle.result()`. A list that holds results is returned as it is."""
         if isinstance(future_bundle, MultiWorkerFuture):
             return future_bundle.result()
         return future_bundle
 
+    # -- calling one worker -------------------------------------------------------------------
+
     def run_single_worker_single_data(
         self, method_name: str, worker_idx: int, *args: Any, **kwargs: Any
     ) -> Any:
-        """Call one rank."""
-        return self._outcome(
-            self.run_single_worker_single_data_async(method_name, worker_idx, *args, **kwargs)
-        )
+        """Call the worker of rank `worker_idx`, and return its result."""
+        future = self.run_single_worker_single_data_async(method_name, worker_idx, *args, **kwargs)
+        return self._wait_unless_async(future)
 
     def run_single_worker_single_data_async(
         self, method_name: str, worker_idx: int, *args: Any, **kwargs: Any
     ) -> Future[Any]:
-        if (rank := check_int("worker_idx", worker_idx, 0)) >= self.world_size:
+        """Start `run_single_worker_single_data`, and return its future."""
+        rank = check_int("worker_idx", worker_idx, 0)
+        if rank >= self.world_size:
             raise MisuseError(f"worker_idx={rank}: {self.name} has {self.world_size} workers")
-        self._check(method_name)
-        self._supervisor.ready(only_rank=rank)
-        sent = self._supervisor.caller.send(method_name, [CallPart([rank], args, kwargs)])
-        [(_, future)] = sent
+        self._check_method(method_name)
+        self._supervisor.ensure_callable(only_rank=rank)
+        [(_, future)] = self._supervisor.caller.send(method_name, [CallPart([rank], args, kwargs)])
         return future
 
     def run_rank_0(self, method_name: str, *args: Any, **kwargs: Any) -> Any:
-        """Call rank 0."""
+        """Call rank 0, and return its result."""
         return self.run_single_worker_single_data(method_name, 0, *args, **kwargs)
 
     def run_rank_0_async(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Start `run_rank_0`, and return its future."""
         return self.run_single_worker_single_data_async(method_name, 0, *args, **kwargs)
 
     def submit(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call the worker, or the tied group, that `load_balancing_strategy` chooses: "round_robin" (the default), "least_loaded", "random"."""
-        parts = self._balancer.spread([CallPart((), args, kwargs)], self._tied)
-        sent = self._send(method_name, parts, ()).futures
-        return self._supervisor.caller.joined(method_name, sent) if len(sent) > 1 else sent[0]
+        """Call the worker or tied group that `load_balancing_strategy` chooses; return a future.
+
+        The strategies are "round_robin" (the default), "least_loaded" and "random".
+        """
+        parts = self._balancer.assign([CallPart((), args, kwargs)], self._tied_ranks)
+        futures = self._send(method_name, parts, result_ranks=()).futures
+        if len(futures) == 1:
+            return futures[0]
+        return self._supervisor.caller.combine(method_name, futures)
+
+    # -- watching and ending the workers ------------------------------------------------------
 
     def get_worker_status(self) -> list[WorkerStatus]:
-        """By rank. `stuck_s`: how long its current call has run."""
-        busy = {rank: seconds for rank, (seconds, _) in self._supervisor.busy().items()}
-        status = implicit_job.ask_agent(context.get_current().control.address, "status")
-        workers = group_workers_by_role(status)[self.name]
-        return [one._replace(stuck_s=busy.get(one.rank)) for one in workers]
+        """Return the status of each rank. Its `stuck_s` is how long its current call has run."""
+        busy_ranks = self._supervisor.fetch_busy_ranks()
+        busy_seconds = {rank: busy.seconds for rank, busy in busy_ranks.items()}
+        job_status = implicit_job.ask_agent(context.get_current().control.address, "status")
+        workers = group_workers_by_role(job_status)[self.name]
+        return [worker._replace(stuck_s=busy_seconds.get(worker.rank)) for worker in workers]
 
     def get_resource_usage(self) -> list[ResourceUsage]:
-        """By rank."""
-        return [
-            ResourceUsage(rank, *found or ())
-            for rank, found in enumerate(self._supervisor.ask_all("usage"))
-        ]
+        """Return the CPU time and the memory that each rank uses."""
+        usage_by_rank = []
+        for rank, usage in enumerate(self._supervisor.fetch_usage()):
+            fields = {} if usage is None else asdict(usage)
+            usage_by_rank.append(ResourceUsage(rank, **fields))
+        return usage_by_rank
 
     def detect_stuck_workers(self, threshold_s: float = 60) -> list[int]:
-        """The ranks that have been in one call for so long."""
+        """Return the ranks that have been in one call for at least `threshold_s` seconds."""
         return list(self.stuck_report(threshold_s))
 
     def stuck_report(self, threshold_s: float = 60) -> dict[int, str]:
-        """The same, with the stack of each."""
+        """Return the stack of each rank that has been in one call for `threshold_s` seconds."""
         return {
-            rank: f"for {seconds:.0f} s {stack}"
-            for rank, (seconds, stack) in self._supervisor.busy().items()
-            if seconds >= threshold_s
+            rank: f"for {busy.seconds:.0f} s {busy.stack}"
+            for rank, busy in self._supervisor.fetch_busy_ranks().items()
+            if busy.seconds >= threshold_s
         }
 
     def restart_failed_workers(self) -> list[int]:
-        """Construct dead workers anew, and return their ranks. Workers that share a process group
-        all restart, also if they are out of step."""
+        """Construct dead workers anew, and return their ranks.
+
+        Workers that share a process group all restart, also if they are only out of step.
+        """
         return self._supervisor.restart()
 
     def shutdown(
         self, cleanup_method: str | None = None, timeout: float | None = 30, force: bool = False
     ) -> bool:
-        """Wait `timeout` seconds for the calls that run, then end the workers; `force` kills them at once.
+        """Wait `timeout` seconds for running calls, and then end the workers.
 
-        Returns False if work was cut off, or if `cleanup_method`, which all run first, or a worker's last checkpoint has failed."""
-        if self._supervisor not in self._supervisor.bundles.supervisors:
+        All workers run `cleanup_method` first. `force` kills them at once instead. Return False if
+        work was cut off, or if `cleanup_method` or a worker's last checkpoint has failed.
+        """
+        if not lifetimes.is_registered(self._supervisor):
             return True
         if cleanup_method:
-            self._check(cleanup_method)
-        deadline = time.monotonic() + (_NO_LIMIT_S if timeout is None else timeout)
-        is_clean = True
-        try:
-            if cleanup_method and not force:
-                self.run_all_workers_single_data_async(cleanup_method).result(timeout)
-        except RuntimeFault as error:
-            log.warning("%s", error)
-            is_clean = False
-        left_s = 0.0 if force else max(0.0, deadline - time.monotonic())
-        problems = lifetimes.shut_down([self._supervisor], left_s)
-        return is_clean and not problems
+            self._check_method(cleanup_method)
+        deadline = time.monotonic() + (_NO_TIMEOUT_S if timeout is None else timeout)
 
-    def _outcome(self, future: MultiWorkerFuture | Future[Any]) -> Any:
+        has_cleanup_failed = False
+        if cleanup_method and not force:
+            try:
+                self.run_all_workers_single_data_async(cleanup_method).result(timeout)
+            except RuntimeFault as error:
+                log.warning("%s", error)
+                has_cleanup_failed = True
+
+        time_left = 0.0 if force else max(0.0, deadline - time.monotonic())
+        problems = lifetimes.shut_down([self._supervisor], time_left)
+        return not has_cleanup_failed and not problems
+
+    # -- sending ------------------------------------------------------------------------------
+
+    def _wait_unless_async(self, future: MultiWorkerFuture | Future[Any]) -> Any:
         """Return the result of a call, or with `async_communication` its future."""
-        if self._async:
+        if self._returns_futures:
             # Code that was written for blocking calls would never see an error.
-            parts = future.futures if isinstance(future, MultiWorkerFuture) else [future]
-            for part in parts:
-                part._report_unseen_error_after(_UNREAD_S)
+            rank_futures = future.futures if isinstance(future, MultiWorkerFuture) else [future]
+            for rank_future in rank_futures:
+                rank_future._report_unseen_error_after(_UNREAD_S)
             return future
         try:
             return future.result()
@@ -311,75 +380,127 @@ class WorkerGroup:
             future.cancel()
             raise
 
-    def _check(self, method: str) -> None:
-        if method not in (known := self._supervisor.methods):
+    def _check_method(self, method: str) -> None:
+        known_methods = self._supervisor.methods
+        if method not in known_methods:
+            suggestion = suggest_name(str(method), known_methods)
             raise NotExposedError(
-                f"{self.name} has no public method {method!r}{suggest_name(str(method), known)}; it has {join_names(sorted(known))}"
+                f"{self.name} has no public method {method!r}{suggestion}; "
+                f"it has {join_names(sorted(known_methods))}"
             )
 
-    def _send(self, method: str, parts: list[CallPart], kept: Sequence[int]) -> MultiWorkerFuture:
-        self._check(method)
-        self._supervisor.ready()
-        sent = self._supervisor.caller.send(method, parts)
-        return MultiWorkerFuture(method, sent, kept, self._supervisor.give_up)
-
-    def _multiple(
-        self, method: str, data_list: Any, kwargs: dict[str, Any], *, waits: bool
+    def _send(
+        self, method: str, parts: list[CallPart], result_ranks: Sequence[int]
     ) -> MultiWorkerFuture:
-        axes, common = kwargs.pop("run_rank_0_only_axes", None), kwargs.pop("common_kwargs", None)
-        items, targets = spreading.split_into_items(data_list, kwargs, common), self._tied
-        if axes or (len(items) == self.world_size and not self._balances):
+        """Send `parts`, and return a future of the results of `result_ranks`."""
+        self._check_method(method)
+        self._supervisor.ensure_callable()
+        sent = self._supervisor.caller.send(method, parts)
+        return MultiWorkerFuture(method, sent, result_ranks, self._supervisor.mark_stranded)
+
+    def _send_items(
+        self, method: str, data_list: Any, kwargs: dict[str, Any], *, may_block: bool
+    ) -> MultiWorkerFuture:
+        """Send each item of `run_all_workers_multiple_data` to its worker or tied group."""
+        axes = kwargs.pop("run_rank_0_only_axes", None)
+        common_kwargs = kwargs.pop("common_kwargs", None)
+        items = spreading.split_into_items(data_list, kwargs, common_kwargs)
+
+        # Tied workers share an item, unless there is one for each rank or axes choose the ranks.
+        targets = self._tied_ranks
+        if axes or (len(items) == self.world_size and not self._balances_load):
             ranks = spreading.list_leading_ranks(self.sharding_annotations, self.world_size, axes)
             targets = [[rank] for rank in ranks]
-        leaders = [ranks[0] for ranks in targets]
-        if self._balances:
-            self._check(method)
-            self._supervisor.ready()
-            sent = self._balancer.send(method, items, targets, waits=waits)
-            return MultiWorkerFuture(method, sent, leaders, self._supervisor.give_up, by_item=True)
+        result_ranks = [target[0] for target in targets]
+
+        if self._balances_load:
+            self._check_method(method)
+            self._supervisor.ensure_callable()
+            sent = self._balancer.send(method, items, targets, may_block=may_block)
+            give_up = self._supervisor.mark_stranded
+            return MultiWorkerFuture(method, sent, result_ranks, give_up, by_item=True)
+
         if len(items) != len(targets):
             raise MisuseError(
-                f"{len(items)} items for {len(targets)} workers of {self.name}; enable_load_balancing=True takes any number"
+                f"{len(items)} items for {len(targets)} workers of {self.name}; "
+                "enable_load_balancing=True takes any number"
             )
-        parts = [item._replace(ranks=to) for item, to in zip(items, targets, strict=True)]
-        return self._send(method, parts, leaders)
+        parts = [item._replace(ranks=target) for item, target in zip(items, targets, strict=True)]
+        return self._send(method, parts, result_ranks)
 
 
-def _free_name(wished: str) -> str:
-    """Made into a name that a role may have; numbered from the second on."""
-    lifetimes.sweep()  # a dropped group does not keep its name
-    taken = {member["role"] for member in implicit_job.ask("members")}
-    taken |= {supervisor.name for supervisor in implicit_job.list_supervisors()}
-    base = re.sub(r"[^A-Za-z0-9_.-]|^(?=[^A-Za-z_])|-(?=\d+$)", "_", wished[:50])
-    names = (f"{base}_{n}" if n > 1 else base for n in itertools.count(1))
-    return next(name for name in names if name not in taken)
+def _assign_ranks(tied: list[TiedBundles]) -> list[list[int]]:
+    """Number the bundles in order, and return the ranks of each tied group."""
+    tied_ranks = []
+    first_rank = 0
+    for _, bundles in tied:
+        tied_ranks.append(list(range(first_rank, first_rank + len(bundles))))
+        first_rank += len(bundles)
+    return tied_ranks
 
 
-def _choose_strategy(given: str | None, balances: bool) -> str:
+def _choose_role_name(wished_name: str) -> str:
+    """Turn `wished_name` into a valid name of a role, with a number if that is taken."""
+    lifetimes.sweep()  # A dropped group does not keep its name.
+    taken = {actor.role for actor in ask_sync(ListActors())}
+    taken |= {supervisor.name for supervisor in lifetimes.list_supervisors()}
+
+    base = re.sub(r"[^A-Za-z0-9_.-]", "_", wished_name[:_MAX_NAME_LENGTH])
+    if not re.match(r"[A-Za-z_]", base):
+        base = f"_{base}"
+    base = re.sub(r"-(\d+)$", r"_\1", base)  # Such an ending would look like a rank.
+
+    name = base
+    numbers = itertools.count(2)
+    while name in taken:
+        name = f"{base}_{next(numbers)}"
+    return name
+
+
+def _choose_strategy(strategy: str | None, balances_load: bool) -> str:
     """Return the strategy of load balancing. Warn if most calls will not use it."""
-    if given is None:
+    if strategy is None:
         return "round_robin"
-    strategy: str = _one_of("load_balancing_strategy", given, STRATEGIES)
-    if not balances:
+    chosen = check_choice("load_balancing_strategy", strategy, STRATEGIES)
+    if not balances_load:
         log.warning(
             "load_balancing_strategy=%r acts only on submit(). For run_all_workers_multiple_data, "
             "add enable_load_balancing=True",
-            given,
+            strategy,
         )
-    return strategy
+    return chosen
+
+
+def _choose_compression(option: bool | str) -> str | None:
+    """Return the method of gradient compression that `enable_gradient_compression` asks for."""
+    chosen = check_choice("enable_gradient_compression", option, _COMPRESSIONS)
+    if isinstance(chosen, str):
+        return chosen
+    return "bf16" if chosen else None
 
 
 def _count_restarts(max_restarts: int, restart_on_failure: bool) -> int:
     """Return how often the group restarts by itself. Warn if `max_restarts` has no effect."""
     if restart_on_failure:
         return check_int("max_restarts", max_restarts, 0)
-    if max_restarts not in (0, _USUAL_RESTARTS):
+    if max_restarts not in (0, _DEFAULT_MAX_RESTARTS):
         log.warning("max_restarts=%r has no effect without restart_on_failure=True", max_restarts)
     return 0
 
 
+def _parse_memory_limit(limit: str | int | None) -> int:
+    """Return `memory_limit` in bytes, or 0 for no limit."""
+    if limit is None:
+        return 0
+    with suppress(ValueError):
+        size = parse_size(str(limit))
+        if size >= _MIN_MEMORY_LIMIT:
+            return size
+    raise MisuseError(f"memory_limit={limit!r}: write it as '8GB' or '512MiB'")
+
+
 def _may_need_arguments(worker_class: Any) -> bool:
-    """Tell whether a constructor, for which no arguments are given, may need some."""
+    """Return whether a class that was given without arguments may need some."""
     if isinstance(worker_class, WorkerBuilder):
         return False
     try:
@@ -387,20 +508,3 @@ def _may_need_arguments(worker_class: Any) -> bool:
     except (TypeError, ValueError):  # It does, or only the workers know the class.
         return True
     return False
-
-
-def _one_of(name: str, given: Any, allowed: Sequence[Any]) -> Any:
-    if (value := given.lower() if isinstance(given, str) else given) not in allowed:
-        raise MisuseError(f"{name}={given!r}: allowed are {', '.join(map(repr, allowed))}")
-    return value
-
-
-def _bytes(limit: str | int | None) -> int:
-    """GB and GiB are both powers of two."""
-    if limit is None:
-        return 0
-    found = re.fullmatch(r"(\d+\.?\d*) *(?:([KMGT])I?)?B?", str(limit).strip().upper())
-    size = int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else 0
-    if size < 1 << 20:
-        raise MisuseError(f"memory_limit={limit!r}: write it as '8GB' or '512MiB'")
-    return size

@@ -1,4 +1,8 @@
-"""Ends worker groups: when they are shut down, when nobody can reach them, and with the program."""
+"""End worker groups: when they are shut down, when nothing refers to them, and with the program.
+
+A group or a cluster is *dropped* when the user's object has been garbage collected. Its workers are
+then ended as soon as they are idle.
+"""
 
 from __future__ import annotations
 
@@ -27,52 +31,86 @@ T = TypeVar("T")
 
 TIMEOUT_S = 30.0
 """How long running calls are waited for, unless the user has given a timeout."""
-_EXIT_S = 5.0
-"""What workers have for their exit when the calls have used up the timeout."""
-_LOOK_S = 0.2
+_EXIT_GRACE_S = 5.0
+"""How long workers have for their exit when their calls have used up the timeout."""
+_SWEEP_INTERVAL_S = 0.2
+
+_supervisors: list[GroupSupervisor] = []
+"""One for each group of this program that has not ended. Changes hold `implicit_job.lock`."""
+
+
+def register(group: object, supervisor: GroupSupervisor) -> None:
+    """Keep a new group's supervisor, until the group is shut down or dropped."""
+    supervisor.group = weakref.ref(group)
+    _supervisors.append(supervisor)
+    role_owners.register(supervisor.name, group)
+    sweep_when_dropped(group)
+
+
+def is_registered(supervisor: GroupSupervisor) -> bool:
+    """Return whether a group has not been ended yet."""
+    return supervisor in _supervisors
+
+
+def list_supervisors(bundles: Bundles | None = None) -> list[GroupSupervisor]:
+    """Return the supervisors of all groups that have not ended, or of those on one cluster."""
+    supervisors = _supervisors.copy()
+    if bundles is None:
+        return supervisors
+    return [supervisor for supervisor in supervisors if supervisor.bundles is bundles]
+
+
+def _unregister(supervisor: GroupSupervisor) -> None:
+    """Forget a group whose workers have ended, and free its bundles."""
+    with implicit_job.lock:
+        if is_registered(supervisor):
+            _supervisors.remove(supervisor)
+            role_owners.unpin(supervisor.name)
+            supervisor.bundles.vacate(supervisor.name)
+
+
+# -- shutting down -----------------------------------------------------------------------------
 
 
 def shut_down(
     supervisors: Sequence[GroupSupervisor], timeout_s: float, *, at_exit: bool = False
 ) -> list[str]:
-    """Wait for the supervisors' calls, end their workers, and give their bundles back.
+    """Wait for the calls of these groups, end their workers, and give their bundles back.
 
-    Returns what was cut off or has failed, in sentences. A timeout of 0 kills the workers at once.
-    With `at_exit`, a call that fails meanwhile fails the program.
+    Return a sentence for each thing that was cut off or has failed. A timeout of 0 kills the
+    workers at once. With `at_exit`, a call that fails meanwhile fails the program.
     """
-    # Another thread may have ended some, whose names may be taken again.
-    supervisors = [
-        supervisor for supervisor in supervisors if supervisor in supervisor.bundles.supervisors
-    ]
+    # Another thread may have ended some, and their names may have been taken again.
+    supervisors = [supervisor for supervisor in supervisors if is_registered(supervisor)]
     deadline = time.monotonic() + timeout_s
     for supervisor in supervisors:
         supervisor.close()
-    # All calls come first, since one group may need another to finish its own.
-    problems = _finish_calls(
-        [supervisor for supervisor in supervisors if supervisor.has_job], timeout_s, at_exit
-    )
+
+    # The calls of all groups come first, since one group may need another to finish its own.
+    still_in_job = [supervisor for supervisor in supervisors if supervisor.has_job]
+    problems = _finish_calls(still_in_job, timeout_s, at_exit)
     for supervisor in supervisors:
-        grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_S))
+        grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_GRACE_S))
         problems += supervisor.remove(grace_s)
-        supervisor.bundles.vacate(supervisor)
-    if timeout_s:  # whoever kills workers knows that their work ends
+        _unregister(supervisor)
+
+    if timeout_s:  # A user who kills workers knows that their work ends.
         for problem in problems:
             log.warning("%s", problem)
     return problems
 
 
-def shut_down_unasked(
+def shut_down_implicitly(
     supervisors: Sequence[GroupSupervisor], *, force: bool = False, at_exit: bool = False
 ) -> bool:
-    """Shut supervisors down where nobody gets a result, so that lost work fails the program instead.
+    """Shut groups down where no caller gets a result, so that lost work fails the program instead.
 
-    Returns whether all was finished. `force` is for a program that has failed already.
+    Return whether all work was finished. `force` is for a program that has failed already.
     """
     # Ranks that wait for one that has raised never finish, and the program has had that error.
     expects_loss = force or any(supervisor.is_stranded for supervisor in supervisors)
-    problems = shut_down(
-        supervisors, 0 if force else TIMEOUT_S, at_exit=at_exit and not expects_loss
-    )
+    timeout_s = 0 if force else TIMEOUT_S
+    problems = shut_down(supervisors, timeout_s, at_exit=at_exit and not expects_loss)
     if not expects_loss:
         for problem in problems:
             program.fail_at_exit(problem)
@@ -82,6 +120,7 @@ def shut_down_unasked(
 def _finish_calls(
     supervisors: Sequence[GroupSupervisor], timeout_s: float, at_exit: bool
 ) -> list[str]:
+    """Wait for the calls to these groups. Return a sentence if some had to be cut off."""
     if not supervisors:
         return []
     roles = {supervisor.name for supervisor in supervisors}
@@ -89,69 +128,88 @@ def _finish_calls(
     cause = f"the call was cut off, since its group was shut down {when}"
     endpoint = supervisors[0].endpoint
     try:
-        late = run_with_client(
+        cut_off = run_with_client(
             lambda _: unfinished.finish_calls(endpoint, roles, timeout_s, cause, at_exit=at_exit),
             "asyncio.to_thread",
         )
     except Closed:
         return [f"the job has ended while {join_names(sorted(roles))} was being shut down"]
-    if not late:
+    if not cut_off:
         return []
-    calls = unfinished.describe_calls(late)
     return [
-        f"the shutdown has cut off {calls} {when}: wait for a call's result first, or cancel "
-        "a call that never ends"
+        f"the shutdown has cut off {unfinished.describe_calls(cut_off)} {when}: wait for a call's "
+        "result first, or cancel a call that never ends"
     ]
 
 
-# -- what nobody can reach ---------------------------------------------------------------------
+# -- dropped groups and clusters ---------------------------------------------------------------
 
 
-def register(group: object, supervisor: GroupSupervisor) -> None:
-    """Tie a supervisor to its cluster, and its life to the user's group."""
-    supervisor.group = weakref.ref(group)
-    supervisor.bundles.supervisors.append(supervisor)
-    role_owners.register(supervisor.name, group)
-    watch(group)
-
-
-def watch(handle: object) -> None:
-    """Have what belongs to a cluster or a group ended when that object is collected."""
-    finalizer = weakref.finalize(handle, _on_collected, os.getpid())
+def sweep_when_dropped(group_or_cluster: object) -> None:
+    """Have `sweep` called when the user's group or cluster is garbage collected."""
+    finalizer = weakref.finalize(group_or_cluster, _on_collected, os.getpid())
     finalizer.atexit = False
 
 
 def sweep() -> bool:
     """End the dropped groups that are idle, and release the dropped clusters that are empty.
 
-    Returns whether a dropped group is left that is still at work.
+    Return whether a dropped group is left that is still at work.
     """
     is_any_busy = False
     with implicit_job.lock:
         for bundles in list(implicit_job.clusters):
-            for supervisor in list(bundles.supervisors):
+            for supervisor in list_supervisors(bundles):
                 if supervisor.is_dropped and not _end_if_idle(supervisor):
                     is_any_busy = True
-            if bundles.is_dropped and not bundles.supervisors:
+            if bundles.is_dropped and not list_supervisors(bundles):
                 bundles.release()
     return is_any_busy
 
 
-def with_room(take: Callable[[], T], bundles: Bundles) -> T:
-    """Call `take`, which asks for GPUs. If it is refused, end what is out of use, and try again."""
+def _end_if_idle(supervisor: GroupSupervisor) -> bool:
+    """End a dropped group unless it is still needed. Return False if it is only busy for now."""
+    if supervisor.is_busy():
+        return False
+    if supervisor.owns_queues():  # Others reach a queue by its name.
+        return True
+    if not supervisor.was_called:  # It may have been meant to work in the background.
+        log.warning("the group %s is ended, since nothing refers to it any more", supervisor.name)
+    shut_down_implicitly([supervisor], force=supervisor.is_stranded)
+    return True
+
+
+def _on_collected(pid: int) -> None:
+    # The collector may have interrupted any thread, inside of any lock. So this neither waits nor
+    # uses `threading.Thread`, whose start takes locks.
+    if os.getpid() == pid and implicit_job.clusters:
+        with suppress(RuntimeError):  # The interpreter exits, and ends all groups anyway.
+            start_new_thread(_sweep_until_done, ())
+
+
+def _sweep_until_done() -> None:
+    while sweep():
+        time.sleep(_SWEEP_INTERVAL_S)
+
+
+def retry_after_making_room(request_gpus: Callable[[], T], bundles: Bundles) -> T:
+    """Return `request_gpus()`. If there is no room, end what is out of use, and try again."""
     sweep()
     with suppress(ResourceInsufficientError):
-        return take()
-    gc.collect()  # a dropped group may be part of a cycle
+        return request_gpus()
+
+    gc.collect()  # A dropped group may be part of a cycle.
     sweep()
     with suppress(ResourceInsufficientError):
-        return take()
+        return request_gpus()
+
     _drop_replaced_group(bundles)
     sweep()
     try:
-        return take()
+        return request_gpus()
     except ResourceInsufficientError as error:
-        if names := [supervisor.name for supervisor in implicit_job.list_supervisors()]:
+        names = [supervisor.name for supervisor in list_supervisors()]
+        if names:
             error.add_note(
                 f"This program still uses {join_names(names)}. To free a group's bundles, call its "
                 "shutdown(), or delete all that refers to it."
@@ -160,7 +218,7 @@ def with_room(take: Callable[[], T], bundles: Bundles) -> T:
 
 
 def _drop_replaced_group(bundles: Bundles) -> None:
-    """In `group = WorkerGroup(...)`, let go of the variable's old group before the assignment does.
+    """Drop the old value of `group` during `group = WorkerGroup(...)`, before the assignment does.
 
     Without this, a notebook's cell that runs again would find its GPUs taken by its last run.
     """
@@ -171,11 +229,12 @@ def _drop_replaced_group(bundles: Bundles) -> None:
     supervisor = _find_supervisor(namespace.get(name))
     if supervisor is None or supervisor.is_busy() or supervisor.owns_queues():
         return
-    makes_room = supervisor.bundles is bundles or supervisor.bundles.supervisors == [supervisor]
-    if not makes_room:
-        return
+    is_alone_on_its_cluster = list_supervisors(supervisor.bundles) == [supervisor]
+    if supervisor.bundles is not bundles and not is_alone_on_its_cluster:
+        return  # Ending it would make no room.
+
     old_group = weakref.ref(namespace.pop(name))
-    program.clear_last_traceback()  # a cell is mostly run again because a call has failed
+    program.clear_last_traceback()  # A cell is mostly run again because a call has failed.
     gc.collect()
     still_used = old_group()
     if still_used is not None:
@@ -183,36 +242,13 @@ def _drop_replaced_group(bundles: Bundles) -> None:
 
 
 def _find_supervisor(group: object) -> GroupSupervisor | None:
-    supervisors: list[GroupSupervisor] = implicit_job.list_supervisors()
-    for supervisor in supervisors:
-        if group is not None and supervisor.group is not None and supervisor.group() is group:
+    """Return the supervisor of `group`, or None if that is no group that still runs."""
+    if group is None:
+        return None
+    for supervisor in list_supervisors():
+        if supervisor.group is not None and supervisor.group() is group:
             return supervisor
     return None
-
-
-def _end_if_idle(supervisor: GroupSupervisor) -> bool:
-    """Return False if the supervisor has to be looked at again."""
-    if supervisor.is_busy():
-        return False
-    if supervisor.owns_queues():  # they are reached by name
-        return True
-    if not supervisor.was_called:  # it may have been meant to work in the background
-        log.warning("the group %s is ended, since nothing refers to it any more", supervisor.name)
-    shut_down_unasked([supervisor], force=supervisor.is_stranded)
-    return True
-
-
-def _on_collected(pid: int) -> None:
-    # The collector may have interrupted any thread, inside of any lock. So this neither waits nor
-    # uses `threading.Thread`, whose start takes locks.
-    if os.getpid() == pid and implicit_job.clusters:
-        with suppress(RuntimeError):  # the interpreter exits, and ends all groups anyway
-            start_new_thread(_sweep_until_done, ())
-
-
-def _sweep_until_done() -> None:
-    while sweep():
-        time.sleep(_LOOK_S)
 
 
 # -- the program's end -------------------------------------------------------------------------
@@ -221,12 +257,13 @@ def _sweep_until_done() -> None:
 def end_with_program() -> None:
     """Have all groups shut down when the program ends, before its job is."""
     program.watch_exit()
-    atexit.unregister(_at_exit)
-    atexit.register(_at_exit, os.getpid())  # the last to be registered runs first
+    # The handler is registered anew, since the last one to be registered runs first.
+    atexit.unregister(_shut_down_at_exit)
+    atexit.register(_shut_down_at_exit, os.getpid())
 
 
-def _at_exit(pid: int) -> None:
+def _shut_down_at_exit(pid: int) -> None:
     # The workers of a program that has failed are stopped with its job, and not waited for.
     if os.getpid() == pid and not program.find_exit_code():
         with implicit_job.lock:
-            shut_down_unasked(implicit_job.list_supervisors(), at_exit=True)
+            shut_down_implicitly(list_supervisors(), at_exit=True)

@@ -1,13 +1,13 @@
-"""Keeps the ranks of a process group in step, from the program that calls them.
+"""Keep the ranks of a process group in step, from the program that calls them.
 
 A *step* is one call to several ranks. Their collectives are paired by their order alone, so:
 
 - A step that is cancelled is withdrawn from all ranks, or runs in all.
-- A rank in which a step has failed holds its later calls (`guard`) until the ranks are compared.
-  If another one has begun a collective that the failed one has not, the group is out of step, and
-  refuses calls until it is restarted. If all finish the step without that, the group goes on.
+- A rank in which a step has failed holds its later calls (`step_gate.py`) until the ranks have been
+  compared. If another rank has begun a collective that the failed one has not, the group is out of
+  step, and refuses calls until it is restarted. If all finish the step without that, it goes on.
 
-All of it runs on the runtime's loop, so it needs nobody to look at the call's futures.
+These decisions are made on the peer loop, so they need nobody to look at the call's futures.
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ import asyncio
 import itertools
 import logging
 import time
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Coroutine, Mapping, Sequence
+from typing import Any, NamedTuple
 
-from runtime.base import futures as waiting
+from runtime.base.messages import decode
+from runtime.calls import peer_loop
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.outgoing import CallOptions, OutgoingCall
-from runtime.cluster.collectives import Counts
+from runtime.cluster.collectives import CollectiveCounts
+from runtime.cluster.messages import PauseAnswer, StepReport
 from runtime.cluster.step_gate import METHOD_PREFIX, Ticket
 from runtime.errors import RuntimeFault, Timeout, WorkerFailureError
 from runtime.job import format_actor_name
@@ -34,15 +36,24 @@ log = logging.getLogger(__name__)
 AFTER_ERROR_S = 5.0
 """How long the other ranks get to finish a step that has failed in one."""
 
-_FIRST_PAUSE_S = 0.005
-_LONGEST_PAUSE_S = 0.25
-# With `within`, these questions overtake calls that wait for room.
-_AT_ONCE = CallOptions(parent="a step")
-_BRIEFLY = CallOptions(timeout=2.0, parent="a step")
+_FIRST_POLL_S = 0.005
+_SLOWEST_POLL_S = 0.25
+_CANCELLED = "the call was cancelled"
+# With a `parent`, calls to the gates overtake the calls that wait for room in the send window.
+_CONTROL_OPTIONS = CallOptions(parent="a step")
+_REPORT_OPTIONS = CallOptions(timeout=2.0, parent="a step")
+
+
+class _Pause(NamedTuple):
+    """The request to one rank not to begin a step that was cancelled."""
+
+    answer: asyncio.Future[Any]
+    calls: Sequence[OutgoingCall]
+    """The step's calls to that rank."""
 
 
 class GroupStep:
-    """One call to `ranks`. `previous` has the last plain step of each, and is None if it is async."""
+    """The program's record of one call to some ranks of a group."""
 
     def __init__(
         self, number: int, method: str, ranks: Sequence[int], previous: Mapping[int, int] | None
@@ -51,267 +62,290 @@ class GroupStep:
         self.method = method
         self.ranks = ranks
         self.previous = previous
-        self.open = set(ranks)
-        """The ranks whose answer is still to come."""
-        self.failed: dict[int, str] = {}
-        """By rank, what has happened to it."""
-        self.pauses: dict[int, tuple[asyncio.Future[Any], Sequence[OutgoingCall]]] = {}
-        """By rank whose future is cancelled: the question whether it has begun, and its calls."""
-        self.unfinished: list[int] = []
+        """The last sync step of each rank, or None if this step is async."""
+        self.unanswered_ranks = set(ranks)
+        self.failures: dict[int, str] = {}
+        """The cause for each rank in which the step has failed."""
+        self.pauses: dict[int, _Pause] = {}
+        """The ranks whose future was cancelled, until it is decided whether they run the step."""
+        self.unfinished_ranks: list[int] = []
         """The ranks for which a failed rank holds its later calls."""
         self.has_process_group = False
-        self.has_news = False
+        self.has_changed = False
+        """Whether a failure or a cancellation has come since its monitor last looked."""
         self.is_rescue = False
         """Whether it goes to one rank, and was made when the ranks were known to be out of step."""
 
 
 class Lockstep:
-    """The steps of one role. `open_calls` has the unanswered futures of each of its ranks."""
+    """Numbers the steps of one group, and decides what follows when one fails or is cancelled."""
 
     def __init__(
         self, role: str, endpoint: Endpoint, open_calls: Sequence[Collection[Future[Any]]]
     ) -> None:
+        """Begin without steps. `open_calls` has the unanswered futures of each rank."""
         self._role = role
         self._endpoint = endpoint
         self._open_calls = open_calls
+        self._world_size = len(open_calls)
         self._numbers = itertools.count(1)
-        self._last_plain = [0] * len(open_calls)
-        self._is_plain: dict[str, bool] = {}
-        self._watches: dict[GroupStep, asyncio.Task[None]] = {}
+        self._last_sync_step = [0] * self._world_size
+        """For each rank, the number of the last sync step that was sent to it."""
+        self._is_sync_by_method: dict[str, bool] = {}
+        self._monitors: dict[GroupStep, asyncio.Task[None]] = {}
         self.fault = ""
         """Why the ranks are out of step, if they are."""
 
     # -- on the program's threads -------------------------------------------------------------
 
-    def open(self, ranks: Sequence[int]) -> None:
+    def reset(self, ranks: Sequence[int]) -> None:
         """Begin afresh, after these ranks have been constructed."""
-        waiting.run(self._open(ranks), self._endpoint.mailbox.loop)
+        self._run_on_loop(self._reset(ranks))
 
-    def is_guarded(self, method: str) -> bool:
-        """Tell whether `method` is one of the user's, and no generator."""
-        return method in self._is_plain
+    def is_gated(self, method: str) -> bool:
+        """Return whether calls of `method` are steps: it is the user's, and is no generator."""
+        return method in self._is_sync_by_method
 
-    def begin(self, method: str, ranks: Sequence[int]) -> GroupStep | None:
-        """Return the record of a call that is about to be sent. None if no guard awaits it."""
-        is_plain = self._is_plain.get(method)
-        if is_plain is None:
+    def begin_step(self, method: str, ranks: Sequence[int]) -> GroupStep | None:
+        """Return the record of a call that is about to be sent, or None if it is not gated."""
+        is_sync = self._is_sync_by_method.get(method)
+        if is_sync is None:
             return None
-        previous = {rank: self._last_plain[rank] for rank in ranks} if is_plain else None
+        previous = None
+        if is_sync:
+            previous = {rank: self._last_sync_step[rank] for rank in ranks}
         is_rescue = len(ranks) == 1 and bool(self.fault)
         step = GroupStep(next(self._numbers), method, ranks, previous)
         step.is_rescue = is_rescue
         return step
 
-    def write_ticket(self, step: GroupStep) -> list[Any]:
-        """Return the step's `Ticket` as it travels."""
+    def encode_ticket(self, step: GroupStep) -> list[Any]:
+        """Return the step's `Ticket` as a list, which is the cheapest form to send."""
         previous: int | list[int] = 0
         if step.previous:
-            numbers = set(step.previous.values())
-            if len(numbers) == 1:
-                previous = numbers.pop()
+            distinct_numbers = set(step.previous.values())
+            if len(distinct_numbers) == 1:
+                previous = distinct_numbers.pop()
             else:
-                previous = [step.previous.get(rank, 0) for rank in range(len(self._last_plain))]
+                previous = [step.previous.get(rank, 0) for rank in range(self._world_size)]
         return list(Ticket(step.number, len(step.ranks) > 1, previous))
 
     def note_sent(self, step: GroupStep) -> None:
-        """Make later calls name this step. Only now, or they could wait for one that never left."""
+        """Make later calls wait for this step. Before now, they could wait for one never sent."""
         if step.previous and len(step.ranks) > 1:
             for rank in step.ranks:
-                self._last_plain[rank] = step.number
+                self._last_sync_step[rank] = step.number
 
     def decide_now(self) -> None:
         """Give the ranks a few seconds to finish failed steps. After that they count as stuck."""
-        waiting.run(self._decide_now(), self._endpoint.mailbox.loop)
+        self._run_on_loop(self._decide_now())
 
     def build_refusal(self) -> WorkerFailureError:
-        """Return the error of a call to ranks that are out of step."""
+        """Build the error of a call to ranks that are out of step."""
         return WorkerFailureError(
             f"{self._role} cannot be called, since {self.fault}: restart_failed_workers() first"
         )
 
-    # -- on the loop --------------------------------------------------------------------------
+    def _run_on_loop(self, work: Coroutine[Any, Any, None]) -> None:
+        loop = self._endpoint.mailbox.loop
+        peer_loop.run_blocking(work, loop, "starting a group's workers", "`asyncio.to_thread`")
+
+    # -- on the peer loop ---------------------------------------------------------------------
 
     def note_answer(self, step: GroupStep, rank: int, failure: str | None) -> None:
-        """Note that `rank` has answered, and what has failed there."""
-        step.open.discard(rank)
+        """Note that `rank` has answered. `failure` is the cause if the step has failed there."""
+        step.unanswered_ranks.discard(rank)
         if failure is not None and len(step.ranks) > 1:
-            step.failed[rank] = failure
-            self._watch(step)
+            step.failures[rank] = failure
+            self._ensure_monitor(step)
 
     def cancel(self, step: GroupStep, rank: int, calls: Sequence[OutgoingCall]) -> None:
         """Withdraw the step's `calls` to `rank`, as far as the other ranks allow."""
-        if rank not in step.open:
+        if rank not in step.unanswered_ranks:
             return
         if step.previous is None or len(step.ranks) == 1 or self.fault:
             # An async method is cancelled where it stands, which counts as a failure.
             self._endpoint.caller.abandon_all(calls)
-            self.note_answer(step, rank, "the call was cancelled")
+            self.note_answer(step, rank, _CANCELLED)
         elif rank not in step.pauses:
-            # It is asked now, so that the pause arrives before any later call of the program.
-            step.pauses[rank] = self._ask(rank, "pause", step.number), calls
-            self._watch(step)
+            # The pause is sent now, so that it arrives before any later call of the program.
+            step.pauses[rank] = _Pause(self._call_gate(rank, "pause", step.number), calls)
+            self._ensure_monitor(step)
 
-    async def _open(self, ranks: Sequence[int]) -> None:
-        for watch in self._watches.values():
-            watch.cancel()
+    async def _reset(self, ranks: Sequence[int]) -> None:
+        """Tell the new workers' gates where the numbering stands, and learn their methods."""
+        for monitor in self._monitors.values():
+            monitor.cancel()
         last_step = next(self._numbers)
-        workers = len(self._last_plain)
-        questions = [self._ask(rank, "open", rank, workers, last_step) for rank in ranks]
-        for answer in await asyncio.gather(*questions):
+        requests = [
+            self._call_gate(rank, "reset", rank, self._world_size, last_step) for rank in ranks
+        ]
+        for answer in await asyncio.gather(*requests):
             if not isinstance(answer, Exception):  # The first call tells of a worker that has died.
-                self._is_plain.update(answer)
+                self._is_sync_by_method.update(answer)
         self.fault = ""
 
     async def _decide_now(self) -> None:
-        if self._watches:
-            await asyncio.wait(self._watches.values(), timeout=AFTER_ERROR_S)
-        for step in list(self._watches):
-            if step.unfinished and step.has_process_group:
-                self._break(step, f"rank {step.unfinished} has not finished")
+        if self._monitors:
+            await asyncio.wait(self._monitors.values(), timeout=AFTER_ERROR_S)
+        for step in list(self._monitors):
+            if step.unfinished_ranks and step.has_process_group:
+                self._declare_out_of_step(step, f"rank {step.unfinished_ranks} has not finished")
 
-    def _watch(self, step: GroupStep) -> None:
-        step.has_news = True
-        if step not in self._watches and not self.fault and self._endpoint.running:
-            watch = self._endpoint.spawn(self._look_after(step), f"step of {self._role}")
-            watch.add_done_callback(lambda _: self._forget_watch(step))
-            self._watches[step] = watch
+    def _ensure_monitor(self, step: GroupStep) -> None:
+        """Have a task look at a step that has failed or was cancelled in some rank."""
+        step.has_changed = True
+        if step not in self._monitors and not self.fault and self._endpoint.running:
+            monitor = self._endpoint.spawn(self._monitor_step(step), f"step of {self._role}")
+            monitor.add_done_callback(lambda _: self._forget_monitor(step))
+            self._monitors[step] = monitor
 
-    def _forget_watch(self, step: GroupStep) -> None:
-        watch = self._watches.pop(step)
-        if step.has_news and not watch.cancelled():  # It has come as the task ended.
-            self._watch(step)
+    def _forget_monitor(self, step: GroupStep) -> None:
+        monitor = self._monitors.pop(step)
+        if step.has_changed and not monitor.cancelled():  # The change came as the task ended.
+            self._ensure_monitor(step)
 
-    async def _look_after(self, step: GroupStep) -> None:
+    async def _monitor_step(self, step: GroupStep) -> None:
         """Settle what was cancelled of `step`, and compare its ranks until they can go on."""
         late_at = time.monotonic() + AFTER_ERROR_S
         has_warned = False
-        pause_s = _FIRST_PAUSE_S
+        poll_s = _FIRST_POLL_S
         while not self.fault:
-            step.has_news = False
+            step.has_changed = False
             if step.pauses:
                 await self._withdraw_from_all_or_none(step)
-            if not step.failed:
+            if not step.failures:
                 return
             await self._compare_ranks(step, is_late=time.monotonic() > late_at)
-            if not step.unfinished:
+            if not step.unfinished_ranks:
                 return
             if step.has_process_group and time.monotonic() > late_at and not has_warned:
                 has_warned = self._warn_of_held_calls(step)
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+            await asyncio.sleep(poll_s)
+            poll_s = min(2 * poll_s, _SLOWEST_POLL_S)
 
     async def _withdraw_from_all_or_none(self, step: GroupStep) -> None:
+        """Withdraw a paused step, unless a rank of its process group is going to run it anyway."""
         pauses = step.pauses
         step.pauses = {}
-        answers = await asyncio.gather(*(question for question, _ in pauses.values()))
-        heard = [answer for answer in answers if not isinstance(answer, Exception)]
-        has_process_group = any(is_member for is_member, _ in heard)
-        has_begun = any(has_begun for _, has_begun in heard)
+        outcomes = await asyncio.gather(*(pause.answer for pause in pauses.values()))
+        answers = [
+            decode(outcome, PauseAnswer)
+            for outcome in outcomes
+            if not isinstance(outcome, Exception)
+        ]
+        has_process_group = any(answer.has_process_group for answer in answers)
+        has_begun = any(answer.has_begun for answer in answers)
         is_wanted_elsewhere = len(pauses) < len(step.ranks)
         must_run = has_process_group and (has_begun or is_wanted_elsewhere)
-        for rank, (_, calls) in pauses.items():
+
+        for rank, pause in pauses.items():
             if has_process_group:
-                self._ask(rank, "resume", step.number, not must_run)
+                self._call_gate(rank, "resume", step.number, not must_run)
             if not must_run:
-                self._endpoint.caller.abandon_all(calls)
-                step.open.discard(rank)
-                step.failed[rank] = "the call was cancelled"
+                self._endpoint.caller.abandon_all(pause.calls)
+                step.unanswered_ranks.discard(rank)
+                step.failures[rank] = _CANCELLED
 
     async def _compare_ranks(self, step: GroupStep, is_late: bool) -> None:
-        """Clear the step, or declare the ranks out of step, or note which are `unfinished`."""
-        # Read before the reports are made, which are then final for the other ranks.
-        unfinished = set(step.open)
-        failed = set(step.failed)
-        questions = [
-            self._ask(rank, "report", step.number, rank in failed, how=_BRIEFLY)
+        """Clear a failed step, or declare the ranks out of step, or note which are unfinished."""
+        # These are read before the reports are made, which are then final for all other ranks.
+        unfinished = set(step.unanswered_ranks)
+        failed = set(step.failures)
+        queries = [
+            self._call_gate(rank, "report", step.number, rank in failed, options=_REPORT_OPTIONS)
             for rank in step.ranks
         ]
-        answers = await asyncio.gather(*questions)
+        answers = await asyncio.gather(*queries)
 
-        counts: dict[int, Counts] = {}
+        counts: dict[int, CollectiveCounts] = {}
         silent = set()
-        has_lost_rank = False
+        has_dead_rank = False
         for rank, answer in zip(step.ranks, answers, strict=True):
             if isinstance(answer, Timeout):
                 silent.add(rank)
             elif isinstance(answer, Exception):
-                has_lost_rank = True
+                has_dead_rank = True
                 unfinished.discard(rank)
-            elif answer is not None:
-                is_running, counts[rank] = answer
-                if is_running:
+            elif answer is not None:  # None comes from a rank without a process group.
+                report = decode(answer, StepReport)
+                counts[rank] = report.collectives
+                if report.is_running:
                     unfinished.add(rank)
         unfinished |= silent
 
-        ahead = find_ranks_ahead(counts, failed - unfinished)
-        step.has_process_group |= bool(counts)
+        # A failed rank holds its calls only if it has a process group, as a silent one may.
         may_hold_calls = not failed.isdisjoint(counts.keys() | silent)
-        step.unfinished = sorted(unfinished) if may_hold_calls else []
+        step.unfinished_ranks = sorted(unfinished) if may_hold_calls else []
+        step.has_process_group |= bool(counts)
+
+        ahead = find_ranks_ahead(counts, failed - unfinished)
         if ahead:
-            self._break(step, f"rank {ahead} has begun a collective without it")
-        elif step.unfinished and counts and has_lost_rank and is_late:
-            self._break(step, f"rank {step.unfinished} has not finished")
-        elif not step.unfinished:
+            self._declare_out_of_step(step, f"rank {ahead} has begun a collective without it")
+        elif step.unfinished_ranks and counts and has_dead_rank and is_late:
+            self._declare_out_of_step(step, f"rank {step.unfinished_ranks} has not finished")
+        elif not step.unfinished_ranks:
             for rank in failed:
                 previous = step.previous[rank] if step.previous else None
-                self._ask(rank, "clear", step.number, previous)
+                self._call_gate(rank, "clear", step.number, previous)
 
-    def _break(self, step: GroupStep, consequence: str) -> None:
-        """Refuse all calls until a restart, those that have been sent too."""
+    def _declare_out_of_step(self, step: GroupStep, consequence: str) -> None:
+        """Refuse all calls until a restart, also those that have been sent already."""
         if self.fault:
             return
-        rank, failure = next(iter(step.failed.items()))
+        failed_rank, failure = next(iter(step.failures.items()))
         last_call = next(self._numbers)
         self.fault = (
-            f"its ranks are out of step: {step.method}() has failed in rank {rank} ({failure}), "
-            f"and {consequence}"
+            f"its ranks are out of step: {step.method}() has failed in rank {failed_rank} "
+            f"({failure}), and {consequence}"
         )
         for rank, futures in enumerate(self._open_calls):
-            self._ask(rank, "refuse", str(self.build_refusal()), last_call)
+            self._call_gate(rank, "refuse", str(self.build_refusal()), last_call)
             for future in list(futures):
                 future._abort(self.build_refusal())
 
     def _warn_of_held_calls(self, step: GroupStep) -> bool:
         """Warn if calls wait in a rank that has failed. Return whether any do."""
-        holding = [rank for rank in step.failed if self._open_calls[rank]]
-        if holding:
+        holding_ranks = [rank for rank in step.failures if self._open_calls[rank]]
+        if holding_ranks:
             log.warning(
                 "%s() of %s has failed in rank %s, whose later calls wait until rank %s has "
                 "finished it. If that rank is stuck, call restart_failed_workers()",
                 step.method,
                 self._role,
-                holding,
-                step.unfinished,
+                holding_ranks,
+                step.unfinished_ranks,
             )
-        return bool(holding)
+        return bool(holding_ranks)
 
-    def _ask(
-        self, rank: int, what: str, *args: Any, how: CallOptions = _AT_ONCE
+    def _call_gate(
+        self, rank: int, method: str, *args: Any, options: CallOptions = _CONTROL_OPTIONS
     ) -> asyncio.Future[Any]:
-        """Call a method of that rank's guard now. The future's result is its answer or its error."""
-        answer: asyncio.Future[Any] = self._endpoint.mailbox.loop.create_future()
+        """Call a control method of a rank's `StepGate` now. An error, too, becomes the result."""
+        outcome: asyncio.Future[Any] = self._endpoint.mailbox.loop.create_future()
 
-        def tell(_: object, value: Any, error: Exception | None) -> None:
-            if not answer.done():
-                answer.set_result(value if error is None else error)
+        def on_answer(_: object, value: Any, error: Exception | None) -> None:
+            if not outcome.done():
+                outcome.set_result(value if error is None else error)
 
         name = format_actor_name(self._role, rank)
         try:
-            parcel = encode_arguments(args)
-            self._endpoint.caller.call(name, METHOD_PREFIX + what, parcel, tell, how)
+            payload = encode_arguments(args)
+            self._endpoint.caller.call(name, METHOD_PREFIX + method, payload, on_answer, options)
         except RuntimeFault as error:  # The group or the job has ended.
-            tell(None, None, error)
-        return answer
+            on_answer(None, None, error)
+        return outcome
 
 
-def find_ranks_ahead(counts: Mapping[int, Counts], failed: Collection[int]) -> list[int]:
+def find_ranks_ahead(counts: Mapping[int, CollectiveCounts], failed: Collection[int]) -> list[int]:
     """Return the ranks that have begun more collectives than a failed rank of the same group."""
-    fewest: Counts = {}
+    fewest: CollectiveCounts = {}
     for rank in failed:
-        for name, count in counts.get(rank, {}).items():
-            fewest[name] = min(count, fewest.get(name, count))
-    return [
-        rank
-        for rank, own in counts.items()
-        if any(count > fewest.get(name, count) for name, count in own.items())
-    ]
+        for group, count in counts.get(rank, {}).items():
+            fewest[group] = min(count, fewest.get(group, count))
+
+    ahead = []
+    for rank, rank_counts in counts.items():
+        if any(count > fewest.get(group, count) for group, count in rank_counts.items()):
+            ahead.append(rank)
+    return ahead

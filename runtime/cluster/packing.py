@@ -1,4 +1,8 @@
-"""Rows into micro-batches of at most so many tokens, equally many for each shard. `lengths` is by row."""
+"""Divide rows into micro-batches that fit a budget of tokens, equally many for each shard.
+
+Rows are given by their numbers, and `lengths[row]` is a row's number of tokens. Shards wait for
+each other after each micro-batch, so both planners try to give them similar work at each step.
+"""
 
 from __future__ import annotations
 
@@ -8,67 +12,95 @@ from itertools import pairwise
 
 from runtime.errors import MisuseError
 
-Micro = list[list[int]]
+MicroBatches = list[list[int]]
 """The rows of each micro-batch."""
 
 
 def plan_padded(
     rows: Sequence[int], lengths: Sequence[int], shards: int, budget: int
-) -> list[Micro]:
-    """Deal the rows to the shards by length. A micro-batch costs its rows times its longest one.
+) -> list[MicroBatches]:
+    """Return each shard's micro-batches, where each row is padded to the longest one beside it."""
+    # The rows are dealt out in order of length, and all shards are cut at the same positions.
+    sorted_rows = sorted(rows, key=lengths.__getitem__)
+    rows_by_shard = [sorted_rows[shard::shards] for shard in range(shards)]
+    plans = _cut_together(rows_by_shard, lengths, budget)
 
-    Shards wait for each other after each micro-batch, so all are cut at the same rows.
-    """
-    by_length = sorted(rows, key=lengths.__getitem__)
-    dealt = [by_length[shard::shards] for shard in range(shards)]
-    found = _cut_together(dealt, lengths, budget)
-    if max(map(len, found)) > min(map(len, dealt)):
-        # A shard with a row less cannot fill so many micro-batches. Cut alone, there may be fewer.
-        found = [_cut_together([own], lengths, budget)[0] for own in dealt]
-    count = max(map(len, found))
-    return [_split(own, count) for own in found]
+    # A shard with one row less may not fill so many micro-batches. Cut alone, each may need fewer.
+    if max(map(len, plans)) > min(map(len, rows_by_shard)):
+        plans = [_cut_together([shard_rows], lengths, budget)[0] for shard_rows in rows_by_shard]
+
+    count = max(map(len, plans))
+    return [_split_until(plan, count) for plan in plans]
 
 
-def _cut_together(dealt: list[list[int]], lengths: Sequence[int], budget: int) -> list[Micro]:
-    """Begin a micro-batch in all shards where one of them needs it. Their rows ascend in length."""
+def _cut_together(
+    rows_by_shard: list[list[int]], lengths: Sequence[int], budget: int
+) -> list[MicroBatches]:
+    """Begin a micro-batch in all shards wherever one of them needs it. Rows ascend in length."""
+    most_rows = len(rows_by_shard[0])
     starts: list[int] = []
-    for place in range(len(dealt[0])):
-        longest = max(lengths[own[place]] for own in dealt if place < len(own))
-        if not starts or (place - starts[-1] + 1) * longest > budget:
-            starts.append(place)
-    bounds = list(pairwise([*starts, len(dealt[0])]))
-    return [[own[start:end] for start, end in bounds if start < len(own)] for own in dealt]
+    for position in range(most_rows):
+        longest = max(lengths[rows[position]] for rows in rows_by_shard if position < len(rows))
+        if not starts or (position - starts[-1] + 1) * longest > budget:
+            starts.append(position)
+
+    bounds = list(pairwise([*starts, most_rows]))
+    plans = []
+    for rows in rows_by_shard:
+        plans.append([rows[start:end] for start, end in bounds if start < len(rows)])
+    return plans
 
 
 def plan_packed(
     rows: Sequence[int], lengths: Sequence[int], shards: int, budget: int, *, in_order: bool
-) -> list[Micro]:
-    """A micro-batch costs the sum of its rows. The longest row goes first, to where it leaves least room."""
-    bins: Micro = []
-    rooms: list[tuple[int, int]] = []  # sorted: the tokens left in a bin, and its number
-    for row in rows if in_order else sorted(rows, key=lambda row: -lengths[row]):
-        if (at := bisect.bisect(rooms, (lengths[row], -1))) < len(rooms):
-            room, number = rooms.pop(at)
+) -> list[MicroBatches]:
+    """Return each shard's micro-batches, where the rows of each are packed into one sequence.
+
+    The longest row goes first, to where it leaves the fewest free tokens (best fit decreasing).
+    With `in_order` the rows keep their order instead.
+    """
+    if not in_order:
+        rows = sorted(rows, key=lambda row: -lengths[row])
+
+    micro_batches: MicroBatches = []
+    # These pairs of free tokens and a micro-batch's index are kept sorted.
+    free_space: list[tuple[int, int]] = []
+    for row in rows:
+        best_fit = bisect.bisect(free_space, (lengths[row], -1))
+        if best_fit < len(free_space):
+            free_tokens, index = free_space.pop(best_fit)
         else:
-            room, number = budget, len(bins)
-            bins.append([])
-            if in_order:  # earlier bins take no more
-                rooms.clear()
-        bins[number].append(row)
-        bisect.insort(rooms, (room - lengths[row], number))
-    bins = _split(bins, len(bins) + -len(bins) % shards)
-    if not in_order:  # shards wait for each other after each micro-batch
-        bins.sort(key=lambda some: -sum(map(lengths.__getitem__, some)))
-    return [bins[shard::shards] for shard in range(shards)]
+            free_tokens = budget
+            index = len(micro_batches)
+            micro_batches.append([])
+            if in_order:
+                free_space.clear()  # Earlier micro-batches take no more rows.
+        micro_batches[index].append(row)
+        bisect.insort(free_space, (free_tokens - lengths[row], index))
+
+    count = round_up(len(micro_batches), shards)
+    micro_batches = _split_until(micro_batches, count)
+    if not in_order:
+        # Micro-batches of similar size then run at the same time.
+        micro_batches.sort(key=lambda batch_rows: -sum(lengths[row] for row in batch_rows))
+    return [micro_batches[shard::shards] for shard in range(shards)]
 
 
-def _split(batches: Micro, count: int) -> Micro:
-    """Halve the fullest until there are so many."""
-    while len(batches) < count:
-        if len(fullest := max(batches, key=len, default=[])) < 2:
+def round_up(number: int, unit: int) -> int:
+    """Return the smallest multiple of `unit` that is at least `number`."""
+    return int(number + -number % unit)
+
+
+def _split_until(micro_batches: MicroBatches, count: int) -> MicroBatches:
+    """Halve the micro-batch with the most rows, in place, until there are `count` of them."""
+    while len(micro_batches) < count:
+        fullest = max(micro_batches, key=len, default=[])
+        if len(fullest) < 2:
             raise MisuseError(
-                "too few rows to give all shards equally many micro-batches: make them a multiple of the shards"
+                "too few rows to give all shards equally many micro-batches: make them a multiple "
+                "of the shards"
             )
-        at = batches.index(fullest)
-        batches[at : at + 1] = fullest[: len(fullest) // 2], fullest[len(fullest) // 2 :]
-    return batches
+        index = micro_batches.index(fullest)
+        middle = len(fullest) // 2
+        micro_batches[index : index + 1] = [fullest[:middle], fullest[middle:]]
+    return micro_batches

@@ -1,4 +1,4 @@
-"""`WorkerGroup.workers`: a `RoleGroup` whose calls are steps."""
+"""Provide `WorkerGroup.workers`: a `RoleGroup` whose calls keep the group's ranks in step."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from copy import copy
 from functools import partial
 from typing import Any
 
-from runtime.base import futures as waiting
+from runtime.base.futures import cancel_all
 from runtime.calls import batch, gather, submit
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
@@ -17,62 +17,68 @@ from runtime.errors import WorkerFailureError
 
 
 class LockstepRoleGroup(RoleGroup):
-    """Makes `call` by the group's `GroupCaller`, which keeps the ranks in step."""
+    """A `RoleGroup` whose `call` goes through the group's `GroupCaller`."""
 
     def __init__(self, name: str, caller: GroupCaller) -> None:
         super().__init__(name)
         self._caller = caller
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Travel as a plain `RoleGroup`, since only the program has the `GroupCaller`."""
-        plain = RoleGroup.__new__(RoleGroup)
-        vars(plain).update(vars(self))
-        del vars(plain)["_caller"]
-        return copy, (plain,)
+        """Pickle it as an ordinary `RoleGroup`, since only the program has the `GroupCaller`."""
+        ordinary = RoleGroup.__new__(RoleGroup)
+        vars(ordinary).update(vars(self))
+        del vars(ordinary)["_caller"]
+        return copy, (ordinary,)
 
     def call(
         self, method: submit.MethodRef, /, *args: Any, _scatter: bool = False, **kwargs: Any
     ) -> Future[list[Any]]:
+        """Call all members as one step. Results and errors are those of `RoleGroup.call`."""
         name = get_rpc_name(method)
         ranks = [actor.rank for actor in self]
-        if len(ranks) < 2 or not self._caller.lockstep.is_guarded(name):
+        if len(ranks) < 2 or not self._caller.lockstep.is_gated(name):
             return super().call(method, *args, _scatter=_scatter, **kwargs)
+
         if _scatter:
-            given = batch.scatter_arguments(len(ranks), args, kwargs)
-            parts = [CallPart([rank], *own) for rank, own in zip(ranks, given, strict=True)]
+            arguments = batch.scatter_arguments(len(ranks), args, kwargs)
+            parts = [
+                CallPart([rank], rank_args, rank_kwargs)
+                for rank, (rank_args, rank_kwargs) in zip(ranks, arguments, strict=True)
+            ]
         else:
             parts = [CallPart(ranks, args, kwargs)]
-        futures = [future for _, future in self._caller.send(name, parts, self._options)]
+        rank_futures = [future for _, future in self._caller.send(name, parts, self._options)]
 
         def describe() -> str:
             return f"the result of {name}() of role {self.name}"
 
         def abandon(_: object) -> None:
-            waiting.cancel_all(futures)
+            cancel_all(rank_futures)
 
         mailbox = self._endpoint.mailbox
-        whole: Future[list[Any]] = Future(mailbox, (), describe, abandon)
-        answers = gather.GroupAnswers(
-            whole, [actor.info for actor in self], name, self._return_exceptions
-        )
-        mailbox.run(_collect, futures, answers)
-        return whole
+        combined: Future[list[Any]] = Future(mailbox, (), describe, abandon)
+        members = [actor.info for actor in self]
+        answers = gather.GroupAnswers(combined, members, name, self._return_exceptions)
+        mailbox.run(_forward_answers, rank_futures, answers)
+        return combined
 
 
-def _collect(futures: list[Future[Any]], answers: gather.GroupAnswers) -> None:
-    """On the loop: pass each rank's answer on when it comes."""
-    for place, future in enumerate(futures):
-        future.add_done_callback(partial(_pass_on, answers, place))
+def _forward_answers(rank_futures: list[Future[Any]], answers: gather.GroupAnswers) -> None:
+    """Have each rank's answer recorded when it comes. This runs on the peer loop."""
+    for index, future in enumerate(rank_futures):
+        future.add_done_callback(partial(_record_answer, answers, index))
 
 
-def _pass_on(answers: gather.GroupAnswers, place: int, future: Future[Any]) -> None:
-    """Pass on a result, or the error that a `RoleGroup` would have got."""
+def _record_answer(answers: gather.GroupAnswers, index: int, future: Future[Any]) -> None:
+    """Record a rank's result, or the error that an ordinary `RoleGroup` would have got."""
     try:
         error = future.exception()
     except CancelledError:
         return
     if error is None:
-        answers.record(place, future.result())
+        answers.record(index, future.result())
         return
     assert isinstance(error, WorkerFailureError)
-    answers.record(place, None, error.failures[0].error if error.failures else error)
+    # A rank that was refused, since the group is out of step, has no failure of its own.
+    original_error = error.failures[0].error if error.failures else error
+    answers.record(index, None, original_error)

@@ -1,4 +1,4 @@
-"""`NamedSharding`: ranks in a grid whose axes have names."""
+"""Provide `NamedSharding`: a grid of ranks whose axes have names."""
 
 from __future__ import annotations
 
@@ -9,22 +9,25 @@ from runtime.errors import MisuseError, suggest_name
 
 
 class NamedSharding:
-    """`NamedSharding([[0, 1], [2, 3]], ["dp", "tp"])`. It has `layout` (an array), `names`, `shape` (by name), `ndim` and `size`."""
+    """A grid of ranks with named axes, such as `NamedSharding([[0, 1], [2, 3]], ["dp", "tp"])`.
+
+    Its attributes are `layout` (an array), `names`, `shape` (a dict by name), `ndim` and `size`.
+    Every method raises `MisuseError` for an axis that it does not have.
+    """
 
     def __init__(self, layout: Any, names: Sequence[str]) -> None:
         import numpy as np
 
+        nested_lists = layout.tolist() if hasattr(layout, "tolist") else layout
         try:
-            self.layout = np.array(layout.tolist() if hasattr(layout, "tolist") else layout)
+            self.layout = np.array(nested_lists)
         except ValueError:
             raise MisuseError("the rows of a layout must have one length") from None
         self.names = [names] if isinstance(names, str) else list(names)
-        self.ndim, self.size = self.layout.ndim, self.layout.size
-        if (
-            self.layout.dtype.kind not in "iu"
-            or len(set(self.layout.flat)) < self.size
-            or self.layout.min() < 0
-        ):
+        self.ndim = self.layout.ndim
+        self.size = self.layout.size
+
+        if not _holds_distinct_ranks(self.layout):
             raise MisuseError(
                 f"a layout holds ranks, whole numbers from 0, each once: {layout!r:.100}"
             )
@@ -34,44 +37,49 @@ class NamedSharding:
             )
         self.layout.flags.writeable = False
         self.shape = dict(zip(self.names, self.layout.shape, strict=True))
-        self._coords = {int(rank): at for at, rank in np.ndenumerate(self.layout)}
+        self._coords = {int(rank): coords for coords, rank in np.ndenumerate(self.layout)}
 
     def get_axis_index(self, name: str) -> int:
-        """Raises `MisuseError` for a name that it does not have, as the other methods do."""
+        """Return the position of the axis `name` among the axes."""
         if name not in self.names:
-            raise MisuseError(
-                f"no axis {name!r}{suggest_name(str(name), self.names)}; there are {', '.join(self.names)}"
-            )
+            suggestion = suggest_name(str(name), self.names)
+            raise MisuseError(f"no axis {name!r}{suggestion}; there are {', '.join(self.names)}")
         return self.names.index(name)
 
     def get_axis_size(self, name: str) -> int:
-        """Its length."""
+        """Return the length of the axis `name`."""
         return int(self.layout.shape[self.get_axis_index(name)])
 
     def get_worker_coords(self, worker_id: int) -> dict[str, int]:
-        """Where a rank is, by axis."""
+        """Return the coordinate of a rank on each axis, by the axis' name."""
         if worker_id not in self._coords:
             raise MisuseError(f"rank {worker_id!r} is not in {self}")
         return dict(zip(self.names, self._coords[worker_id], strict=True))
 
     def get_ranks_by_coord(self, /, **coords: int) -> list[int]:
-        """The ranks at these coordinates, sorted; none for one outside."""
-        return sorted(map(int, self._at(coords).flat)) if self._holds(coords) else []
+        """Return the sorted ranks at these coordinates, or none if they lie outside the grid."""
+        if not self._contains(coords):
+            return []
+        return sorted(map(int, self._select(coords).flat))
 
     def get_ranks(self, /, **coords: int) -> NamedSharding | int:
-        """The grid of the other axes there; the rank if there is no other."""
-        if not self._holds(coords):
+        """Return the grid of the other axes at these coordinates, or the rank if none is left."""
+        if not self._contains(coords):
             raise MisuseError(f"{coords} is outside of {self}")
-        rest = [name for name in self.names if name not in coords]
-        return NamedSharding(self._at(coords), rest) if rest else int(self._at(coords))
+        other_axes = [name for name in self.names if name not in coords]
+        if not other_axes:
+            return int(self._select(coords))
+        return NamedSharding(self._select(coords), other_axes)
 
-    def _holds(self, coords: dict[str, int]) -> bool:
-        return not [
-            name for name, index in coords.items() if index not in range(self.get_axis_size(name))
-        ]
+    def _contains(self, coords: dict[str, int]) -> bool:
+        # All sizes are looked up first, so that an unknown axis always raises.
+        sizes = {name: self.get_axis_size(name) for name in coords}
+        return all(index in range(sizes[name]) for name, index in coords.items())
 
-    def _at(self, coords: dict[str, int]) -> Any:
-        return self.layout[tuple(coords.get(name, slice(None)) for name in self.names)]
+    def _select(self, coords: dict[str, int]) -> Any:
+        """Index the layout with `coords`, and take the whole of each other axis."""
+        index = tuple(coords.get(name, slice(None)) for name in self.names)
+        return self.layout[index]
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, NamedSharding):
@@ -80,3 +88,10 @@ class NamedSharding:
 
     def __repr__(self) -> str:
         return f"NamedSharding({self.shape})"
+
+
+def _holds_distinct_ranks(layout: Any) -> bool:
+    """Return whether an array holds only whole numbers from 0 on, and each at most once."""
+    if layout.dtype.kind not in "iu":
+        return False
+    return len(set(layout.flat)) == layout.size and bool(layout.min() >= 0)

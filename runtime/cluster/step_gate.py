@@ -1,11 +1,14 @@
-"""Keeps a worker from running ahead of a step that may have left its process group out of step.
+"""Keep a worker from running ahead of a step that may have left its process group out of step.
 
 A *step* is one call to several ranks. If it fails in one rank, the others may wait in a collective
 of that step, and this rank's next collective would be paired with it. So the rank holds its later
-calls until the program's `lockstep.Lockstep` has compared the ranks, and clears or refuses them.
+calls until the program's `Lockstep` has compared the ranks, and has cleared or refused them.
 
-The methods in `exports` run beside the user's methods. There is no lock: each change is one
-operation on a set or a dictionary, and a call that is held looks again every few milliseconds.
+Once the ranks are out of step, only a *rescue* may run: a later call to one rank alone, for example
+to save its state.
+
+The control methods run on the peer loop, beside the user's methods. There is no lock: each change
+is one operation on a set or a dictionary, and a call that is held polls.
 """
 
 from __future__ import annotations
@@ -22,197 +25,248 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from runtime.base.messages import encode
 from runtime.calls.method import RESERVED_PREFIX
-from runtime.cluster.collectives import Counts, count_collectives
+from runtime.cluster.collectives import CollectiveCounts, count_collectives
+from runtime.cluster.messages import PauseAnswer, StepReport
 from runtime.errors import WorkerFailureError
 
 log = logging.getLogger(__name__)
 
-TICKET = "__step__"
+TICKET_KEYWORD = "__step__"
 """The keyword argument that carries a call's `Ticket`."""
 METHOD_PREFIX = RESERVED_PREFIX + "steps."
-"""Reserved, so that these calls wait for no broadcast and a shutdown does not wait for them."""
+"""The prefix of the control methods. No broadcast delays them, and no shutdown waits for them."""
 
-_LOOK_AGAIN_S = 0.002
+_POLL_S = 0.002
 _REMEMBERED_STEPS = 1024
 
 
 class Ticket(NamedTuple):
-    """Says where a call stands among those that the program has made of the group."""
+    """The position of a call among all that the program has made to the group."""
 
     number: float
     is_step: bool
     """Whether other ranks get this call, too."""
     previous: int | Sequence[int]
-    """The last plain step that was sent to this rank. A list is by rank."""
+    """The last sync step that was sent to this rank. If that differs by rank, it is a list."""
 
 
 _NO_TICKET = Ticket(math.inf, False, 0)
-"""For calls by a `RoleGroup`."""
+"""The ticket of a stream, and of a call through an ordinary `RoleGroup`."""
 
 
 @dataclass(slots=True, eq=False)
-class _Run:
-    """A call that runs in a worker with a process group."""
+class _CountedCall:
+    """A running call whose collectives are counted, since the worker has a process group."""
 
     number: float
     is_step: bool
-    is_plain: bool
-    counts_before: Counts | None
-    """None if it is async and another call has run beside it: the counts are not its own."""
+    is_sync: bool
+    counts_before: CollectiveCounts | None
+    """The counts at its start. None if it is async and shares them with a call beside it."""
 
 
 class StepGate:
-    """Guards the methods of one worker. Wrap each with `wrap`, and export `exports()`."""
+    """Stands before each method of one worker, and lets a call through, holds it or refuses it."""
 
-    def __init__(self, count: Callable[[int], Counts | None] = count_collectives) -> None:
+    def __init__(self, count: Callable[[int], CollectiveCounts | None] = count_collectives) -> None:
+        """Create a gate. `count` is `count_collectives`, or a stand-in for it in tests."""
         self._count = count
         self._rank = 0
-        self._workers = 1
-        self._is_plain: dict[str, bool] = {}
+        self._world_size = 1
+        self._is_sync_by_method: dict[str, bool] = {}
         self._async_turn = asyncio.Lock()
 
-        self._reached: float = 0
-        """The last plain step that has had its turn, though it may be held."""
-        self._passed: float = 0
-        """The last plain step that was let through."""
-        self._skipped: dict[int, int] = {}
-        """Plain steps that need not run here, each with the step before it."""
-        self._paused: set[int] = set()
-        self._dropped: set[int] = set()
-        self._failed: dict[float, float] = {}
+        self._last_reached: float = 0
+        """The last sync step that has had its turn, though it may be held."""
+        self._last_passed: float = 0
+        """The last sync step that was let through."""
+        self._skipped_steps: dict[int, int] = {}
+        """Sync steps that need not run here, each with the step before it."""
+        self._paused_steps: set[int] = set()
+        self._withdrawn_steps: set[int] = set()
+        self._failed_steps: dict[float, float] = {}
         """Steps that have raised here, each with the number above which calls are held for it."""
         self._refusal = ""
+        """Why calls are refused, once the ranks are out of step."""
         self._refused_up_to: float = 0
         """The last call that the program made before it knew that the ranks are out of step."""
-        self._warned: set[str] = set()
+        self._warned_methods: set[str] = set()
 
-        self._running: set[_Run] = set()
-        self._collectives: dict[float, Counts | None] = {}
+        self._running_calls: set[_CountedCall] = set()
+        self._counts_by_step: dict[float, CollectiveCounts | None] = {}
         """How many collectives each of the latest steps has begun."""
-        self._remembered: deque[float] = deque()
+        self._remembered_steps: deque[float] = deque()
 
-    def exports(self) -> dict[str, Callable[..., Any]]:
-        """Return the methods that the program calls, by name."""
-        methods = (self.open, self.report, self.clear, self.refuse, self.pause, self.resume)
+    def list_control_methods(self) -> dict[str, Callable[..., Any]]:
+        """Return the methods that the program's `Lockstep` calls, by their exported names."""
+        methods = (self.reset, self.report, self.clear, self.refuse, self.pause, self.resume)
         return {f"{METHOD_PREFIX}{method.__name__}": method for method in methods}
 
     def wrap(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        """Return `method` with the guard before it."""
+        """Return `method` with this gate before it."""
         if inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
             return self._wrap_generator(name, method)
-        is_plain = not inspect.iscoroutinefunction(method)
-        self._is_plain[name] = is_plain
+        is_sync = not inspect.iscoroutinefunction(method)
+        self._is_sync_by_method[name] = is_sync
 
-        def plain(*args: Any, **kwargs: Any) -> Any:
-            ticket = Ticket(*kwargs.pop(TICKET, _NO_TICKET))
+        def call_sync(*args: Any, **kwargs: Any) -> Any:
+            """Run the method when its turn has come. If it raises, all other calls are held."""
+            ticket = Ticket(*kwargs.pop(TICKET_KEYWORD, _NO_TICKET))
             self._wait_for_turn(ticket)
-            run = self._begin(ticket, is_plain=True)
+            call = self._begin_counting(ticket, is_sync=True)
             try:
                 result = method(*args, **kwargs)
-                self._refuse_collectives(run)
+                self._refuse_collectives_in_rescue(call)
                 return result
             except BaseException as error:
                 self._note_failure(ticket, holds_above=0)
                 if ticket == _NO_TICKET:
-                    self._warn_of_unguarded_failure(name, error)
+                    self._warn_of_failure_outside_step(name, error)
                 raise
             finally:
-                self._end(run)
+                self._end_counting(call)
 
-        async def awaited(*args: Any, **kwargs: Any) -> Any:
-            ticket = Ticket(*kwargs.pop(TICKET, _NO_TICKET))
-            await self._await_turn(ticket)
-            run = self._begin(ticket, is_plain=False)
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            """Run the method when its turn has come. If it raises, later calls are held."""
+            ticket = Ticket(*kwargs.pop(TICKET_KEYWORD, _NO_TICKET))
+            await self._wait_for_turn_async(ticket)
+            call = self._begin_counting(ticket, is_sync=False)
             try:
                 result = await method(*args, **kwargs)
-                self._refuse_collectives(run)
+                self._refuse_collectives_in_rescue(call)
                 return result
             except BaseException as error:
-                # It may have overtaken plain calls, which the other ranks are waiting for.
+                # It may have overtaken sync calls, which the other ranks are waiting for.
                 self._note_failure(ticket, holds_above=ticket.number)
                 if ticket == _NO_TICKET:
-                    self._warn_of_unguarded_failure(name, error)
+                    self._warn_of_failure_outside_step(name, error)
                 raise
             finally:
-                self._end(run)
+                self._end_counting(call)
 
-        return functools.update_wrapper(plain if is_plain else awaited, method)
+        wrapper = call_sync if is_sync else call_async
+        return functools.update_wrapper(wrapper, method)
 
     def _wrap_generator(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """Hold or refuse the start of a stream like any call. A stream is no step itself."""
 
-        def plain(*args: Any, **kwargs: Any) -> Iterator[Any]:
+        def iterate_sync(*args: Any, **kwargs: Any) -> Iterator[Any]:
             self._wait_for_turn(_NO_TICKET)
             try:
                 yield from method(*args, **kwargs)
             except Exception as error:
-                self._warn_of_unguarded_failure(name, error)
+                self._warn_of_failure_outside_step(name, error)
                 raise
 
-        async def awaited(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-            await self._await_turn(_NO_TICKET)
+        async def iterate_async(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+            await self._wait_for_turn_async(_NO_TICKET)
             try:
                 async with aclosing(method(*args, **kwargs)) as items:
                     async for item in items:
                         yield item
             except Exception as error:
-                self._warn_of_unguarded_failure(name, error)
+                self._warn_of_failure_outside_step(name, error)
                 raise
 
-        is_plain = inspect.isgeneratorfunction(method)
-        return functools.update_wrapper(plain if is_plain else awaited, method)
+        wrapper = iterate_sync if inspect.isgeneratorfunction(method) else iterate_async
+        return functools.update_wrapper(wrapper, method)
 
-    # -- around the user's methods ------------------------------------------------------------
+    # -- before a call ------------------------------------------------------------------------
 
-    async def _await_turn(self, ticket: Ticket) -> None:
-        """Hold an async call. Raises if it must not run."""
+    async def _wait_for_turn_async(self, ticket: Ticket) -> None:
+        """Hold an async call for as long as needed. Raise if it must not run."""
         async with self._async_turn:  # Calls that were held begin in their order.
             while self._is_held(ticket):  # noqa: ASYNC110 - another thread ends the hold
-                await asyncio.sleep(_LOOK_AGAIN_S)
+                await asyncio.sleep(_POLL_S)
 
     def _wait_for_turn(self, ticket: Ticket) -> None:
-        """Hold a plain call. Raises if it must not run."""
+        """Hold a sync call for as long as needed. Raise if it must not run."""
         number = ticket.number
         if ticket.is_step:
-            self._reached = max(self._reached, number)
-        while self._is_held(ticket) or number in self._paused or self._misses_step(ticket):
-            time.sleep(_LOOK_AGAIN_S)
-        if number in self._dropped:
+            self._last_reached = max(self._last_reached, number)
+        while self._is_held(ticket) or number in self._paused_steps or self._misses_step(ticket):
+            time.sleep(_POLL_S)
+        if number in self._withdrawn_steps:
             raise WorkerFailureError("the call was cancelled")
         if ticket.is_step:
-            self._passed = max(self._passed, number)
-            if self._skipped or self._dropped:
+            self._last_passed = max(self._last_passed, number)
+            if self._skipped_steps or self._withdrawn_steps:
                 self._forget_steps_before(number)
 
     def _is_held(self, ticket: Ticket) -> bool:
-        """Tell whether a failed step holds this call. Raises if the ranks are out of step."""
+        """Return whether a failed step holds this call. Raise if the ranks are out of step."""
         if self._refusal:
             if self._is_rescue(ticket):
                 return False
             raise WorkerFailureError(self._refusal)
-        if not self._failed:
+        if not self._failed_steps:
             return False
-        return any(ticket.number > above for above in self._failed.copy().values())
+        return any(ticket.number > above for above in self._failed_steps.copy().values())
 
-    def _is_rescue(self, ticket: Ticket | _Run) -> bool:
-        """Tell whether the program has called this rank alone, knowing that it is out of step."""
-        is_later = self._refused_up_to < ticket.number < math.inf
-        return bool(self._refusal) and is_later and not ticket.is_step
+    def _is_rescue(self, call: Ticket | _CountedCall) -> bool:
+        """Return whether the program has called this rank alone, knowing that it is out of step."""
+        is_later = self._refused_up_to < call.number < math.inf
+        return bool(self._refusal) and is_later and not call.is_step
 
-    def _refuse_collectives(self, run: _Run | None) -> None:
+    def _misses_step(self, ticket: Ticket) -> bool:
+        """Return whether an earlier step never got here, as when its arguments were unreadable."""
+        if self._is_rescue(ticket):
+            return False
+        previous = ticket.previous
+        if not isinstance(previous, int):
+            previous = previous[self._rank]
+        while previous in self._skipped_steps:
+            previous = self._skipped_steps[previous]
+        return previous > self._last_passed and self._has_process_group()
+
+    def _forget_steps_before(self, number: float) -> None:
+        for old_number in [*self._skipped_steps, *self._withdrawn_steps]:
+            if old_number < number:
+                self._skipped_steps.pop(old_number, None)
+                self._withdrawn_steps.discard(old_number)
+
+    def _has_process_group(self) -> bool:
+        return self._count(self._world_size) is not None
+
+    def _begin_counting(self, ticket: Ticket, is_sync: bool) -> _CountedCall | None:
+        """Record the start of a call. Without a process group there is nothing to record."""
+        counts = self._count(self._world_size)
+        if counts is None:
+            return None
+        call = _CountedCall(ticket.number, ticket.is_step, is_sync, counts)
+        self._running_calls.add(call)
+        if ticket.number in self._counts_by_step:  # The program has been told that it never ran.
+            self._running_calls.discard(call)
+            raise WorkerFailureError("the call was given up")
+        if len(self._running_calls) > 1:
+            for other in self._running_calls.copy():
+                if not other.is_sync:
+                    other.counts_before = None
+        return call
+
+    # -- after a call -------------------------------------------------------------------------
+
+    def _refuse_collectives_in_rescue(self, call: _CountedCall | None) -> None:
         """Raise if a rescue has begun a collective, which may have met one of another step."""
-        if run is None or not self._is_rescue(run):
+        if call is None or not self._is_rescue(call):
             return
-        counts = self._count_since(run.counts_before) or {}
+        counts = self._count_since(call.counts_before) or {}
         if any(counts.values()):
             raise WorkerFailureError(f"the call has used a collective, but {self._refusal}")
 
-    def _warn_of_unguarded_failure(self, name: str, error: BaseException) -> None:
+    def _note_failure(self, ticket: Ticket, holds_above: float) -> None:
+        """Hold the calls with numbers above `holds_above`, if a step has failed."""
+        is_awaited_step = ticket.is_step and ticket.number not in self._withdrawn_steps
+        if is_awaited_step and self._has_process_group():
+            self._failed_steps[ticket.number] = holds_above
+
+    def _warn_of_failure_outside_step(self, name: str, error: BaseException) -> None:
         """Warn once for each method. Only the caller knows whether other ranks have this call."""
-        is_new = isinstance(error, Exception) and name not in self._warned
-        if is_new and self._count(self._workers) is not None:
-            self._warned.add(name)
+        is_new = isinstance(error, Exception) and name not in self._warned_methods
+        if is_new and self._has_process_group():
+            self._warned_methods.add(name)
             log.warning(
                 "%s() has failed in rank %d of a process group, in a call that is not kept in "
                 "step. If other ranks have begun a collective in it, later collectives give wrong "
@@ -221,111 +275,83 @@ class StepGate:
                 self._rank,
             )
 
-    def _misses_step(self, ticket: Ticket) -> bool:
-        """Tell whether an earlier step never got here, as when its arguments could not be read."""
-        if self._is_rescue(ticket):
-            return False
-        previous = ticket.previous
-        if not isinstance(previous, int):
-            previous = previous[self._rank]
-        while previous in self._skipped:
-            previous = self._skipped[previous]
-        return previous > self._passed and self._count(self._workers) is not None
-
-    def _forget_steps_before(self, number: float) -> None:
-        for old in [*self._skipped, *self._dropped]:
-            if old < number:
-                self._skipped.pop(old, None)
-                self._dropped.discard(old)
-
-    def _begin(self, ticket: Ticket, is_plain: bool) -> _Run | None:
-        counts = self._count(self._workers)
-        if counts is None:
-            return None
-        run = _Run(ticket.number, ticket.is_step, is_plain, counts)
-        self._running.add(run)
-        if ticket.number in self._collectives:  # The program has been told that it never ran.
-            self._running.discard(run)
-            raise WorkerFailureError("the call was given up")
-        if len(self._running) > 1:
-            for other in self._running.copy():
-                if not other.is_plain:
-                    other.counts_before = None
-        return run
-
-    def _note_failure(self, ticket: Ticket, holds_above: float) -> None:
-        is_awaited = ticket.is_step and ticket.number not in self._dropped
-        if is_awaited and self._count(self._workers) is not None:
-            self._failed[ticket.number] = holds_above
-
-    def _end(self, run: _Run | None) -> None:
-        if run is None:
+    def _end_counting(self, call: _CountedCall | None) -> None:
+        """Record the end of a call, and remember how many collectives a step has begun."""
+        if call is None:
             return
-        if run.is_step:
-            self._collectives[run.number] = self._count_since(run.counts_before)
-            self._remembered.append(run.number)
-            while len(self._remembered) > _REMEMBERED_STEPS:
-                self._collectives.pop(self._remembered.popleft(), None)
-        self._running.discard(run)
+        if call.is_step:
+            self._counts_by_step[call.number] = self._count_since(call.counts_before)
+            self._remembered_steps.append(call.number)
+            while len(self._remembered_steps) > _REMEMBERED_STEPS:
+                self._counts_by_step.pop(self._remembered_steps.popleft(), None)
+        self._running_calls.discard(call)
 
-    def _count_since(self, before: Counts | None) -> Counts | None:
-        now = self._count(self._workers)
+    def _count_since(self, before: CollectiveCounts | None) -> CollectiveCounts | None:
+        """Return how many collectives have begun since the counts `before` were taken."""
+        now = self._count(self._world_size)
         if before is None or now is None:
             return None
         return {name: count - before.get(name, 0) for name, count in now.items()}
 
-    # -- for the program ----------------------------------------------------------------------
+    # -- the control methods ------------------------------------------------------------------
 
-    async def open(self, rank: int, workers: int, last_step: int) -> dict[str, bool]:
-        """Begin after `last_step`. Return for each method whether it is a plain one."""
+    async def reset(self, rank: int, world_size: int, last_step: int) -> dict[str, bool]:
+        """Begin with the step after `last_step`. Return for each method whether it is sync."""
         self._rank = rank
-        self._workers = workers
-        self._reached = self._passed = last_step
-        return self._is_plain
+        self._world_size = world_size
+        self._last_reached = last_step
+        self._last_passed = last_step
+        return self._is_sync_by_method
 
-    async def report(self, number: int, has_failed: bool) -> tuple[bool, Counts] | None:
-        """Return whether that step runs, and its collectives so far. None: no process group.
+    async def report(self, number: int, has_failed: bool) -> object:
+        """Return the `StepReport` of a step, or None if this worker has no process group.
 
-        A step that `has_failed` here, as by a deadline, does not begin after this.
+        A step that `has_failed` for this rank, for example by a deadline, can no longer begin.
         """
-        now = self._count(self._workers)
-        if now is None:
+        current_counts = self._count(self._world_size)
+        if current_counts is None:
             return None
-        none_begun = dict.fromkeys(now, 0)
-        if has_failed and self._collectives.setdefault(number, none_begun) is none_begun:
-            self._remembered.append(number)
-        for run in self._running.copy():
-            if run.number == number:
-                counts = self._count_since(run.counts_before)
-                if run in self._running:  # Else the next call's collectives may be among them.
-                    return True, counts or {}
-        return False, self._collectives.get(number, none_begun) or {}
+        zero_counts = dict.fromkeys(current_counts, 0)
+        if has_failed and self._counts_by_step.setdefault(number, zero_counts) is zero_counts:
+            self._remembered_steps.append(number)
+
+        for call in self._running_calls.copy():
+            if call.number == number:
+                counts = self._count_since(call.counts_before)
+                # If it has ended just now, the counts may include those of the next call.
+                if call in self._running_calls:
+                    return encode(StepReport(is_running=True, collectives=counts or {}))
+        counts = self._counts_by_step.get(number, zero_counts)
+        return encode(StepReport(is_running=False, collectives=counts or {}))
 
     async def clear(self, number: int, previous: int | None) -> None:
-        """Go on after a step that has failed or was withdrawn. `previous`: None if it is async."""
-        self._failed.pop(number, None)
+        """Go on after a step that has failed or was withdrawn.
+
+        `previous` is the sync step before it, or None if the step is async.
+        """
+        self._failed_steps.pop(number, None)
         if previous is not None:
-            self._skipped[number] = previous
+            self._skipped_steps[number] = previous
 
     async def refuse(self, reason: str, last_call: int) -> None:
-        """Refuse all calls from now on, but those to this rank alone that follow `last_call`."""
+        """Refuse all calls from now on, except for rescues that are made after `last_call`."""
         self._refused_up_to = last_call
         self._refusal = reason
 
-    async def pause(self, number: int) -> tuple[bool, bool]:
-        """Keep a cancelled plain step from beginning: until `resume`, or without peers for good.
+    async def pause(self, number: int) -> object:
+        """Keep a cancelled sync step from beginning until `resume`, and return a `PauseAnswer`.
 
-        Return whether this worker has a process group, and whether the step has begun.
+        Without a process group the other ranks do not matter, and the step is withdrawn at once.
         """
-        is_member = self._count(self._workers) is not None
-        if is_member:
-            self._paused.add(number)
+        has_process_group = self._has_process_group()
+        if has_process_group:
+            self._paused_steps.add(number)
         else:
-            self._dropped.add(number)
-        return is_member, number <= self._reached
+            self._withdrawn_steps.add(number)
+        return encode(PauseAnswer(has_process_group, has_begun=number <= self._last_reached))
 
     async def resume(self, number: int, is_withdrawn: bool) -> None:
-        """End the pause of a step: it runs, unless it is withdrawn."""
+        """End the pause of a step. It then runs, unless it is withdrawn."""
         if is_withdrawn:
-            self._dropped.add(number)
-        self._paused.discard(number)
+            self._withdrawn_steps.add(number)
+        self._paused_steps.discard(number)

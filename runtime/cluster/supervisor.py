@@ -1,30 +1,51 @@
-"""The processes of one worker group: started on their bundles, watched, restarted and ended."""
+"""Start, watch, restart and end the processes of one worker group.
+
+The group is a role of the program's job. The master never restarts that role by itself, because a
+new process has to be given the user's class and its arguments again. The supervisor does that.
+"""
 
 from __future__ import annotations
 
 import logging
 import os
-import re
 import sys
 import threading
 import time
 import weakref
-from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 from runtime.api import implicit_job
 from runtime.api.roles import build_add_request
 from runtime.base import futures
+from runtime.base.messages import decode, encode
+from runtime.base.threads import start_daemon
 from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
+from runtime.cluster import messages
+from runtime.cluster.builder import WorkerBuilder
 from runtime.cluster.bundles import Bundles
-from runtime.cluster.calls import CallPart, GroupCaller, MultiWorkerFuture
+from runtime.cluster.calls import CallPart, GroupCaller
+from runtime.cluster.layout import GroupLayout
+from runtime.cluster.messages import GroupSettings, GroupSetup, WorkerActivity, WorkerUsage
+from runtime.cluster.multi_future import MultiWorkerFuture
+from runtime.control.directory import ListNames
+from runtime.control.membership.messages import (
+    ActorStatus,
+    AddRoles,
+    GetExitCause,
+    GetMembershipStatus,
+    GetUpdate,
+    MembershipUpdate,
+    RemoveRole,
+    RestartRoles,
+    WaitForRemoval,
+)
 from runtime.control.membership.records import TiedBundles
-from runtime.control.public import run_with_client
+from runtime.control.public import ask_sync, run_with_client
 from runtime.errors import (
     Closed,
     MisuseError,
@@ -34,42 +55,35 @@ from runtime.errors import (
     join_names,
 )
 from runtime.job import ENV_NAME, IDENTITY_ENV, Entry, JobSpec, Resource, Restart, RoleSpec
-from runtime.plan import shipping
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries
 
 log = logging.getLogger(__name__)
 
-_HOST = "runtime.cluster.group_worker"
-_ANSWER_S, _RESTART_GRACE_S = 2.0, 0.5
-_GONE = ("failed", "exited")
-_CLEAN_ENDS = ("left", "exit 0", "exit 143", "SIGTERM", "stopped before it was started")
-"""The causes of a worker's end that has obeyed the request to stop."""
+T = TypeVar("T")
+
+_WORKER_MODULE = "runtime.cluster.group_worker"
+_ANSWER_TIMEOUT_S = 2.0
+"""How long a worker has to say what it is doing."""
+_RESTART_GRACE_S = 0.5
+"""How long a living worker has to end when its group restarts."""
+_SHORTEST_GRACE_S = 0.01
+_POLL_S = 0.02
+_CLEAN_EXITS = ("left", "succeeded", "terminated")
+"""The ways in which a worker ends when it obeys the request to stop."""
 _NOT_PASSED_ON = IDENTITY_ENV | {MASK_VARIABLE, "MASTER_ADDR", "MASTER_PORT"}
-"""Variables of the program that mean something else in a worker."""
+"""The program's environment variables that mean something else in a worker."""
 
 
-class WorkerBuilder:
-    """A class, or "pkg.mod:Class" for one that this program need not import, and the arguments of its constructor."""
+class BusyRank(NamedTuple):
+    """How long a rank has been in its current call, and where in it."""
 
-    def __init__(self, worker_class: Any, /, *args: Any, **kwargs: Any) -> None:
-        self.args, self.kwargs = args, kwargs
-        if isinstance(worker_class, str) and re.fullmatch(r"[\w.]+[.:][\w.]+", worker_class):
-            target = worker_class if ":" in worker_class else ":".join(worker_class.rsplit(".", 1))
-            self.entry = Entry("object", target)
-        elif callable(worker_class):
-            try:
-                self.entry = shipping.make_entry(worker_class)
-            except ValueError as error:
-                raise MisuseError(f"{worker_class!r} {error}") from None
-        else:
-            raise MisuseError(
-                f"{worker_class!r:.60}: give a class, 'pkg.mod:Class', or WorkerBuilder(Class, arguments)"
-            )
+    seconds: float
+    stack: str
 
 
 class GroupSupervisor:
-    """`settings` are for `hosting.Host`. `restarts`: how often dead workers are restarted without being asked."""
+    """Owns the processes of one `WorkerGroup`, and outlives it when the user drops the group."""
 
     def __init__(
         self,
@@ -77,108 +91,134 @@ class GroupSupervisor:
         bundles: Bundles,
         tied: list[TiedBundles],
         builder: WorkerBuilder,
-        settings: dict[str, Any],
-        restarts: int,
+        settings: GroupSettings,
+        max_restarts: int,
     ) -> None:
+        """Prepare a group on the `tied` ones of a cluster's `bundles`. No process starts yet.
+
+        `max_restarts` is how often dead workers are restarted without the user asking for it.
+        """
         self.name = name
         self.bundles = bundles
-        """All of the cluster's. `tied` says which of them are this supervisor's."""
-        self._tied = tied
         self._builder = builder
         self._settings = settings
-        self._restarts = restarts
-        self._node = context.get_current()
-        self.endpoint = self._node.endpoint
-        placed = self._placed = bundles.placed
-        self.places = [
-            (placed[node].node_rank, placed[node].gpu_ids[number : number + 1])
-            for node, numbers in tied
-            for number in numbers
-        ]
-        """By rank: its node of the job, and its GPU, if it has one."""
-        self._has_gpus = bool(placed[0].gpu_ids)
-        self._shares_gpus = self._has_gpus and len(set(self.places)) < len(self.places)
-        self.agents = [
-            implicit_job.get_agent_address(bundles.job_nodes[node]) for node, _ in self.places
-        ]
-        self.caller = GroupCaller(name, self.agents)
-        self.methods = set[str]()
+        self._layout = GroupLayout(bundles.placement_groups, tied, bundles.gpus_per_bundle)
+        self._job_context = context.get_current()
+        self.endpoint = self._job_context.endpoint
+        hosts = [bundles.job_nodes[place.job_node] for place in self._layout.places]
+        self._agents = [implicit_job.get_agent_address(host) for host in hosts]
+        self.caller = GroupCaller(name, self._agents)
+        self.methods: set[str] = set()
+        """The names of the workers' public methods."""
         self.group: weakref.ref[object] | None = None
-        """The user's handle, which `ending.register` sets."""
+        """The user's `WorkerGroup`, which `lifetimes.register` sets."""
         self.was_called = False
-        self._lock = threading.RLock()
-        self._died = threading.Event()
-        self._closed = False
-        self._news_at_close = sys.maxsize
-        """The version of the master's news when the supervisor was closed."""
-        self._removing = threading.RLock()
-        self._is_removed = False
-        self._master = "", 0
-        """`MASTER_ADDR` and `MASTER_PORT`."""
-        self._broken: set[int] = set()
-        """Ranks that live, but whose constructor has failed."""
-        self._stranded: list[Future[Any]] = []
-        """Calls that were given up, since they may wait in a collective for a rank that has raised."""
+        self._master_addr = ""
+        self._master_port = 0
 
-    def add(self, memory_limit: int) -> None:
-        """Start the processes."""
-        if self._shares_gpus and self._settings["rank_based_gpu_selection"]:
+        self._restart_lock = threading.RLock()
+        self._restarts_left = max_restarts
+        self._death_noticed = threading.Event()
+        self._unconstructed_ranks: set[int] = set()
+        """The ranks whose constructor has still to run, or has failed."""
+        self._stranded_calls: list[Future[Any]] = []
+        """Calls that were given up, since they may wait in a collective for a failed rank."""
+
+        self._removal_lock = threading.RLock()
+        self._is_closed = False
+        self._is_removed = False
+        self._version_at_close = sys.maxsize
+        """The version of the job's membership at the moment of `close`."""
+
+    @property
+    def has_job(self) -> bool:
+        """Return whether the job in which the workers were started still runs."""
+        return context.get_installed() is self._job_context
+
+    @property
+    def is_dropped(self) -> bool:
+        """Return whether the user's group has been garbage collected."""
+        return self.group is not None and self.group() is None
+
+    @property
+    def is_stranded(self) -> bool:
+        """Return whether some ranks may wait in a collective for ever."""
+        if self.caller.lockstep.fault:
+            return True
+        return any(not future.done() for future in self._stranded_calls)
+
+    # -- starting -----------------------------------------------------------------------------
+
+    def start_processes(self, memory_limit: int) -> None:
+        """Add the group's role to the job. A `memory_limit` of 0 means no limit."""
+        if self._layout.shares_gpus and self._settings.rank_based_gpu_selection:
             raise MisuseError(
                 f"rank_based_gpu_selection needs a different GPU for each worker of {self.name}: "
                 "give the cluster communication_backend='nccl', which keeps its bundles apart"
             )
-        env = _find_changed_variables() | self._settings["env_vars"]
-        resource = Resource(
-            accelerator=self.bundles.gpus_per_bundle if self._has_gpus else 0,
-            extra={"memory_limit": memory_limit} if memory_limit else {},
-        )
+        role = self._build_role(memory_limit)
+        request = decode(build_add_request(JobSpec(self.name, {self.name: role})), AddRoles)
+        request.roles[0].reservation = self.bundles.key
+        ask_sync(request)
+
+    def _build_role(self, memory_limit: int) -> RoleSpec:
+        """Describe the role, whose entry is `GroupWorker`."""
+        env = _find_changed_variables() | self._settings.env_vars
+        limits = {"memory_limit": memory_limit} if memory_limit else {}
         role = RoleSpec(
             self.name,
             "simple",
             self._builder.entry,
-            len(self.places),
+            len(self._layout.places),
             driver=False,
             env={name: value for name, value in env.items() if name not in IDENTITY_ENV},
-            resource=resource,
+            resource=Resource(accelerator=self._layout.gpus_per_worker, extra=limits),
             restart=Restart("one", 0),
         )
-        found = check_entries(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name]
-        preload = ("torch",) if role.entry.code and "torch" in sys.modules else found.preload or ()
-        role = replace(
+        # The user's class stands in as the entry, to be checked and to find what it imports.
+        checked_role = check_entries(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name]
+        preload = checked_role.preload or ()
+        if role.entry.code and "torch" in sys.modules:  # A pickled class has no source to look at.
+            preload = ("torch",)
+        return replace(
             role,
-            entry=Entry("object", f"{_HOST}:GroupWorker"),
-            preload=(*preload, _HOST, "runtime.plan.by_value"),
+            entry=Entry("object", f"{_WORKER_MODULE}:GroupWorker"),
+            preload=(*preload, _WORKER_MODULE, "runtime.plan.by_value"),
         )
-        request = build_add_request(JobSpec(self.name, {self.name: role}))
-        request["roles"][0]["reservation"] = self.bundles.key
-        implicit_job.ask(**request)
 
-    def create(self, ranks: Sequence[int]) -> None:
-        """Run the constructor in these ranks."""
-        self._broken.update(ranks)
+    def construct(self, ranks: Sequence[int]) -> None:
+        """Construct the user's object in these ranks, whose processes are new."""
+        self._unconstructed_ranks.update(ranks)
         run_with_client(lambda client: client.refresh(), "asyncio.to_thread")
-        if len(ranks) == len(self.places):
+        if len(ranks) == len(self._layout.places):
+            # They form a new process group, which gets a port of its own.
             self._release_port()
-            self._master = self.bundles.reserve_port(self._tied[0][0])
-        builder = self._builder
-        kind = builder.entry.code or builder.entry.target
-        settings = self._settings | {"workers": self._workers()}
-        settings["shares_gpus"] = self._shares_gpus
-        # The arguments follow in a call of their own: unpickling them may import a module that
-        # starts CUDA, which then no longer looks at the variables of the first step.
-        self._run_step(ranks, "group.load", kind, settings)
-        self.methods.update(*self._run_step(ranks, "group.create", builder.args, builder.kwargs))
-        if settings["backend"]:
-            # All constructors have returned, so a slow one does not use up the limit of this step.
-            self._run_step(ranks, "group.join")
-        self.caller.lockstep.open(ranks)
-        self._broken.clear()
-        self.caller.lost.difference_update(ranks)
-        if self._restarts:
-            self._watch(ranks)
+            first_node = self._layout.places[0].cluster_node
+            self._master_addr, self._master_port = self.bundles.reserve_port(first_node)
 
-    def _run_step(self, ranks: Sequence[int], method: str, *args: Any) -> list[Any]:
-        """Call a step of the workers' start in these ranks, and return their results."""
+        builder = self._builder
+        workers = self._layout.build_worker_setups(
+            self._settings, self._master_addr, self._master_port
+        )
+        setup = GroupSetup(self._settings, workers, self._layout.shares_gpus)
+        class_reference = builder.entry.code or builder.entry.target
+        self._call_ranks(ranks, messages.LOAD_METHOD, class_reference, encode(setup))
+        # The arguments follow in a call of their own: unpickling them may import a module that
+        # starts CUDA, which then no longer looks at the variables that the first call sets.
+        for names in self._call_ranks(ranks, messages.CREATE_METHOD, builder.args, builder.kwargs):
+            self.methods.update(names)
+        if self._settings.backend:
+            # All constructors have returned, so a slow one does not use up this call's time limit.
+            self._call_ranks(ranks, messages.JOIN_METHOD)
+
+        self.caller.lockstep.reset(ranks)
+        self._unconstructed_ranks.clear()
+        self.caller.dead_ranks.difference_update(ranks)
+        if self._restarts_left:
+            self._watch_for_deaths(ranks)
+
+    def _call_ranks(self, ranks: Sequence[int], method: str, *args: Any) -> list[Any]:
+        """Call a method of `GroupWorker` in these ranks, and return their results."""
         sent = self.caller.send(method, [CallPart(ranks, args, {})])
         results = MultiWorkerFuture(method, sent, ranks, give_up=lambda _: True)
         try:
@@ -186,258 +226,258 @@ class GroupSupervisor:
         finally:
             results.cancel()
 
-    def _watch(self, ranks: Sequence[int]) -> None:
-        for member in self.members():
-            if member["rank"] in ranks:
-                question = {"op": "fate", "peer": member["peer"], "quiet": True}
-                asking = self._node.control.ask("membership", question)
-                fate = futures.submit(asking, self._node.loop)
-                fate.add_done_callback(self._on_death)
+    # -- asking the workers -------------------------------------------------------------------
 
-    def _workers(self) -> list[dict[str, Any]]:
-        """By rank: its variables, and the arguments of `configure_worker`."""
-        workers = []
-        sizes = Counter(node for node, bundles in self._tied for _ in bundles)
-        before = Counter[int]()
-        share = self.bundles.gpus_per_bundle
-        for node, bundles in self._tied:
-            gpus = self._placed[node].gpu_ids
-            for bundle in bundles:
-                seen = self._list_visible_bundles(node, [bundle, *bundles])
-                visible = [gpus[one] for one in seen] if gpus else []
-                env = {
-                    "MASTER_ADDR": self._master[0],
-                    "MASTER_PORT": self._master[1],
-                    "NODE_RANK": list(sizes).index(node),
-                    "LOCAL_RANK": before[node],
-                    "LOCAL_WORLD_SIZE": sizes[node],
-                    MASK_VARIABLE: ",".join(dict.fromkeys(visible)),
-                }
-                before[node] += 1
-                configure = {
-                    "num_gpus": share if gpus else 0,
-                    "num_gpus_per_node": len(set(gpus)),
-                    "bundle_indices": (node, bundles) if bundle == bundles[0] else None,
-                }
-                own = {name: str(value) for name, value in env.items()} | self._settings["env_vars"]
-                gpu = gpus[bundle] if gpus else None
-                workers.append({"env": own, "configure": configure, "gpu": gpu})
-        return workers
+    def fetch_usage(self) -> list[WorkerUsage | None]:
+        """Return what each rank uses, or None for a rank that does not answer."""
+        return self._ask_all(messages.USAGE_METHOD, WorkerUsage)
 
-    def _list_visible_bundles(self, node: int, own_and_tied: list[int]) -> list[int]:
-        """Return the bundles whose GPUs a worker sees, in the order of its devices."""
-        if not self._settings["rank_based_gpu_selection"]:
-            return own_and_tied
-        return [bundle for other, bundles in self._tied if other == node for bundle in bundles]
-
-    def members(self) -> list[dict[str, Any]]:
-        self._refuse_closed()
-        return [
-            member
-            for member in implicit_job.ask("status")["members"]
-            if member["role"] == self.name
-        ]
-
-    def ask_all(self, method: str) -> list[Any]:
-        """What each `Host` answers at once; None of one that does not."""
-        self._refuse_closed()
-        workers = RoleGroup(self.name).options(timeout=_ANSWER_S, return_exceptions=True)
-        answers = workers.call(f"group.{method}").result()
-        return [None if isinstance(answer, Exception) else answer for answer in answers]
-
-    def busy(self) -> dict[int, tuple[float, str]]:
-        """By rank: for how long it has been in its call, and where."""
-        busy = {}
-        for rank, found in enumerate(self.ask_all("inspect")):
-            if found and found["busy_s"] is not None:
-                busy[rank] = found["busy_s"], found["stack"]
-            elif not found and (sent := self.caller.open[rank].copy().values()):
+    def fetch_busy_ranks(self) -> dict[int, BusyRank]:
+        """Return the ranks that are in a call."""
+        busy_ranks = {}
+        for rank, activity in enumerate(self._fetch_activities()):
+            if activity is not None:
+                if activity.busy_s is not None:
+                    busy_ranks[rank] = BusyRank(activity.busy_s, activity.stack)
+                continue
+            # A rank that does not answer counts as busy since its oldest call was sent.
+            sent_times = self.caller.open_calls[rank].copy().values()
+            if sent_times:
                 where = "without an answer: it is stopped, or C code holds its interpreter lock"
-                busy[rank] = time.monotonic() - min(sent), where
-        return busy
-
-    def give_up(self, ranks: list[int]) -> bool:
-        """Whether these ranks may wait for ever, since another has raised."""
-        if shares := any(found and found["in_group"] for found in self.ask_all("inspect")):
-            self._stranded = [
-                future for rank in ranks for future in list(self.caller.open[rank])[:1]
-            ]
-        return shares
-
-    def ready(self, only_rank: int | None = None) -> None:
-        """Before a call: wait for a restart. `only_rank` is for a call to one rank."""
-        self.was_called = True
-        with self._lock:
-            self._refuse_closed()
-            if self._restarts and (self._died.is_set() or self.caller.lost or self.is_stranded):
-                self._died.clear()
-                self._restarts -= 1
-                if ranks := self.restart():
-                    log.warning(
-                        "%s: rank %s is restarted; %d restarts are left",
-                        self.name,
-                        ranks,
-                        self._restarts,
-                    )
-                else:
-                    self._restarts += 1
-            if self.caller.lockstep.fault and not self._broken:
-                # A rank that waits in no collective can still save its state.
-                if only_rank is not None and only_rank not in self.busy():
-                    return
-                raise self.caller.lockstep.build_refusal()
-            if self.is_stranded or self._broken:
-                why = (
-                    "a constructor has failed"
-                    if self._broken
-                    else "workers still wait in a call in which another has raised"
-                )
-                raise WorkerFailureError(
-                    f"{self.name} cannot be called, since {why}: restart_failed_workers() first"
-                )
-
-    @property
-    def is_stranded(self) -> bool:
-        """Tell whether ranks may wait in a collective for good."""
-        is_out_of_step = bool(self.caller.lockstep.fault)
-        return is_out_of_step or any(not future.done() for future in self._stranded)
-
-    def _on_death(self, fate: Future[Any]) -> None:
-        def restart() -> None:
-            try:
-                self.ready()
-            except RuntimeFault as error:
-                level = logging.INFO if isinstance(error, Closed) else logging.ERROR
-                log.log(level, "%s is not restarted: %s", self.name, error)
-
-        if fate.cancelled() or fate.exception() or self._closed or self._died.is_set():
-            return
-        if threading.main_thread().is_alive():
-            self._died.set()
-            threading.Thread(target=restart, name=f"restart of {self.name}", daemon=True).start()
-
-    def restart(self) -> list[int]:
-        with self._lock:
-            members = self.members()
-            failed = {member["rank"] for member in members if member["state"] in _GONE}
-            failed |= self._broken
-            if not failed and not self.is_stranded:
-                # A step may have failed just now, or without anybody waiting for it.
-                self.caller.lockstep.decide_now()
-            together = len(self._broken) == len(members) or self.is_stranded
-            if not failed and not together:
-                return []
-            self._refuse_lost_hosts()
-            in_group = [found["in_group"] for found in self.ask_all("inspect") if found]
-            together = together or any(in_group) or not in_group
-            due = set(range(len(members))) if together else failed
-            self._broken |= due
-            implicit_job.ask(
-                "restart", role=self.name, only_gone=not together, grace_s=_RESTART_GRACE_S
-            )
-            while any(member["due"] for member in self.members()):
-                time.sleep(0.02)
-            pairs = zip(self.members(), members, strict=True)  # more may have died meanwhile
-            ranks = sorted(due | {now["rank"] for now, old in pairs if now["peer"] != old["peer"]})
-            self.create(ranks)
-            return ranks
-
-    @property
-    def has_job(self) -> bool:
-        """Tell whether the job in which the workers were started still runs."""
-        return context.get_installed() is self._node
-
-    @property
-    def is_dropped(self) -> bool:
-        """Tell whether the user's group has been collected."""
-        return self.group is not None and self.group() is None
+                busy_ranks[rank] = BusyRank(time.monotonic() - min(sent_times), where)
+        return busy_ranks
 
     def is_busy(self) -> bool:
-        """Return whether a call is on its way or runs, whoever has made it."""
+        """Return whether a call to the group is on its way or runs, whoever has made it."""
         if not self.has_job or self.is_stranded:
             return False
         # The workers are asked first: that passes the loop, which then knows the latest calls.
-        with suppress(RuntimeFault):  # it is being shut down, or its job ends
-            if self.busy():
+        with suppress(RuntimeFault):  # The group is being shut down, or its job ends.
+            if self.fetch_busy_ranks():
                 return True
         return bool(unfinished.list_calls(self.endpoint, [self.name]))
 
     def owns_queues(self) -> bool:
         """Return whether one of the workers owns a queue."""
-
-        def ask_names(peer: str) -> list[str]:
-            question = {"op": "names", "owner": peer}
-            return run_with_client(
-                lambda client: client.ask("directory", question), "asyncio.to_thread"
-            )
-
         try:
-            return any(ask_names(member["peer"]) for member in self.members())
+            return any(ask_sync(ListNames(member.peer)) for member in self._fetch_members())
         except RuntimeFault:
             return False
 
-    def close(self) -> None:
-        """Refuse further calls and restarts. Deaths from now on count in `remove`."""
-        was_closed = self._closed
-        self._closed = True
-        if self.has_job and not was_closed:
-            with suppress(RuntimeFault):  # the job has ended
-                self._news_at_close = implicit_job.ask("news", since=sys.maxsize)["version"]
+    def _fetch_activities(self) -> list[WorkerActivity | None]:
+        return self._ask_all(messages.INSPECT_METHOD, WorkerActivity)
 
-    def remove(self, grace_s: float) -> list[str]:
-        """End the workers of a closed supervisor, and return in sentences which did not end well.
+    def _ask_all(self, method: str, answer_type: type[T]) -> list[T | None]:
+        """Call a method that all ranks answer at once. A rank that does not gives None."""
+        self._check_open()
+        workers = RoleGroup(self.name).options(timeout=_ANSWER_TIMEOUT_S, return_exceptions=True)
+        answers: list[T | None] = []
+        for answer in workers.call(method).result():
+            if isinstance(answer, Exception):
+                answers.append(None)
+            else:
+                answers.append(decode(answer, answer_type))
+        return answers
 
-        They are killed after `grace_s` seconds.
+    def _fetch_members(self) -> list[ActorStatus]:
+        """Return what the master knows of each rank."""
+        self._check_open()
+        members = ask_sync(GetMembershipStatus()).members
+        return [member for member in members if member.role == self.name]
+
+    # -- failures and restarts ----------------------------------------------------------------
+
+    def ensure_callable(self, only_rank: int | None = None) -> None:
+        """Restart the group if that is due and allowed. Raise if it still cannot take a call.
+
+        `only_rank` is given for a call to one rank.
         """
-        # Only once: afterwards the name may be another group's.
-        with self._removing:
-            if self._is_removed or not self.has_job:
-                return []
-            ended = {}
-            with suppress(RuntimeFault):  # the job has ended, or the role was never added
-                implicit_job.ask("remove", role=self.name, grace_s=max(0.01, grace_s))
-                implicit_job.ask("removed", role=self.name, quiet=True)
-                self._release_port()
-                ended = implicit_job.ask("news", since=self._news_at_close)["ended"]
-            self._is_removed = True
-        # Without any grace, idle workers are killed as well.
-        expected = _CLEAN_ENDS if grace_s else (*_CLEAN_ENDS, "SIGKILL")
-        failed = [
-            f"{peer.rpartition('.')[0]} ({cause})"
-            for peer, cause in ended.items()
-            if peer.rpartition("-")[0] == self.name and cause not in expected
-        ]
-        if not failed:
-            return []
-        return [f"{join_names(sorted(failed), 4)} failed or did not end in time at the shutdown"]
+        self.was_called = True
+        with self._restart_lock:
+            self._check_open()
+            if self._restarts_left and (
+                self._death_noticed.is_set() or self.caller.dead_ranks or self.is_stranded
+            ):
+                self._restart_automatically()
 
-    def _release_port(self) -> None:
-        if (
-            self._master[1]
-            and implicit_job.ask("status")["nodes"][self.places[0][0]]["state"] == "up"
-        ):
-            implicit_job.ask_agent(self.agents[0], "release", self._master[1])
-
-    def _refuse_lost_hosts(self) -> None:
-        nodes = implicit_job.ask("status")["nodes"]
-        if lost := [nodes[n]["name"] for n, _ in self.places if nodes[n]["state"] == "lost"]:
-            raise ResourceInsufficientError(
-                f"host {lost[0]} is lost, with bundles of {self.name}: make a new cluster on the others"
+            if self._unconstructed_ranks:
+                reason = "a constructor has failed"
+            elif self.caller.lockstep.fault:
+                # A rank that waits in no collective can still save its state.
+                if only_rank is not None and only_rank not in self.fetch_busy_ranks():
+                    return
+                raise self.caller.lockstep.build_refusal()
+            elif self.is_stranded:
+                reason = "workers still wait in a call in which another has raised"
+            else:
+                return
+            raise WorkerFailureError(
+                f"{self.name} cannot be called, since {reason}: restart_failed_workers() first"
             )
 
-    def _refuse_closed(self) -> None:
-        if self._closed:
+    def mark_stranded(self, ranks: list[int]) -> bool:
+        """Record that these ranks may hang in a collective, since another rank has raised.
+
+        Return False, and record nothing, if the workers share no process group.
+        """
+        activities = self._fetch_activities()
+        if not any(activity and activity.has_process_group for activity in activities):
+            return False
+        oldest_calls: list[Future[Any]] = []
+        for rank in ranks:
+            oldest_calls += list(self.caller.open_calls[rank])[:1]
+        self._stranded_calls = oldest_calls
+        return True
+
+    def restart(self) -> list[int]:
+        """Restart the failed ranks, or all if they share a process group. Return those ranks."""
+        with self._restart_lock:
+            members = self._fetch_members()
+            failed = {member.rank for member in members if member.state in ("failed", "exited")}
+            failed |= self._unconstructed_ranks
+            if not failed and not self.is_stranded:
+                # A step may have failed just now, or without anybody waiting for it.
+                self.caller.lockstep.decide_now()
+            restarts_all = len(self._unconstructed_ranks) == len(members) or self.is_stranded
+            if not failed and not restarts_all:
+                return []
+            self._check_hosts_are_alive()
+
+            # A process group cannot take a new member. If no rank answers, there may be one.
+            activities = [activity for activity in self._fetch_activities() if activity]
+            if not activities or any(activity.has_process_group for activity in activities):
+                restarts_all = True
+            ranks = set(range(len(members))) if restarts_all else failed
+            self._unconstructed_ranks |= ranks
+            self._restart_processes(only_dead=not restarts_all)
+
+            # More may have died meanwhile, and the master has restarted those as well.
+            for new, old in zip(self._fetch_members(), members, strict=True):
+                if new.peer != old.peer:
+                    ranks.add(new.rank)
+            self.construct(sorted(ranks))
+            return sorted(ranks)
+
+    def _restart_processes(self, *, only_dead: bool) -> None:
+        """Have the master start new processes, and wait until it has begun with all of them."""
+        ask_sync(RestartRoles(self.name, only_gone=only_dead, grace_s=_RESTART_GRACE_S))
+        while any(member.start_pending for member in self._fetch_members()):
+            time.sleep(_POLL_S)
+
+    def _restart_automatically(self) -> None:
+        """Use up one restart. It counts also if it fails, but not if there was nothing to do."""
+        self._death_noticed.clear()
+        self._restarts_left -= 1
+        ranks = self.restart()
+        if not ranks:
+            self._restarts_left += 1
+            return
+        log.warning(
+            "%s: rank %s is restarted; %d restarts are left", self.name, ranks, self._restarts_left
+        )
+
+    def _watch_for_deaths(self, ranks: Sequence[int]) -> None:
+        """Have `_on_death` called when the current process of one of these ranks ends."""
+        control = self._job_context.control
+        for member in self._fetch_members():
+            if member.rank in ranks:
+                query = control.ask(GetExitCause(member.peer), quiet=True)
+                exit_cause = futures.submit(query, self._job_context.loop)
+                exit_cause.add_done_callback(self._on_death)
+
+    def _on_death(self, exit_cause: Future[Any]) -> None:
+        """Begin a restart on a thread of its own, since this is called on the peer loop."""
+        if exit_cause.cancelled() or exit_cause.exception():
+            return
+        if self._is_closed or self._death_noticed.is_set():
+            return
+        if threading.main_thread().is_alive():
+            self._death_noticed.set()
+            start_daemon(f"restart of {self.name}", self._restart_in_background)
+
+    def _restart_in_background(self) -> None:
+        try:
+            self.ensure_callable()
+        except RuntimeFault as error:
+            level = logging.INFO if isinstance(error, Closed) else logging.ERROR
+            log.log(level, "%s is not restarted: %s", self.name, error)
+
+    def _check_hosts_are_alive(self) -> None:
+        job_nodes = ask_sync(GetMembershipStatus()).nodes
+        for place in self._layout.places:
+            host = job_nodes[place.job_node]
+            if host.state == "lost":
+                raise ResourceInsufficientError(
+                    f"host {host.name} is lost, with bundles of {self.name}: make a new cluster on "
+                    "the others"
+                )
+
+    # -- ending -------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Refuse further calls and restarts. `remove` reports the deaths from now on."""
+        was_closed = self._is_closed
+        self._is_closed = True
+        if self.has_job and not was_closed:
+            with suppress(RuntimeFault):  # The job has ended.
+                self._version_at_close = ask_sync(GetUpdate(since=sys.maxsize)).version
+
+    def remove(self, grace_s: float) -> list[str]:
+        """End the workers after `close`, and kill those that are left after `grace_s` seconds.
+
+        Return a sentence for the user if some did not end well.
+        """
+        # This happens only once, since afterwards the name may be another group's.
+        with self._removal_lock:
+            if self._is_removed or not self.has_job:
+                return []
+            failures = []
+            with suppress(RuntimeFault):  # The job has ended, or the role was never added.
+                ask_sync(RemoveRole(self.name, grace_s=max(_SHORTEST_GRACE_S, float(grace_s))))
+                ask_sync(WaitForRemoval(self.name), quiet=True)
+                self._release_port()
+                update = ask_sync(GetUpdate(since=self._version_at_close))
+                # Without any grace, even idle workers are killed.
+                failures = self._describe_bad_exits(update, expects_kills=not grace_s)
+            self._is_removed = True
+        if not failures:
+            return []
+        return [f"{join_names(sorted(failures), 4)} failed or did not end in time at the shutdown"]
+
+    def _describe_bad_exits(self, update: MembershipUpdate, *, expects_kills: bool) -> list[str]:
+        """Return the name and exit cause of each of this group's workers that has ended badly."""
+        descriptions = []
+        for peer, exit_kind in update.exit_kinds.items():
+            # The name of a process is "<role>-<rank>.<random>".
+            actor = peer.rpartition(".")[0]
+            role = peer.rpartition("-")[0]
+            is_expected = exit_kind in _CLEAN_EXITS or (expects_kills and exit_kind == "killed")
+            if role == self.name and not is_expected:
+                descriptions.append(f"{actor} ({update.ended[peer]})")
+        return descriptions
+
+    def _release_port(self) -> None:
+        """Give `MASTER_PORT` back to the agent of rank 0, unless its host is gone."""
+        if not self._master_port:
+            return
+        job_nodes = ask_sync(GetMembershipStatus()).nodes
+        if job_nodes[self._layout.places[0].job_node].state == "up":
+            implicit_job.ask_agent(self._agents[0], "release", self._master_port)
+
+    def _check_open(self) -> None:
+        if self._is_closed:
             raise Closed(f"the group {self.name} is shut down")
         if not self.has_job:
             raise Closed(f"the group {self.name} is shut down, since its job has ended")
 
 
 def _find_changed_variables() -> dict[str, str]:
-    """Return the environment variables that this process has set since it became part of the job."""
+    """Return the environment variables that this process has set since it joined the job."""
     spec = context.get_identity()
-    at_start = spec.env if spec else os.environ
-    return {
-        name: value
-        for name, value in os.environ.copy().items()
-        if value != at_start.get(name) and ENV_NAME.fullmatch(name) and name not in _NOT_PASSED_ON
-    }
+    env_at_start = spec.env if spec else os.environ
+    changed = {}
+    for name, value in os.environ.copy().items():
+        may_be_passed_on = ENV_NAME.fullmatch(name) and name not in _NOT_PASSED_ON
+        if may_be_passed_on and value != env_at_start.get(name):
+            changed[name] = value
+    return changed

@@ -1,4 +1,7 @@
-"""`VirtualCluster`: a program's handle on a reservation in the master (`control/membership/reservations.py`)."""
+"""Provide `VirtualCluster`: a program's handle on bundles that the master reserves for it.
+
+The master's side of this is `control/membership/reservations.py`.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,7 @@ import logging
 import sys
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from numbers import Real
 from typing import Any, Self
 
@@ -16,26 +18,36 @@ from runtime.base import program
 from runtime.base.checks import check_int, check_seconds
 from runtime.cluster import lifetimes
 from runtime.cluster.bundles import Bundles, PlacementGroup
+from runtime.control.membership.messages import AssignBundles, ReserveBundles
 from runtime.control.membership.records import TiedBundles
-from runtime.control.membership.reservations import Assign, Reserve
+from runtime.control.public import ask_sync
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError, RuntimeFault
 from runtime.plan.hosts import parse_hosts
 
 log = logging.getLogger(__name__)
 
 _LOST_WORK = RuntimeFault("work was cut off")
-"""What a job is ended with, so that it is not listed as finished."""
+"""The error with which a job is ended, so that it is not listed as finished."""
+_ANY_PORT = (0, 1)
+"""This range has only port 0, which lets the kernel choose."""
 
 
 class VirtualCluster:
-    """So many bundles on each of some nodes. Nothing starts before it is needed, and `with` shuts it down.
+    """A number of bundles on each of some nodes. A bundle is the room for one worker.
 
-    The nodes lie on `hosts`, else on those of the Slurm allocation or of the program's job, else on this machine. A bundle is
-    a GPU if there are any, unless `use_gpus=False`; `gpus_per_bundle=0.5` makes it half of one. `gpu_ids` is "auto", a list, or a
-    list for each node. With `wait`, a cluster that does not fit waits for room, and raises `Timeout` after `timeout` seconds. With
-    `enable_colocation` several groups share the bundles. `communication_backend` gives each group a process group.
-    `monitor_memory` shows the workers' memory in `peer-runtime status`. `port_range` is (low, high) for `MASTER_PORT`, high
-    excluded. `launch_options` go to `runtime.start`, if this is the program's first cluster."""
+    Nothing starts before it is needed, and `with` shuts the cluster down. Its nodes lie on `hosts`,
+    else on those of the Slurm allocation or of the program's job, else on this host.
+
+    - A bundle is one GPU if there are any, unless `use_gpus=False`. With `gpus_per_bundle=0.5` it
+      is half of one. `gpu_ids` is "auto", a list, or a list for each node.
+    - `wait` makes a cluster that does not fit wait for room, and raise `Timeout` after `timeout`
+      seconds.
+    - `enable_colocation` lets several groups share the bundles.
+    - `communication_backend` gives each group a process group.
+    - `monitor_memory` shows the workers' memory in `peer-runtime status`.
+    - `port_range` is (low, high) for `MASTER_PORT`, with high excluded.
+    - `launch_options` go to `runtime.start`, if this is the program's first cluster.
+    """
 
     def __init__(
         self,
@@ -55,55 +67,62 @@ class VirtualCluster:
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        self._counts = _check_counts(bundle_ct_per_node_list)
-        self._gpu_ids = _split_gpu_ids(gpu_ids, self._counts)
-        self._use_gpus = use_gpus
-        self._max_groups = None if enable_colocation else 1
-        """How many groups may have one bundle. None: any number."""
-        if max_colocated_worker_groups is not None:
-            self._max_groups = check_int(
-                "max_colocated_worker_groups", max_colocated_worker_groups, 1
-            )
+        self._bundle_counts = _check_bundle_counts(bundle_ct_per_node_list)
+        self._gpu_ids = _split_gpu_ids(gpu_ids, self._bundle_counts)
+        self._use_gpus = None if use_gpus is None else bool(use_gpus)
+        self._max_groups = _check_colocation(enable_colocation, max_colocated_worker_groups)
         self.communication_backend = _check_backend(communication_backend)
-        self.gpus_per_bundle = _check_share(gpus_per_bundle)
-        self.name = name or f"VirtualCluster({self._counts})"
+        self.gpus_per_bundle = _check_gpus_per_bundle(gpus_per_bundle)
+        self.name = name or f"VirtualCluster({self._bundle_counts})"
         self.monitor_memory = monitor_memory
-        self._ports = _check_ports(port_range)
-        self._hosts = hosts if hosts is None or isinstance(hosts, str) else ",".join(hosts)
-        self._options = launch_options or {}
-        self._wait = bool(wait)
+        self._port_range = _check_port_range(port_range)
+        if hosts is not None and not isinstance(hosts, str):
+            hosts = ",".join(hosts)
+        self._hosts = hosts
+        self._launch_options = launch_options or {}
+        self._waits_for_room = bool(wait)
         self._timeout = _check_timeout(timeout, wait)
 
-        self._reserving = threading.Lock()
+        self._reservation_lock = threading.Lock()
         self._bundles: Bundles | None = None
-        """Set from the moment that they are asked for until the cluster is shut down."""
-        lifetimes.watch(self)
+        """It is set from the moment that they are asked for until the cluster is shut down."""
+        lifetimes.sweep_when_dropped(self)
 
     def world_size(self) -> int:
         """Return the number of bundles."""
-        return sum(self._counts)
+        return sum(self._bundle_counts)
 
     def node_count(self) -> int:
-        """Count the nodes that have bundles. Only these count where a node is given by its number."""
-        return sum(map(bool, self._counts))
+        """Return the number of nodes that have bundles. Only these nodes have a number."""
+        return len(self._list_node_sizes())
 
     def get_placement_groups(self) -> list[PlacementGroup]:
-        """Reserve the bundles unless that is done, and return each node's `host`, `bundle_count` and `gpu_ids`. Raises
-        `ResourceInsufficientError`."""
-        return list(self._get_bundles().placed)
+        """Return each node's `host`, `bundle_count` and `gpu_ids`.
+
+        The first call reserves the bundles, and may raise `ResourceInsufficientError`.
+        """
+        return list(self._ensure_reserved().placement_groups)
 
     def get_master_address_and_port(self, node: int = 0) -> tuple[str, int]:
-        """A new port each time. A host's last 256 stay reserved; a server can listen there with `SO_REUSEADDR`, as torch's does."""
-        return self._get_bundles().reserve_port(node)
+        """Return the address of a node, and each time a new free port there.
+
+        A host's last 256 ports stay reserved. A server can listen on one with `SO_REUSEADDR`, as
+        torch's does.
+        """
+        return self._ensure_reserved().reserve_port(node)
 
     def shutdown(self) -> bool:
-        """End its groups as their `shutdown()` does, and give its bundles back. The program's last cluster ends the job."""
+        """End the cluster's groups as their `shutdown()` does, and give its bundles back.
+
+        Return False if work was lost. The program's last cluster also ends the job.
+        """
         bundles = self._bundles
         if bundles is None:
             return True
-        problems = lifetimes.shut_down(list(bundles.supervisors), lifetimes.TIMEOUT_S)
+        problems = lifetimes.shut_down(lifetimes.list_supervisors(bundles), lifetimes.TIMEOUT_S)
         # In a `finally` block, the exception that is on its way out decides how the job is listed.
-        self._release(bundles, _LOST_WORK if problems else sys.exception())
+        job_error = _LOST_WORK if problems else sys.exception()
+        self._release(bundles, job_error)
         return not problems
 
     def __enter__(self) -> Self:
@@ -114,16 +133,23 @@ class VirtualCluster:
         if bundles is None:
             return
         has_failed = program.is_failure(error)
-        is_finished = lifetimes.shut_down_unasked(list(bundles.supervisors), force=has_failed)
-        self._release(bundles, error if has_failed or is_finished else _LOST_WORK)
+        supervisors = lifetimes.list_supervisors(bundles)
+        is_finished = lifetimes.shut_down_implicitly(supervisors, force=has_failed)
+        if not has_failed and not is_finished:
+            error = _LOST_WORK
+        self._release(bundles, error)
 
-    def _get_bundles(self) -> Bundles:
+    def _list_node_sizes(self) -> list[int]:
+        return [count for count in self._bundle_counts if count]
+
+    def _ensure_reserved(self) -> Bundles:
         """Return the bundles, and reserve them first unless that is done."""
-        with self._reserving:
+        with self._reservation_lock:
             if self._bundles is not None:
                 return self._bundles
-            bundles = Bundles(self, self.gpus_per_bundle, self._ports)
+            bundles = Bundles(self, self.gpus_per_bundle, self._port_range)
             try:
+                self._join_job(bundles)
                 self._reserve(bundles)
             except BaseException:
                 # The master may have granted them just as the wait was given up, or just after
@@ -132,67 +158,76 @@ class VirtualCluster:
                 raise
             return bundles
 
-    def _reserve(self, bundles: Bundles) -> None:
+    def _join_job(self, bundles: Bundles) -> None:
+        """Start the program's job unless it runs, and count this cluster among its users."""
         with implicit_job.lock:
             lifetimes.sweep()
-            implicit_job.join(self._hosts, self._options)
+            implicit_job.join(self._hosts, self._launch_options)
             lifetimes.end_with_program()
             implicit_job.clusters.append(bundles)
             self._bundles = bundles
+
+    def _reserve(self, bundles: Bundles) -> None:
+        """Reserve the bundles. Wait for room only if this program cannot make any itself."""
         hosts = parse_hosts(self._hosts, "hosts") if self._hosts else []
-        wish = Reserve(
+        request = ReserveBundles(
             key=bundles.key,
-            name=self.name,
-            bundle_counts=self._counts,
+            name=str(self.name),
+            bundle_counts=self._bundle_counts,
             gpus_per_bundle=self.gpus_per_bundle,
-            use_gpus=None if self._use_gpus is None else bool(self._use_gpus),
+            use_gpus=self._use_gpus,
             gpu_ids=self._gpu_ids,
             hosts=[host.name for host in hosts],
             apart=self.communication_backend == "nccl",
-            wait=False,
         )
         try:
-            lifetimes.with_room(lambda: bundles.reserve(wish, None), bundles)
+            lifetimes.retry_after_making_room(lambda: bundles.reserve(request, None), bundles)
         except ResourceInsufficientError:
-            if not self._wait:
+            if not self._waits_for_room:
                 raise
-        if not bundles.placed:
-            bundles.reserve(replace(wish, wait=True), self._timeout)
+        if not bundles.placement_groups:
+            request.wait = True
+            bundles.reserve(request, self._timeout)
+
         expects_gpus = self._gpu_ids or self.communication_backend == "nccl"
-        if expects_gpus and not bundles.placed[0].gpu_ids:
+        if expects_gpus and not bundles.placement_groups[0].gpu_ids:
             log.warning("%s has no GPUs: its workers use the CPU, and gloo", self.name)
 
-    def _release(self, bundles: Bundles, error: BaseException | None) -> None:
+    def _release(self, bundles: Bundles, job_error: BaseException | None) -> None:
+        """Give the bundles back. If nothing else uses the job, end it with `job_error`."""
         with implicit_job.lock:
             bundles.release()
             if self._bundles is bundles:
                 self._bundles = None
-                lifetimes.sweep()  # a dropped cluster does not keep the job
-                implicit_job.end_if_unused(error)
+                lifetimes.sweep()  # A dropped cluster does not keep the job.
+                implicit_job.end_if_unused(job_error)
 
     def _assign(
-        self, name: str, per_node: int | Sequence[int] | None, tied: Sequence[TiedBundles] | None
+        self, role: str, per_node: int | Sequence[int] | None, tied: Sequence[TiedBundles] | None
     ) -> tuple[Bundles, list[TiedBundles]]:
         """Have the master give a group its bundles. Return all of the cluster, and the group's."""
         bundles = self._bundles
         if bundles is None:
-            raise Closed(f"the cluster of {name} is shut down")
-        sizes = [count for count in self._counts if count]
+            raise Closed(f"the cluster of {role} is shut down")
+        request = AssignBundles(bundles.key, role, self._max_groups)
         if tied is not None:
-            entry = Assign(
-                bundles.key, name, self._max_groups, tied=_check_tied(tied, sizes, per_node)
-            )
+            request.tied = _check_tied(tied, self._list_node_sizes(), per_node)
         else:
-            counts = _check_workers_per_node(per_node, sizes)
-            entry = Assign(bundles.key, name, self._max_groups, counts=counts)
-        assigned = lifetimes.with_room(lambda: implicit_job.ask(**entry.to_message()), bundles)
-        return bundles, [(node, list(numbers)) for node, numbers in assigned]
+            request.counts = _check_workers_per_node(per_node, self._list_node_sizes())
+        return bundles, lifetimes.retry_after_making_room(lambda: ask_sync(request), bundles)
 
 
-def _check_counts(counts: Sequence[int]) -> list[int]:
+def _check_bundle_counts(counts: Sequence[int]) -> list[int]:
     if not isinstance(counts, Sequence) or not any(counts):
         raise MisuseError(f"VirtualCluster({counts!r}): give the bundles of each node, as [8, 8]")
     return [check_int("a node's bundles", count, 0) for count in counts]
+
+
+def _check_colocation(is_enabled: bool, max_groups: int | None) -> int | None:
+    """Return how many groups may share a bundle, or None for any number."""
+    if max_groups is not None:
+        return check_int("max_colocated_worker_groups", max_groups, 1)
+    return None if is_enabled else 1
 
 
 def _check_backend(backend: str | None) -> str | None:
@@ -202,17 +237,16 @@ def _check_backend(backend: str | None) -> str | None:
     return name
 
 
-def _is_number(value: Any) -> bool:
-    return isinstance(value, Real) and not isinstance(value, bool)
-
-
-def _check_share(share: float) -> float:
-    if not _is_number(share) or not 0 < share <= 1:
+def _check_gpus_per_bundle(share: Any) -> float:
+    """Return the share as a float, or as the int 1, which `configure_worker` then gets."""
+    is_number = isinstance(share, Real) and not isinstance(share, bool)
+    if not is_number or not 0 < share <= 1:
         raise MisuseError(
             f"gpus_per_bundle={share!r}: write a number above 0 and up to 1. For no GPUs say "
-            "use_gpus=False; for workers that see several GPUs, tie bundles with bundle_indices_list"
+            "use_gpus=False; for workers that see several GPUs, tie bundles with "
+            "bundle_indices_list"
         )
-    return 1 if share == 1 else float(share)  # `configure_worker` gets a whole GPU as an int
+    return 1 if share == 1 else float(share)
 
 
 def _check_timeout(timeout: float | None, wait: bool) -> float | None:
@@ -221,65 +255,87 @@ def _check_timeout(timeout: float | None, wait: bool) -> float | None:
     return check_seconds("timeout", timeout, above_0=True)
 
 
-def _check_ports(ports: tuple[int, int] | None) -> tuple[int, int]:
+def _check_port_range(ports: tuple[int, int] | None) -> tuple[int, int]:
     if ports and not 0 < ports[0] < ports[-1] <= 65536:
         raise MisuseError(f"port_range={ports!r}: write (low, high), of which high is excluded")
-    return ports or (0, 1)  # port 0 lets the kernel choose
+    return ports or _ANY_PORT
 
 
 def _check_tied(
-    tied: Sequence[TiedBundles], sizes: list[int], per_node: int | Sequence[int] | None
+    tied: Sequence[TiedBundles], node_sizes: list[int], per_node: int | Sequence[int] | None
 ) -> list[TiedBundles]:
-    """Return `bundle_indices_list` as plain lists. Raises `MisuseError` if it names no bundles of the cluster."""
-    existing = {(node, bundle) for node, size in enumerate(sizes) for bundle in range(size)}
+    """Return `bundle_indices_list` as lists of ints. Raises `MisuseError` if it is wrong."""
     try:
-        # An empty list of bundles stands as -1, which does not exist.
-        named = [(node, bundle) for node, bundles in tied for bundle in bundles or [-1]]
-        is_each_once = 0 < len(named) == len(existing.intersection(named))
-    except (TypeError, ValueError):
-        is_each_once = False
-    if per_node is not None or not is_each_once:
+        is_valid = _names_each_bundle_at_most_once(tied, node_sizes)
+    except (TypeError, ValueError):  # It does not have the form of pairs.
+        is_valid = False
+    if per_node is not None or not is_valid:
         raise MisuseError(
             f"bundle_indices_list={tied!r:.100}: write [(node, [bundle, ...]), ...], each bundle "
-            f"of {sizes} once at most, and no workers_per_node"
+            f"of {node_sizes} once at most, and no workers_per_node"
         )
-    return [(int(node), [int(bundle) for bundle in bundles]) for node, bundles in tied]
+    return [(int(node), list(map(int, bundles))) for node, bundles in tied]
 
 
-def _check_workers_per_node(per_node: int | Sequence[int] | None, sizes: list[int]) -> list[int]:
+def _names_each_bundle_at_most_once(tied: Sequence[TiedBundles], node_sizes: list[int]) -> bool:
+    """Return whether `tied` names only existing bundles, none twice, and has no empty list."""
+    unnamed: set[tuple[int, int]] = set()
+    for node, size in enumerate(node_sizes):
+        unnamed.update((node, bundle) for bundle in range(size))
+    for node, bundles in tied:
+        if not bundles:
+            return False
+        for bundle in bundles:
+            if (node, bundle) not in unnamed:
+                return False
+            unnamed.remove((node, bundle))
+    return len(unnamed) < sum(node_sizes)
+
+
+def _check_workers_per_node(
+    per_node: int | Sequence[int] | None, node_sizes: list[int]
+) -> list[int]:
     """Return the workers of each node, if they are given. Raises `MisuseError` for too many."""
     if per_node is None:
         return []
-    given = per_node if isinstance(per_node, Sequence) else [per_node] * len(sizes)
-    counts = [check_int("workers_per_node", count, 0) for count in given]
-    is_too_many = any(count > size for count, size in zip(counts, sizes, strict=False))
-    if len(counts) != len(sizes) or not any(counts) or is_too_many:
+    requested = per_node if isinstance(per_node, Sequence) else [per_node] * len(node_sizes)
+    counts = [check_int("workers_per_node", count, 0) for count in requested]
+    is_too_many = any(count > size for count, size in zip(counts, node_sizes, strict=False))
+    if len(counts) != len(node_sizes) or not any(counts) or is_too_many:
         raise MisuseError(
-            f"workers_per_node={per_node!r}: the cluster's nodes have {sizes} bundles"
+            f"workers_per_node={per_node!r}: the cluster's nodes have {node_sizes} bundles"
         )
     return counts
 
 
-def _split_gpu_ids(gpu_ids: Any, counts: list[int]) -> list[list[int]]:
+def _split_gpu_ids(gpu_ids: Any, bundle_counts: list[int]) -> list[list[int]]:
     """Return a list of GPU ids for each node, or no lists for "auto"."""
     if gpu_ids is None or gpu_ids == "auto":
         return []
-    is_list = isinstance(gpu_ids, Sequence) and not isinstance(gpu_ids, str)
-    given = list(gpu_ids) if is_list else []
-    if all(isinstance(one, Sequence) for one in given):
-        by_node = given
-    elif len(given) == sum(counts):  # one id for each bundle of the cluster
-        ends = accumulate(counts)
-        by_node = [given[end - count : end] for count, end in zip(counts, ends, strict=True)]
-    elif len(given) == max(counts):  # the same ids on each node
-        by_node = [given[:count] for count in counts]
-    else:
-        by_node = []
-    lengths = [len(ids) for ids in by_node]
-    different = [len(set(ids)) for ids in by_node]
-    if lengths != counts or different != counts:
+    ids_by_node = []
+    if isinstance(gpu_ids, Sequence) and not isinstance(gpu_ids, str):
+        ids_by_node = _group_ids_by_node(list(gpu_ids), bundle_counts)
+
+    id_counts = [len(ids) for ids in ids_by_node]
+    distinct_counts = [len(set(ids)) for ids in ids_by_node]
+    if id_counts != bundle_counts or distinct_counts != bundle_counts:
         raise MisuseError(
             f"gpu_ids={gpu_ids!r}: write 'auto', or as many different numbers as the nodes have "
-            f"bundles, {counts}"
+            f"bundles, {bundle_counts}"
         )
-    return [[check_int("a GPU's id", number, 0) for number in ids] for ids in by_node]
+    checked = []
+    for ids in ids_by_node:
+        checked.append([check_int("a GPU's id", gpu_id, 0) for gpu_id in ids])
+    return checked
+
+
+def _group_ids_by_node(ids: list[Any], bundle_counts: list[int]) -> list[Any]:
+    """Read the three forms of `gpu_ids`. Return no lists if it has none of them."""
+    if all(isinstance(node_ids, Sequence) for node_ids in ids):
+        return ids
+    if len(ids) == sum(bundle_counts):  # There is one id for each bundle of the cluster.
+        bounds = pairwise(accumulate(bundle_counts, initial=0))
+        return [ids[start:end] for start, end in bounds]
+    if len(ids) == max(bundle_counts):  # Each node uses the same ids.
+        return [ids[:count] for count in bundle_counts]
+    return []

@@ -10,13 +10,14 @@ import sys
 from collections import Counter
 from dataclasses import replace
 from secrets import token_hex
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-from runtime.base.messages import Payload
+from runtime.base.messages import Payload, encode
 from runtime.config import read_config
 from runtime.errors import RendezvousError
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, format_actor_name
 from runtime.plan.assignment import Assignment, EmbeddedRanks
+from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 from runtime.processes.jobdir import choose_job_dir
 from runtime.transport.security import Security
 
@@ -104,7 +105,7 @@ class EmbeddedJob:
             job_id=self._run_id,
             job=JobSpec(self._run_id, roles),
             first_host=self.leaders[0].host,
-            entry=self._describe_for_master(actors) if node_rank == 0 else {},
+            entry=encode(self._describe_for_master(actors)) if node_rank == 0 else {},
             host=self.leaders[node_rank].host,
             job_dir=choose_job_dir(token_hex(4), os.environ),
             log_dir="",
@@ -136,17 +137,17 @@ class EmbeddedJob:
             security=keys._replace(allowed=allowed_keys),
         )
 
-    def _describe_for_master(self, actors: tuple[ActorInfo, ...]) -> dict[str, Any]:
-        """Build the log entry with which the control plane begins the job."""
+    def _describe_for_master(self, actors: tuple[ActorInfo, ...]) -> JobSetup:
+        """Build what the control plane needs to begin the job."""
         placed: dict[str, list[tuple[int, int]]] = {}
         for actor in sorted(actors, key=lambda actor: actor.rank):
             placed.setdefault(actor.role, []).append((actor.node_rank, actor.restart_count))
-        return {
-            "settings": {"embedded": True},
-            "nodes": [{"name": leader.host} for leader in self.leaders],
-            "roles": [{"name": role, "driver": True} for role in placed],
-            "placed": placed,
-        }
+        return JobSetup(
+            settings=JobSettings(embedded=True),
+            nodes=[HostDescription(name=leader.host) for leader in self.leaders],
+            roles=[RoleDescription(name=role, driver=True) for role in placed],
+            placed=placed,
+        )
 
 
 def _group_by_node(records: list[RankRecord]) -> list[list[int]]:

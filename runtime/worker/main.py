@@ -57,6 +57,13 @@ def _extend_import_path(folders: Sequence[str]) -> None:
     sys.path[:] = [*before, *sys.path, *after]
 
 
+def _report_serving(node_thread: NodeThread) -> None:
+    """Tell the master that this worker's role only answers calls."""
+    from runtime.control.membership.messages import ReportServing  # Scripts need no msgspec.
+
+    node_thread.run(node_thread.node.control.ask(ReportServing()))
+
+
 class _WorkerLifecycle:
     """Loads one worker's entry, runs it, and cleans up after it."""
 
@@ -138,7 +145,7 @@ class _WorkerLifecycle:
         node_thread.start(spec.start_timeout_s)
         if is_class and not objects.has_stage(target, "run") and self._is_driver:
             # This driver never returns by itself, so the job must not wait for it.
-            node_thread.run(node_thread.node.control.ask("membership", {"op": "serves"}))
+            _report_serving(node_thread)
             self._stop_request.waits_for_agent = True
         for function in method.list_rpc_functions(module):
             node_thread.node.endpoint.export_function(function)

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from zlib import crc32
 
+from runtime.base.ranks import read_env_int
 from runtime.errors import ConfigError, MisuseError
 from runtime.plan.hosts import parse_hosts
 
@@ -74,22 +75,22 @@ def _read_torchrun(env: Mapping[str, str]) -> ExternalRank:
     """Read the variables that torchrun sets."""
     if not env.get("MASTER_ADDR"):
         raise ConfigError("MASTER_ADDR is not set in the environment, which torchrun does")
-    rank = _read_number(env, "RANK")
+    rank = read_env_int(env, "RANK")
     return ExternalRank(
         launcher="torchrun",
         run_id=env["TORCHELASTIC_RUN_ID"],
         rank=rank,
-        world_size=_read_number(env, "WORLD_SIZE"),
-        local_rank=_read_number(env, "LOCAL_RANK"),
-        role_rank=_read_number(env, "ROLE_RANK", default=rank),
+        world_size=read_env_int(env, "WORLD_SIZE"),
+        local_rank=read_env_int(env, "LOCAL_RANK"),
+        role_rank=read_env_int(env, "ROLE_RANK", default=rank),
         store=StoreLocation(
             hosts=(env["MASTER_ADDR"],),
-            ports=(_read_number(env, "MASTER_PORT"),),
+            ports=(read_env_int(env, "MASTER_PORT"),),
             is_served=env.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
         ),
         role=env.get("ROLE_NAME", "default"),
-        node=str(_read_number(env, "GROUP_RANK", default=0)),
-        restart_count=_read_number(env, "TORCHELASTIC_RESTART_COUNT", default=0),
+        node=str(read_env_int(env, "GROUP_RANK", default=0)),
+        restart_count=read_env_int(env, "TORCHELASTIC_RESTART_COUNT", default=0),
     )
 
 
@@ -97,8 +98,8 @@ def _read_srun(env: Mapping[str, str]) -> ExternalRank:
     """Read the variables that srun sets."""
     job_id = env.get("SLURM_JOB_ID") or env.get("SLURM_JOBID", "")
     run_id = f"{job_id}.{env['SLURM_STEP_ID']}"
-    rank = _read_number(env, "SLURM_PROCID")
-    world_size = _read_number(env, "SLURM_STEP_NUM_TASKS")
+    rank = read_env_int(env, "SLURM_PROCID")
+    world_size = read_env_int(env, "SLURM_STEP_NUM_TASKS")
     hosts = _read_master_addr(env) or _list_slurm_nodes(env)
     store = StoreLocation(hosts, _choose_ports(env, f"slurm {run_id}"))
     return ExternalRank(
@@ -106,17 +107,17 @@ def _read_srun(env: Mapping[str, str]) -> ExternalRank:
         run_id=run_id,
         rank=rank,
         world_size=world_size,
-        local_rank=_read_number(env, "SLURM_LOCALID"),
+        local_rank=read_env_int(env, "SLURM_LOCALID"),
         role_rank=rank,
         store=store,
-        node=str(_read_number(env, "SLURM_NODEID")),
+        node=str(read_env_int(env, "SLURM_NODEID")),
     )
 
 
 def _read_mpirun(env: Mapping[str, str]) -> ExternalRank:
     """Read the variables that Open MPI's mpirun sets."""
-    rank = _read_number(env, "OMPI_COMM_WORLD_RANK")
-    world_size = _read_number(env, "OMPI_COMM_WORLD_SIZE")
+    rank = read_env_int(env, "OMPI_COMM_WORLD_RANK")
+    world_size = read_env_int(env, "OMPI_COMM_WORLD_SIZE")
     hosts = _read_master_addr(env) or _list_mpirun_addresses(env, rank, world_size)
     run_id = env.get("PMIX_NAMESPACE") or env.get("OMPI_MCA_ess_base_jobid") or "mpirun"
     return ExternalRank(
@@ -124,7 +125,7 @@ def _read_mpirun(env: Mapping[str, str]) -> ExternalRank:
         run_id=run_id,
         rank=rank,
         world_size=world_size,
-        local_rank=_read_number(env, "OMPI_COMM_WORLD_LOCAL_RANK"),
+        local_rank=read_env_int(env, "OMPI_COMM_WORLD_LOCAL_RANK"),
         role_rank=rank,
         store=StoreLocation(hosts, _choose_ports(env, f"mpirun {run_id}")),
     )
@@ -138,7 +139,7 @@ def _read_master_addr(env: Mapping[str, str]) -> tuple[str, ...]:
 
 def _list_mpirun_addresses(env: Mapping[str, str], rank: int, world_size: int) -> tuple[str, ...]:
     """Return the addresses of mpirun's own host. Rank 0 raises `MisuseError` if it is elsewhere."""
-    if _read_number(env, "OMPI_COMM_WORLD_LOCAL_SIZE", default=world_size) == world_size:
+    if read_env_int(env, "OMPI_COMM_WORLD_LOCAL_SIZE", default=world_size) == world_size:
         return ("localhost",)
 
     # The variable looks like "123.0;tcp://10.0.0.1,10.1.0.1:4000;tcp6://[...]:4001".
@@ -174,21 +175,10 @@ def _list_slurm_nodes(env: Mapping[str, str]) -> tuple[str, ...]:
 def _choose_ports(env: Mapping[str, str], job_name: str) -> tuple[int, ...]:
     """Return MASTER_PORT if it is set, or else a few ports that follow from `job_name`."""
     if env.get("MASTER_PORT"):
-        port = _read_number(env, "MASTER_PORT")
+        port = read_env_int(env, "MASTER_PORT")
         if not 0 < port < 2**16:
             raise ConfigError(f"MASTER_PORT={port} in the environment: must be from 1 to 65535")
         return (port,)
     first = crc32(job_name.encode())
     indices = range(first, first + _PORTS_TO_TRY)
     return tuple(_DERIVED_PORTS[index % len(_DERIVED_PORTS)] for index in indices)
-
-
-def _read_number(env: Mapping[str, str], name: str, default: int | None = None) -> int:
-    """Return a variable as a whole number. Without a `default`, it must be set."""
-    text = env.get(name, "").strip()
-    if not text and default is not None:
-        return default
-    if not (text.isascii() and text.isdecimal()):
-        problem = f"{name}={text!r}" if text else f"{name} is not set"
-        raise ConfigError(f"{problem} in the environment: must be a whole number from 0")
-    return int(text)

@@ -81,7 +81,7 @@ with VirtualCluster([2]) as cluster:
     assert len(list(itertools.islice(stream, 100))) == 100
     assert wait_for_all(futures, 60), [future for future in futures if not future.done()]
     assert group.run_all_workers_single_data("plain") == [1, 1]
-    assert not any(group._supervisor.caller.open)
+    assert not any(group._supervisor.caller.open_calls)
     stream.close()
 print("survived")
 """

@@ -1,4 +1,4 @@
-"""What `runtime.base.program` finds out about the running program. How it ends needs real processes."""
+"""What is found out about the running program. Tests of its end need real processes."""
 
 import sys
 

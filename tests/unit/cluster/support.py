@@ -59,7 +59,7 @@ class Ranks:
         self._holding = queue.SimpleQueue()
         self.workers = [Worker(rank, self._holding) for rank in range(count)]
         self._endpoints = []
-        self._aside = LoopThread(asyncio.Event().wait(), "ranks")
+        self._loop_thread = LoopThread(asyncio.Event().wait(), "ranks")
         agent = self._run(self._start())
         self.caller = GroupCaller(ROLE, [agent] * count)
 
@@ -69,7 +69,7 @@ class Ranks:
 
     def release(self, *ranks, gate="gate"):
         for rank in ranks:
-            self._aside.call_soon(lambda rank=rank: self.workers[rank].gates[gate].set())
+            self._loop_thread.call_soon(lambda rank=rank: self.workers[rank].gates[gate].set())
 
     def export(self, rank, methods):
         """Give a rank more methods, by name."""
@@ -92,10 +92,10 @@ class Ranks:
 
     def close(self):
         self._run(self._world.close())
-        self._aside.cancel()
+        self._loop_thread.cancel()
 
     def _run(self, work):
-        return self._aside.submit(work).result(PATIENCE_S)
+        return self._loop_thread.submit(work).result(PATIENCE_S)
 
     async def _start(self):
         async def last_lines(name):

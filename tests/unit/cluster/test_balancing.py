@@ -20,7 +20,7 @@ def items_of(arguments):
 
 def choose(balancer, count, targets=SINGLE):
     """Return the ranks that would get each of so many items."""
-    return [part.ranks for part in balancer.spread(items_of(range(count)), targets)]
+    return [part.ranks for part in balancer.assign(items_of(range(count)), targets)]
 
 
 def kill_and_notice(ranks, rank):
@@ -35,7 +35,7 @@ def test_each_item_is_sent_once_and_the_futures_are_in_the_order_of_the_items(
     ranks, strategy, waits
 ):
     balancer = Balancer(ranks.caller, strategy)
-    sent = balancer.send("echo", items_of(range(11)), SINGLE, waits=waits)
+    sent = balancer.send("echo", items_of(range(11)), SINGLE, may_block=waits)
     results = [future.result(PATIENCE_S) for _, future in sent]
     assert [item for _, item in results] == list(range(11))
     assert [rank for rank, _ in results] == [rank for rank, _ in sent]
@@ -66,7 +66,7 @@ def test_least_loaded_takes_idle_workers_by_turns(ranks):
 
 def test_a_blocking_call_with_least_loaded_gives_nothing_more_to_a_busy_worker(ranks):
     balancer = Balancer(ranks.caller, "least_loaded")
-    sent = balancer.send("hold", items_of(["slow"] + [None] * 9), [[0], [1]], waits=True)
+    sent = balancer.send("hold", items_of(["slow"] + [None] * 9), [[0], [1]], may_block=True)
     assert [rank for rank, _ in sent] == [0] + [1] * 9
 
 
@@ -74,7 +74,7 @@ def test_a_blocking_call_with_least_loaded_stops_waiting_when_a_worker_dies(rank
     balancer = Balancer(ranks.caller, "least_loaded")
     with ThreadPoolExecutor(1) as program:
         items = items_of(["gate"] * 5)
-        sending = program.submit(balancer.send, "hold", items, [[0], [1]], waits=True)
+        sending = program.submit(balancer.send, "hold", items, [[0], [1]], may_block=True)
         assert ranks.wait_until_held(2) == [0, 1]
         ranks.kill(0)
         try:
@@ -102,6 +102,6 @@ def test_a_dead_worker_gets_no_item_nor_do_those_tied_to_it(ranks, strategy):
 def test_if_all_workers_are_dead_the_item_fails_with_the_cause(ranks):
     kill_and_notice(ranks, 0)
     balancer = Balancer(ranks.caller, "least_loaded")
-    ((_, future),) = balancer.send("echo", items_of([1]), [[0]], waits=True)
+    ((_, future),) = balancer.send("echo", items_of([1]), [[0]], may_block=True)
     with pytest.raises(WorkerFailureError, match="SIGKILL"):
         future.result(PATIENCE_S)

@@ -59,10 +59,18 @@ def test_batches_are_padded():
 
 @pytest.mark.parametrize(
     "wrong",
-    [lambda b: b.chunk(0, 3), lambda b: b.shard_by_batch_size(3), lambda b: b.reorder_data([0, 0, 1, 2]), lambda b: b.select_indices([4]),
-     lambda b: BatchedDataDict(b, text="abcd").slice(0, 1), lambda b: b.from_batches([b, {"n": [1]}]),
-     lambda b: b.shard_by_batch_size(2, sequence_packing_args={"max_tokens_per_microbatch": 2, "input_lengths_key": "n"})],
-)  # fmt: skip
+    [
+        lambda b: b.chunk(0, 3),
+        lambda b: b.shard_by_batch_size(3),
+        lambda b: b.reorder_data([0, 0, 1, 2]),
+        lambda b: b.select_indices([4]),
+        lambda b: BatchedDataDict(b, text="abcd").slice(0, 1),
+        lambda b: b.from_batches([b, {"n": [1]}]),
+        lambda b: b.shard_by_batch_size(
+            2, sequence_packing_args={"max_tokens_per_microbatch": 2, "input_lengths_key": "n"}
+        ),
+    ],
+)
 def test_what_would_lose_rows_is_refused(wrong):
     with pytest.raises(MisuseError):
         wrong(rows(4))

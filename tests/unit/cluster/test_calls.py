@@ -5,7 +5,9 @@ import threading
 
 import pytest
 
-from runtime.cluster.calls import CallPart, MultiWorkerFuture, build_group_error
+from runtime.cluster.call_errors import build_group_error
+from runtime.cluster.calls import CallPart
+from runtime.cluster.multi_future import MultiWorkerFuture
 from runtime.errors import Failure, MisuseError, PeerLostError, Timeout, WorkerFailureError
 from tests.unit.cluster.support import PATIENCE_S
 
@@ -80,7 +82,7 @@ def test_no_rank_is_called_unless_all_arguments_can_be_sent(ranks):
     with pytest.raises(MisuseError, match="lock"):
         call_each(ranks, "echo", [1, 2, 3, threading.Lock()])
     assert ranks.count_calls() == [0, 0, 0, 0]
-    assert not any(ranks.caller.open)
+    assert not any(ranks.caller.open_calls)
 
 
 def test_a_timeout_names_the_silent_ranks_and_the_call_goes_on(ranks):
@@ -96,10 +98,10 @@ def test_a_timeout_names_the_silent_ranks_and_the_call_goes_on(ranks):
 def test_a_call_is_open_until_it_is_answered_or_cancelled(ranks):
     call = call_each(ranks, "hold", [None, "gate", "gate", "gate"])
     call[0].result(PATIENCE_S)
-    assert [len(calls) for calls in ranks.caller.open] == [0, 1, 1, 1]
+    assert [len(calls) for calls in ranks.caller.open_calls] == [0, 1, 1, 1]
     assert call.cancel()
     assert [future.cancelled() for future in call] == [False, True, True, True]
-    assert not any(ranks.caller.open)
+    assert not any(ranks.caller.open_calls)
 
 
 def test_workers_that_raise_give_one_error_with_the_results_of_the_others(ranks):
@@ -111,7 +113,7 @@ def test_workers_that_raise_give_one_error_with_the_results_of_the_others(ranks)
     assert error.partial == {0: 12, 2: 4}
     assert isinstance(error.__cause__, ZeroDivisionError)
     assert "divide() of policy failed in rank 1, 3" in str(error)
-    assert not ranks.caller.lost
+    assert not ranks.caller.dead_ranks
 
 
 def test_after_a_worker_has_raised_the_others_are_awaited(ranks):
@@ -140,7 +142,7 @@ def test_a_death_is_told_with_host_cause_and_last_lines_while_others_still_work(
     assert failure[:5] == ("policy", 1, "node1", "SIGKILL", ("last words of policy-1",))
     assert "rank 1 on node1: SIGKILL\n    | last words of policy-1" in str(error)
     assert error.partial == {0: 0}
-    assert ranks.caller.lost == {1}
+    assert ranks.caller.dead_ranks == {1}
 
 
 def test_results_that_come_after_the_error_are_added_to_it(ranks):
@@ -210,7 +212,7 @@ async def test_cancelling_an_await_withdraws_the_calls(ranks):
 def call_tied(ranks, method, arguments):
     """Return one future for the calls of several ranks, and the futures of those calls."""
     futures = call_each(ranks, method, arguments).futures
-    return ranks.caller.joined(method, futures), futures
+    return ranks.caller.combine(method, futures), futures
 
 
 def test_tied_workers_give_the_result_of_the_first_when_all_have_answered(ranks, caplog):

@@ -10,7 +10,7 @@ import pytest
 from runtime import MisuseError, NamedSharding, VirtualCluster, WorkerGroup
 from runtime.api import implicit_job
 from runtime.cluster.balancing import Balancer
-from runtime.cluster.group import _bytes
+from runtime.cluster.group import _parse_memory_limit
 from runtime.errors import NotExposedError, WorkerFailureError
 from tests.unit.cluster.support import PATIENCE_S, ROLE, Worker
 
@@ -19,18 +19,18 @@ SINGLE = [[0], [1], [2], [3]]
 TIED = [[0, 1], [2, 3]]
 
 
-class RunningCrew:
-    """Stands for the `Crew` of a group whose workers run, and share no process group."""
+class RunningSupervisor:
+    """Stands for the supervisor of a group whose workers run, and share no process group."""
 
     methods = frozenset(Worker.METHODS)
 
     def __init__(self, caller):
         self.caller = caller
 
-    def ready(self, only_rank=None):
+    def ensure_callable(self, only_rank=None):
         pass
 
-    def give_up(self, ranks):
+    def mark_stranded(self, ranks):
         return False
 
 
@@ -40,10 +40,10 @@ def group_of(ranks, tied=SINGLE, grid=None, balances=False, gives_futures=False)
     group.name = ROLE
     group.world_size = len(ranks.workers)
     group.sharding_annotations = grid
-    group._tied = tied
-    group._balances = balances
-    group._async = gives_futures
-    group._supervisor = RunningCrew(ranks.caller)
+    group._tied_ranks = tied
+    group._balances_load = balances
+    group._returns_futures = gives_futures
+    group._supervisor = RunningSupervisor(ranks.caller)
     group._balancer = Balancer(ranks.caller, "round_robin")
     return group
 
@@ -130,7 +130,7 @@ def test_submit_calls_the_tied_workers_that_the_strategy_chooses(ranks):
     assert ranks.count_calls() == [2, 2, 1, 1]
 
 
-def test_with_async_communication_the_plain_calls_give_futures(ranks):
+def test_with_async_communication_the_sync_calls_give_futures(ranks):
     group = group_of(ranks, gives_futures=True)
     future = group.run_all_workers_single_data("hold")
     assert not future.done()
@@ -220,4 +220,4 @@ def test_the_cluster_comes_first_and_then_a_class():
     [("8GB", 8 << 30), ("8 gib", 8 << 30), ("1.5G", 3 << 29), ("512MiB", 1 << 29), (1 << 30,) * 2],
 )
 def test_the_units_of_a_memory_limit_are_powers_of_two(limit, size):
-    assert _bytes(limit) == size
+    assert _parse_memory_limit(limit) == size

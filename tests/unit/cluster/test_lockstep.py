@@ -1,4 +1,4 @@
-"""The program's `Lockstep` with the workers' guards, for what a real process group cannot show.
+"""The program's `Lockstep` with the workers' gates, for what a real process group cannot show.
 
 The workers only count collectives. Real ones are in `tests/integration/test_lockstep.py`.
 """
@@ -7,8 +7,9 @@ import threading
 
 import pytest
 
-from runtime.cluster.calls import CallPart, MultiWorkerFuture
+from runtime.cluster.calls import CallPart
 from runtime.cluster.lockstep import find_ranks_ahead
+from runtime.cluster.multi_future import MultiWorkerFuture
 from runtime.cluster.step_gate import StepGate
 from runtime.errors import WorkerFailureError
 from tests.unit.cluster.support import PATIENCE_S
@@ -17,7 +18,7 @@ ALL = [0, 1, 2, 3]
 
 
 class Member:
-    """A guarded worker. `counts` is None if it has no process group."""
+    """A worker behind a gate. `counts` is None if it has no process group."""
 
     def __init__(self, rank, counts):
         self.rank = rank
@@ -43,10 +44,13 @@ def start(ranks):
     def start(counts):
         for rank in ALL:
             member = Member(rank, counts)
-            guard = StepGate(lambda _, member=member: member.counts)
-            ranks.export(rank, {"step": guard.wrap("step", member.step), **guard.exports()})
+            step_gate = StepGate(lambda _, member=member: member.counts)
+            ranks.export(
+                rank,
+                {"step": step_gate.wrap("step", member.step), **step_gate.list_control_methods()},
+            )
             members.append(member)
-        ranks.caller.lockstep.open(ALL)
+        ranks.caller.lockstep.reset(ALL)
         return members
 
     yield start

@@ -1,4 +1,4 @@
-"""What a `VirtualCluster` accepts. Nothing here starts a job: a cluster reserves when it is first used."""
+"""What a `VirtualCluster` accepts. No job starts, since a cluster reserves at its first use."""
 
 import pytest
 

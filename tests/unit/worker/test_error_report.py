@@ -61,7 +61,7 @@ def test_our_frames_before_the_programs_are_left_out(tmp_path: Path) -> None:
     with pytest.raises(ZeroDivisionError) as raised:
         objects.load_object(Entry("object", "ep_raises:x"))
     assert _names(raised.value)[-2:] == ["<module>", "inner"]
-    error = raised.value.with_traceback(raised.value.__traceback__.tb_next)  # type: ignore[union-attr]
+    error = raised.value.with_traceback(raised.tb.tb_next)
     assert _names(error) == ["<module>", "inner"]
 
 

@@ -1,4 +1,4 @@
-"""What a rank computes on where torch finds no GPU. `tests/gpu/test_ranks.py` has the cases with GPUs."""
+"""What a rank computes on where torch finds no GPU. The cases with GPUs are in `tests/gpu`."""
 
 import importlib
 import sys

@@ -1,4 +1,4 @@
-"""Who a rank is in somebody else's job, from environments as torchrun, srun and mpirun make them."""
+"""A rank is identified from environments as torchrun, srun and mpirun make them."""
 
 from __future__ import annotations
 

@@ -1,0 +1,43 @@
+"""Provide `WorkerBuilder`, which says what each worker of a group constructs."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from runtime.errors import MisuseError
+from runtime.job import Entry
+from runtime.plan import shipping
+
+_CLASS_PATH = re.compile(r"[\w.]+[.:][\w.]+")
+"""Matches "pkg.mod:Class" and "pkg.mod.Class"."""
+
+
+class WorkerBuilder:
+    """A worker class together with the arguments of its constructor.
+
+    The class may be given as "pkg.mod:Class", so that this program need not import it.
+    """
+
+    def __init__(self, worker_class: Any, /, *args: Any, **kwargs: Any) -> None:
+        self.args = args
+        self.kwargs = kwargs
+        self.entry = _make_entry(worker_class)
+
+
+def _make_entry(worker_class: Any) -> Entry:
+    """Return how a worker finds the class: by its path, or pickled if it has none."""
+    if isinstance(worker_class, str) and _CLASS_PATH.fullmatch(worker_class):
+        if ":" in worker_class:
+            return Entry("object", worker_class)
+        module, _, name = worker_class.rpartition(".")
+        return Entry("object", f"{module}:{name}")
+    if not callable(worker_class):
+        raise MisuseError(
+            f"{worker_class!r:.60}: give a class, 'pkg.mod:Class', or "
+            "WorkerBuilder(Class, arguments)"
+        )
+    try:
+        return shipping.make_entry(worker_class)
+    except ValueError as error:
+        raise MisuseError(f"{worker_class!r} {error}") from None

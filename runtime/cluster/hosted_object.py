@@ -1,0 +1,193 @@
+"""Run calls on the user's object in a group's worker, and keep track of those that are running."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import inspect
+import sys
+import threading
+import time
+import traceback
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import aclosing, closing, contextmanager
+from typing import Any, NamedTuple
+
+from runtime.calls import user_loop
+from runtime.calls.handler_context import current_handler
+from runtime.calls.method import copy_rpc_options
+from runtime.cluster import usage
+from runtime.errors import Closed
+
+_POLL_S = 0.01
+_END_OF_STREAM = object()
+
+_finalized_objects: list[Any] = []
+"""Objects whose `__del__` has been called. They are kept, so that Python does not call it again."""
+
+
+class RunningCall(NamedTuple):
+    """A call that runs, or a generator that is making an item. They sort by their start."""
+
+    started_at: float
+    method: str
+    thread_id: int
+    is_stream: bool
+
+    def extract_user_frames(self) -> list[traceback.FrameSummary]:
+        """Return the call's current stack, from the user's method on.
+
+        An async call has none while its event loop is idle.
+        """
+        innermost = sys._current_frames().get(self.thread_id)
+        if innermost is None:
+            return []
+        stack = traceback.extract_stack(innermost)
+        own_depths = [depth for depth, frame in enumerate(stack) if frame.filename == __file__]
+        if not own_depths:
+            return []
+        return stack[own_depths[-1] + 1 :]
+
+
+class HostedObject:
+    """The user's object, and the handlers that call its methods."""
+
+    def __init__(self, instance: Any, *, reports_memory: bool) -> None:
+        """Take over an object that the main thread has just constructed."""
+        self._instance = instance
+        self._reports_memory = reports_memory
+        self._running_calls: dict[object, RunningCall] = {}
+        self._context_variables: dict[contextvars.ContextVar[Any], Any] = {}
+        """The context variables as the constructor, or the last sync method, has left them."""
+        self._save_context_variables()
+
+    def list_public_methods(self) -> list[str]:
+        """Return the names of the object's public callables, without running any property."""
+        names = []
+        for name in dir(self._instance):
+            if name.startswith("_"):
+                continue
+            attribute = inspect.getattr_static(self._instance, name, None)
+            if callable(attribute) or isinstance(attribute, classmethod | functools.partialmethod):
+                names.append(name)
+        return names
+
+    def make_handler(self, name: str) -> Callable[..., Any]:
+        """Make a handler of the same kind as the method `name`: sync, async or a generator.
+
+        It looks the name up at each call and keeps nothing, so the user may replace or delete a
+        callable attribute such as a model.
+        """
+        method = self._get_method(name)
+        undecorated = inspect.unwrap(method, stop=inspect.iscoroutinefunction)
+        handler: Callable[..., Any]
+        if inspect.isgeneratorfunction(method):
+            handler = self._iterate
+        elif inspect.isasyncgenfunction(method):
+            handler = self._iterate_async
+        elif inspect.iscoroutinefunction(undecorated):
+            handler = self._call_async
+        else:
+            handler = self._call
+        return copy_rpc_options(method, functools.partial(handler, name))
+
+    def find_oldest_call(self) -> RunningCall | None:
+        """Return the call that has been running for longest. Any thread may ask."""
+        return min(self._running_calls.copy().values(), default=None)
+
+    def close(self) -> None:
+        """Wait for the async calls that still run, and then finalize the object."""
+        while any(not call.is_stream for call in self._running_calls.copy().values()):
+            time.sleep(_POLL_S)
+        instance = self._instance
+        self._instance = None
+        # A stream, a task or a global may still refer to the object, and the process ends without
+        # collecting it.
+        if hasattr(type(instance), "__del__"):
+            _finalized_objects.append(instance)
+            instance.__del__()
+
+    def _get_method(self, name: str) -> Any:
+        if self._instance is None:
+            raise Closed(f"{name}() was called while its worker was shutting down")
+        method = getattr(self._instance, name)
+        if callable(method) and not inspect.isroutine(method):  # It is a model, for example.
+            return method.__call__
+        return method
+
+    # -- the four kinds of handler ------------------------------------------------------------
+
+    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a sync method."""
+        self._restore_context_variables()
+        with self._track_call(name):
+            try:
+                result = self._get_method(name)(*args, **kwargs)
+            finally:
+                self._save_context_variables()
+            if inspect.iscoroutine(result):  # The attribute has been replaced by an async one.
+                return user_loop.get().run_until_complete(result)
+            return result
+
+    async def _call_async(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Call an async method, which may lie under a sync decorator."""
+        self._restore_context_variables()
+        with self._track_call(name):
+            method = self._get_method(name)
+            if inspect.iscoroutinefunction(method):
+                return await method(*args, **kwargs)
+            # The decorator's wrapper either returns the coroutine, or runs it to its end.
+            result = await asyncio.to_thread(method, *args, **kwargs)
+            if inspect.isawaitable(result):
+                return await result
+            return result
+
+    def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        """Yield the items of a generator method. It counts as running only while it makes one."""
+        self._restore_context_variables()
+        with closing(self._get_method(name)(*args, **kwargs)) as items:
+            while True:
+                with self._track_call(name, is_stream=True):
+                    item = next(items, _END_OF_STREAM)
+                if item is _END_OF_STREAM:
+                    return
+                yield item
+
+    async def _iterate_async(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        """Yield the items of an async generator method, as `_iterate` does."""
+        self._restore_context_variables()
+        async with aclosing(self._get_method(name)(*args, **kwargs)) as items:
+            while True:
+                with self._track_call(name, is_stream=True):
+                    item = await anext(items, _END_OF_STREAM)
+                if item is _END_OF_STREAM:
+                    return
+                yield item
+
+    # -- around each call ---------------------------------------------------------------------
+
+    def _save_context_variables(self) -> None:
+        """Save the main thread's context variables, such as the one that `numpy.seterr` sets."""
+        if threading.current_thread() is threading.main_thread():
+            variables = dict(contextvars.copy_context())
+            variables.pop(current_handler, None)
+            self._context_variables = variables
+
+    def _restore_context_variables(self) -> None:
+        """Set the saved variables for this call, since each begins in a context of its own."""
+        for variable, value in self._context_variables.items():
+            variable.set(value)
+
+    @contextmanager
+    def _track_call(self, name: str, *, is_stream: bool = False) -> Iterator[None]:
+        """Count the block as a running call of the method `name`."""
+        key = object()
+        thread_id = threading.get_ident()
+        self._running_calls[key] = RunningCall(time.monotonic(), name, thread_id, is_stream)
+        try:
+            yield
+        finally:
+            del self._running_calls[key]
+            if self._reports_memory and not is_stream:
+                usage.report_memory()

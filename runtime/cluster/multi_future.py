@@ -1,0 +1,167 @@
+"""Provide `MultiWorkerFuture`, the future of one call to several workers of a group."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Generator, Iterable
+from functools import partial
+from typing import Any
+
+from runtime.base import futures
+from runtime.base.aio import signal_first_done
+from runtime.calls.future import Future
+from runtime.cluster import lockstep
+from runtime.cluster.call_errors import build_group_error, is_death
+from runtime.errors import Failure, Timeout, WorkerFailureError
+
+_AFTER_DEATH_S = 0.5
+"""How long the other ranks get to answer after one has died."""
+
+
+class MultiWorkerFuture(list[Future[Any]]):
+    """The futures of one call to several workers: a list with one for each result.
+
+    `result()` or `await` gives all results, or raises one `WorkerFailureError`. `called_workers`
+    are the ranks that were called, and `return_from_workers` those whose results count.
+    """
+
+    def __init__(
+        self,
+        method: str,
+        sent: list[tuple[int, Future[Any]]],
+        kept: Iterable[int],
+        give_up: Callable[[list[int]], bool],
+        by_item: bool = False,
+    ) -> None:
+        """Combine the calls in `sent`, of which only the ranks in `kept` give a result.
+
+        After one rank has raised, `give_up(ranks)` decides whether to stop waiting for the others.
+        With `by_item`, the keys of an error's `partial` are positions in this list, not ranks.
+        """
+        kept = set(kept)
+        super().__init__(future for rank, future in sent if rank in kept)
+        self._method = method
+        self._sent = sent
+        self._give_up = give_up
+        self._is_by_item = by_item
+        self.futures = [future for _, future in sent]
+        self.called_workers = [rank for rank, _ in sent]
+        self.return_from_workers = [rank for rank, _ in sent if rank in kept]
+
+    __hash__ = object.__hash__  # type: ignore[assignment]  # `asyncio.gather` needs it
+
+    def done(self) -> bool:
+        """Return whether all workers have answered."""
+        return all(map(Future.done, self.futures))
+
+    def cancel(self) -> bool:
+        """Withdraw the calls. A sync method that is running is not interrupted.
+
+        If one rank of a process group has begun the call, all ranks run it.
+        """
+        return futures.cancel_all(self.futures)
+
+    def result(self, timeout: float | None = None) -> list[Any]:
+        """Wait for all results. After `timeout` seconds raise `Timeout`, while the calls go on."""
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        if not self.done():
+            futures.wait_for_all(self.futures, timeout, or_until=_has_failed)
+        is_done = self.done()  # This is read first, since an error may come at any moment.
+        if self._list_errors():
+            self._wait_after_failure(deadline)
+            raise self._build_error()
+        if not is_done:
+            ranks = self._list_pending_ranks()
+            text = f"{self._method}(): rank {ranks} has not answered within {timeout:g} s"
+            raise Timeout(text, timeout or 0.0)
+        return [future.result() for future in self]
+
+    def get_results(self, worker_group: object = None) -> list[Any]:
+        """Return `result()`. The argument exists only for code that was written for NeMo-RL."""
+        return self.result()
+
+    def __await__(self) -> Generator[Any, None, list[Any]]:
+        return self._wait_async().__await__()
+
+    async def _wait_async(self) -> list[Any]:
+        """Wait for all results without blocking the loop. Cancelling the task cancels the calls."""
+        all_done_or_failed: futures.SafeFuture[None] = futures.SafeFuture()
+        pending = set(self.futures)
+
+        def on_done(future: Future[Any]) -> None:
+            pending.discard(future)
+            if not pending or future.cancelled() or future.exception():
+                all_done_or_failed.settle()  # A second call does nothing.
+
+        for future in self.futures:
+            future.add_done_callback(on_done)
+        try:
+            if self.futures:
+                await signal_first_done(all_done_or_failed).wait()
+            if self.done():
+                return self.result()
+            # After a failure, `result` may block while it waits for the other ranks.
+            return await asyncio.to_thread(self.result)
+        except asyncio.CancelledError:
+            self.cancel()
+            raise
+
+    def _wait_after_failure(self, deadline: float) -> None:
+        """Wait for the other ranks, unless they may be waiting for the one that has failed."""
+        while True:
+            pending = [future for future in self.futures if not future.done()]
+            if not pending:
+                return
+            time_left = max(0.0, deadline - time.monotonic())
+            if any(is_death(failure.error) for failure in self._list_failures()):
+                futures.wait_for_all(pending, min(time_left, _AFTER_DEATH_S))
+                return
+            if futures.wait_for_any(pending, min(time_left, lockstep.AFTER_ERROR_S)):
+                continue
+            if not time_left or self._give_up(self._list_pending_ranks()):
+                return
+
+    def _list_pending_ranks(self) -> list[int]:
+        return sorted({rank for rank, future in self._sent if not future.done()})
+
+    def _list_errors(self) -> list[BaseException]:
+        """Return the errors so far. Raises `CancelledError` if a call was cancelled."""
+        errors = [future.exception() for future in self.futures if future.done()]
+        return [error for error in errors if error is not None]
+
+    def _list_failures(self) -> list[Failure]:
+        failures = []
+        for error in self._list_errors():
+            if isinstance(error, WorkerFailureError):
+                failures += error.failures
+        return failures
+
+    def _build_error(self) -> BaseException:
+        """Combine the errors of all ranks. Results that come later still reach its `partial`."""
+        # Ranks that were refused, since the group is out of step, have not failed themselves.
+        refusals = [error for error in self._list_errors() if not getattr(error, "failures", None)]
+        failures = self._list_failures()
+        if not failures:
+            return refusals[0]
+
+        pending_ranks = self._list_pending_ranks()
+        remark = f"; rank {pending_ranks} is still in the call" if pending_ranks else ""
+        error = build_group_error(self._method, failures, remark)
+        if refusals:
+            error.args = (f"{error}\n{refusals[0]}",)
+
+        keyed_futures = enumerate(self) if self._is_by_item else self._sent
+        for key, future in keyed_futures:
+            future.add_done_callback(partial(_store_result, error.partial, key))
+        return error
+
+
+def _has_failed(future: futures.SafeFuture[Any]) -> bool:
+    return future.cancelled() or future.exception() is not None
+
+
+def _store_result(results: dict[int, Any], key: int, future: Future[Any]) -> None:
+    if not future.cancelled() and not future.exception():
+        results[key] = future.result()

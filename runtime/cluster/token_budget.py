@@ -1,0 +1,122 @@
+"""Read and check the settings of dynamic batching and of sequence packing."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from difflib import get_close_matches
+from functools import cache
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from runtime.base.checks import check_int
+from runtime.cluster.columns import is_pandas
+from runtime.cluster.packing import round_up
+from runtime.errors import MisuseError
+
+log = logging.getLogger(__name__)
+
+_MAX_TOKENS = "max_tokens_per_microbatch"
+_LENGTHS_KEY = "input_lengths_key"
+_INPUT_KEY = "input_key"
+_ROUND_TO = "sequence_length_round"
+_PAD_TO = "sequence_length_pad_multiple"
+_ALL_SETTINGS = (_MAX_TOKENS, _LENGTHS_KEY, _ROUND_TO, _PAD_TO, _INPUT_KEY, "algorithm")
+_ALGORITHMS = (
+    "concatenative",
+    "first_fit_decreasing",
+    "modified_first_fit_decreasing",
+    "first_fit_shuffle",
+    "best_fit_decreasing",
+)
+"""The names that NeMo-RL knows. The first keeps the order of the rows; all others use the last."""
+_TYPO_SIMILARITY = 0.88
+
+
+class TokenBudget(NamedTuple):
+    """What the planners of `packing.py` need to know about a batch."""
+
+    lengths: list[int]
+    """The tokens of each row, rounded up."""
+    max_tokens: int
+    """The most tokens that a micro-batch may have."""
+    keeps_order: bool
+    """Whether packing must keep the order of the rows."""
+
+
+def read_token_budget(
+    batch: Mapping[str, Any], row_count: int, settings: Mapping[str, Any], *, is_packed: bool
+) -> TokenBudget:
+    """Check `settings` against `batch`, and return what they ask for. Raises `MisuseError`."""
+    _refuse_misspelt(settings)
+    _require_settings(batch, settings, is_packed)
+    algorithm = settings.get("algorithm", "best_fit_decreasing")
+    if algorithm not in _ALGORITHMS:
+        raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_ALGORITHMS)}")
+    unit_setting = _PAD_TO if is_packed else _ROUND_TO
+    unit = check_int(unit_setting, settings.get(unit_setting, 1), 1)
+    max_tokens = check_int(_MAX_TOKENS, settings[_MAX_TOKENS], 1)
+
+    exact_lengths = _to_list(batch[settings[_LENGTHS_KEY]])
+    lengths = [round_up(length, unit) for length in exact_lengths]
+    if len(lengths) != row_count:
+        raise MisuseError(f"{settings[_LENGTHS_KEY]!r} must have one length for each row")
+    longest = max(lengths, default=0)
+    if longest > max_tokens:
+        raise MisuseError(
+            f"row {lengths.index(longest)} has {longest} tokens; {_MAX_TOKENS} is {max_tokens}"
+        )
+
+    if not is_packed and _has_tokens_past_lengths(batch[settings[_INPUT_KEY]], exact_lengths):
+        _warn_of_left_padding(settings[_INPUT_KEY])
+    return TokenBudget(lengths, max_tokens, keeps_order=algorithm == "concatenative")
+
+
+def _refuse_misspelt(names: Iterable[str]) -> None:
+    """Refuse a name that is nearly a setting's. Others may be part of a larger config."""
+    for name in names:
+        if name in _ALL_SETTINGS:
+            continue
+        similar = get_close_matches(str(name), _ALL_SETTINGS, n=1, cutoff=_TYPO_SIMILARITY)
+        if similar:
+            raise MisuseError(f"{name!r}: did you mean {similar[0]!r}?")
+
+
+def _require_settings(
+    batch: Mapping[str, Any], settings: Mapping[str, Any], is_packed: bool
+) -> None:
+    """Raise `MisuseError` if a setting is missing, or names a column that `batch` lacks."""
+    required = [_MAX_TOKENS, _LENGTHS_KEY]
+    if not is_packed:
+        required.append(_INPUT_KEY)
+    named_columns = {settings[name] for name in settings if name.endswith("_key")}
+    if any(name not in settings for name in required) or not named_columns <= batch.keys():
+        raise MisuseError(
+            f"{settings}: needs {' and '.join(required)}, and its keys must be among {list(batch)}"
+        )
+
+
+def _to_list(column: Any) -> list[int]:
+    if is_pandas(column):  # torch would read it by label.
+        column = column.to_numpy().tolist()
+    return torch.as_tensor(column).flatten().tolist()
+
+
+def _has_tokens_past_lengths(token_ids: Any, lengths: list[int]) -> bool:
+    """Return whether the positions past the rows' lengths hold more than one pad value."""
+    if getattr(token_ids, "ndim", 0) != 2:
+        return False
+    is_past_length = np.arange(token_ids.shape[1]) >= np.array(lengths)[:, None]
+    padding = token_ids[is_past_length]
+    return bool((padding != padding[:1]).any())
+
+
+@cache
+def _warn_of_left_padding(key: str) -> None:
+    log.warning(
+        "%r has more than padding behind its rows' lengths, and dynamic batching cuts that off: "
+        "pad on the right",
+        key,
+    )

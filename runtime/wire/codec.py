@@ -1,6 +1,7 @@
-"""The door to the codec: values, the arguments of calls, and errors, each as a body and buffers.
+"""Encodes and decodes values, the arguments of calls, and errors, each as a body and buffers.
 
-How values travel stands in `wire.values`, tensors in `wire.tensors`, exceptions in `wire.remote`.
+This is the entry point of the codec. `value_format` describes how values travel, `tensors` how
+tensors do, and `remote` how exceptions do.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ import msgpack
 from runtime.errors import MisuseError, WireError
 from runtime.wire.frames import Buffer
 from runtime.wire.remote import decode_error, encode_error
-from runtime.wire.values import Encoded, decode, encode, encode_leaves
+from runtime.wire.value_decoding import decode
+from runtime.wire.value_format import Encoded
+from runtime.wire.values import encode, encode_scalar_arguments
 
 __all__ = [
     "Encoded",
@@ -27,7 +30,8 @@ __all__ = [
     "split_payloads",
 ]
 
-_pack = msgpack.Packer().pack  # runs no code of ours or of users while it packs: safe to share
+# Threads can share this packer, because it runs no Python code while it packs.
+_pack = msgpack.Packer().pack
 
 
 def encode_arguments(
@@ -38,32 +42,36 @@ def encode_arguments(
     wait_for_gpu: bool = True,
     for_staging: bool = False,
 ) -> Encoded:
-    """The arguments of one call. Raises `MisuseError` that names the argument that cannot be sent."""
-    quick = encode_leaves(args) if not kwargs else None
-    if quick is not None:
-        return quick
-    arguments = [list(args), dict(kwargs) if kwargs else None]
-    try:
-        return encode(
-            arguments, pickle=pickle, what="", wait_for_gpu=wait_for_gpu, for_staging=for_staging
-        )
-    except MisuseError as error:
-        raise MisuseError(_named(str(error))) from error.__cause__
+    """Encode the arguments of one call. Raises `MisuseError`, naming one that cannot be sent."""
+    arguments: list[Any]
+    if kwargs:
+        arguments = [list(args), dict(kwargs)]
+    else:
+        encoded = encode_scalar_arguments(args)
+        if encoded is not None:
+            return encoded
+        arguments = [list(args), None]
+    return encode(
+        arguments,
+        pickle=pickle,
+        what=_name_argument,
+        wait_for_gpu=wait_for_gpu,
+        for_staging=for_staging,
+    )
 
 
-def _named(text: str) -> str:
-    """Say "argument 2" and "argument 'lr'" where `encode` says "[0][2]" and "[1]['lr']"."""
-    for prefix in ("[0][", "[1]["):
-        if text.startswith(prefix):
-            name, _, rest = text[len(prefix) :].partition("]")
-            return f"argument {name}{rest}"
-    return f"the arguments{text}" if text.startswith(" ") else text
+def _name_argument(path: Sequence[str]) -> str:
+    """Name the part of `[args, kwargs]` at `path`, such as "argument 2" or "argument 'lr'[0]"."""
+    if len(path) < 2 or not path[1].startswith("["):
+        return "the arguments"
+    index_or_keyword = path[1][1:-1]
+    return f"argument {index_or_keyword}{''.join(path[2:])}"
 
 
 def decode_arguments(
     body: Buffer, buffers: Sequence[Buffer] = (), *, pickle: bool = True
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Positional and named arguments. Raises `WireError`, and nothing else."""
+    """Return the positional and the keyword arguments of a call. Raises only `WireError`."""
     value = decode(body, buffers, pickle=pickle)
     if type(value) is not list or len(value) != 2 or type(value[0]) is not list:
         raise WireError("malformed arguments")
@@ -75,31 +83,37 @@ def decode_arguments(
     return args, kwargs
 
 
-# values that are passed on as they are: items of queues and streams
+# The items of queues and streams are passed on without being decoded.
 
 
 def join_payloads(head: Any, items: Sequence[Encoded] = ()) -> Encoded:
-    """`head`, which is plain data, and values that stay encoded, as one parcel. Raises `MisuseError`."""
+    """Combine plain data in `head` and encoded `items` into one payload. Raises `MisuseError`."""
     try:
-        body = _pack((head, [(body, len(buffers)) for body, buffers in items]))
+        item_table = [(item_body, len(item_buffers)) for item_body, item_buffers in items]
+        body = _pack((head, item_table))
     except (TypeError, ValueError, OverflowError) as error:
         raise MisuseError(f"cannot be sent: {error}") from error
-    return Encoded(body, [buffer for _, buffers in items for buffer in buffers])
+    buffers: list[Buffer] = []
+    for _, item_buffers in items:
+        buffers += item_buffers
+    return Encoded(body, buffers)
 
 
 def split_payloads(joined: Encoded) -> tuple[Any, list[Encoded]]:
-    """What was joined. Raises `WireError`, and nothing else."""
+    """Return the head and the items that `join_payloads` has combined. Raises only `WireError`."""
     body, buffers = joined
+    items = []
+    next_buffer = 0
     try:
-        head, items = msgpack.unpackb(body)
-        made, at = [], 0
-        for item, count in items:
-            if type(item) is not bytes or type(count) is not int or count < 0:
+        head, item_table = msgpack.unpackb(body)
+        for item_body, buffer_count in item_table:
+            if type(item_body) is not bytes or type(buffer_count) is not int or buffer_count < 0:
                 raise WireError("malformed items")
-            made.append(Encoded(item, list(buffers[at : at + count])))
-            at += count
+            item_buffers = list(buffers[next_buffer : next_buffer + buffer_count])
+            items.append(Encoded(item_body, item_buffers))
+            next_buffer += buffer_count
     except (ValueError, TypeError) as error:
         raise WireError("malformed items", str(error)[:200]) from None
-    if at != len(buffers):
-        raise WireError("malformed items", f"{at} buffers announced, {len(buffers)} came")
-    return head, made
+    if next_buffer != len(buffers):
+        raise WireError("malformed items", f"{next_buffer} buffers announced, {len(buffers)} came")
+    return head, items

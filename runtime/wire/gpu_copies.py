@@ -1,4 +1,4 @@
-"""Two ways from a GPU to the host that are better than `tensor.cpu()`.
+"""Copies tensors from a GPU to the host, in two ways that are better than `tensor.cpu()`.
 
 `GpuBytes` saves a copy: the bytes stay on the GPU until their place in host memory is known.
 
@@ -29,7 +29,7 @@ class GpuMode(Enum):
 
 
 class GpuBytes:
-    """Stands for `source`, a row of bytes on a GPU. Reading it waits for the current stream."""
+    """Stands for `source`, a byte tensor on a GPU. Reading it waits for the current stream."""
 
     def __init__(self, source: Any) -> None:
         self._source = source
@@ -41,7 +41,7 @@ class GpuBytes:
         return bytes(self._source.cpu().numpy().data)
 
     def copy_into(self, target: memoryview) -> None:
-        """Copy the bytes into `target`, which is as long."""
+        """Copy the bytes into `target`, which has the same length."""
         torch = sys.modules["torch"]
         torch.frombuffer(target, dtype=torch.uint8).copy_(self._source)
 
@@ -55,7 +55,7 @@ class GpuBytes:
 
 
 class GpuCopy:
-    """A queued copy of `source`, a row of bytes on a GPU. `view` is valid after `wait`.
+    """A queued copy of `source`, a byte tensor on a GPU. `view` is valid after `wait`.
 
     Raises `RuntimeError` if there is no pinned memory for it.
     """

@@ -1,8 +1,12 @@
-"""What the records between two peers say: calls, their answers, and that one is given up or has begun.
+"""Declares the records that two peers exchange: calls, their answers, and notices about them.
 
-A record's header is one msgpack array: the kind, the fields, and last the body, where the kind has one (see `wire.codec`). A body
-of more than `INLINE_BODY` bytes travels as the first buffer instead, so that headers stay short. Each kind is declared once, in
-`_DECLARED`; `encode` and `decode` do what it says. What is done about a message is decided in `calls/`.
+A record's header is one msgpack array: the number of its kind, its fields, and last its body if the
+kind has one (see `wire.codec`). A body of more than `INLINE_BODY` bytes travels as the first buffer
+instead, so that headers stay short.
+
+Each kind is declared once, in `_KINDS_BY_NUMBER`, which `encode` and `decode` follow. These records
+travel for every call, so they have their own fast checks and do not use `base.messages`. `calls/`
+decides what is done about them.
 """
 
 from __future__ import annotations
@@ -17,30 +21,33 @@ from runtime.errors import MisuseError, WireError
 from runtime.wire.frames import Buffer, Record
 
 INLINE_BODY = 32 * 1024
+"""The size in bytes of the largest body that travels inside the header."""
 MAX_NAME_LENGTH = 512
-"""Characters of a method name."""
+"""The most characters in a method name or a peer id."""
 
-UNARY, CAST, STREAM = range(3)
-"""How a call is answered: once; not at all; with the first items of a stream."""
+# How a call is answered.
+UNARY = 0  # With one result or error.
+CAST = 1  # Not at all.
+STREAM = 2  # With the first items of a stream.
 
 
 class CallRecord(NamedTuple):
-    """Do `method`. `deadline_s`: how long the caller will still wait, None for ever.
-
-    `origin` is the process for which the sender only passes the call on, or "".
-    """
+    """Asks the receiver to run `method` with the arguments in `body` and `buffers`."""
 
     id: int
     method: str
     deadline_s: float | None
+    """How long the caller will still wait, or None for no limit."""
     how: int
+    """How the call is answered: `UNARY`, `CAST` or `STREAM`."""
     origin: str
+    """The process for which the sender only relays the call, or ""."""
     body: Buffer
     buffers: Sequence[Buffer] = ()
 
 
 class ResultRecord(NamedTuple):
-    """The answer to call `id`."""
+    """Carries the result of call `id`."""
 
     id: int
     body: Buffer
@@ -48,7 +55,7 @@ class ResultRecord(NamedTuple):
 
 
 class ErrorRecord(NamedTuple):
-    """Call `id` failed; the body is of `codec.encode_error`."""
+    """Carries the error of call `id`, as `codec.encode_error` has encoded it."""
 
     id: int
     body: Buffer
@@ -56,20 +63,23 @@ class ErrorRecord(NamedTuple):
 
 
 class CancelRecord(NamedTuple):
-    """Nobody waits for call `id` any more. It is answered by `TakenRecord`."""
+    """Says that nobody waits for call `id` any more. It is answered by a `TakenRecord`."""
 
     id: int
 
 
 class TakenRecord(NamedTuple):
-    """Call `id` does not wait here any longer: it has begun, or never will. The caller may send as much again. Sent for casts, for
-    cancelled calls, and for large ones that take long."""
+    """Says that call `id` no longer waits at the callee, since it has begun or never will.
+
+    This frees the call's share of the caller's send window. It is sent for casts, for cancelled
+    calls, and for large calls that take long.
+    """
 
     id: int
 
 
 class LostRecord(NamedTuple):
-    """The job has declared the process `peer` lost. See `peer.fence`."""
+    """Says that the job has declared the process `peer` lost. See `calls.fence`."""
 
     peer: str
 
@@ -77,93 +87,108 @@ class LostRecord(NamedTuple):
 DecodedRecord = CallRecord | ResultRecord | ErrorRecord | CancelRecord | TakenRecord | LostRecord
 
 
-def _is_id(id: object) -> bool:
+def _is_valid_id(id: object) -> bool:
     return type(id) is int and 0 <= id < 2**63
 
 
-def _is_peer(peer: object) -> bool:
+def _is_valid_peer(peer: object) -> bool:
     return type(peer) is str and 0 < len(peer) <= MAX_NAME_LENGTH
 
 
-def _is_call(id: object, method: object, left: object, how: object, origin: object) -> bool:
-    named = type(method) is str and 0 < len(method) <= MAX_NAME_LENGTH and type(origin) is str
-    # Written so that NaN fails, too.
-    timed = left is None or ((type(left) is float or type(left) is int) and 0 <= left <= 1e9)
-    return _is_id(id) and named and timed and type(how) is int and UNARY <= how <= STREAM
+def _is_valid_call(
+    id: object, method: object, deadline_s: object, how: object, origin: object
+) -> bool:
+    """Return whether the fields of a `CallRecord` have the right types and ranges."""
+    if type(method) is not str or not 0 < len(method) <= MAX_NAME_LENGTH:
+        return False
+    if deadline_s is not None:
+        if type(deadline_s) is not float and type(deadline_s) is not int:
+            return False
+        if not 0 <= deadline_s <= 1e9:  # NaN fails this, too.
+            return False
+    return _is_valid_id(id) and type(how) is int and UNARY <= how <= STREAM and type(origin) is str
 
 
-_DECLARED: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
-    1: (CallRecord, _is_call, True),
-    2: (ResultRecord, _is_id, True),
-    3: (ErrorRecord, _is_id, True),
-    4: (CancelRecord, _is_id, False),
-    5: (TakenRecord, _is_id, False),
-    6: (LostRecord, _is_peer, False),
+_KINDS_BY_NUMBER: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
+    1: (CallRecord, _is_valid_call, True),
+    2: (ResultRecord, _is_valid_id, True),
+    3: (ErrorRecord, _is_valid_id, True),
+    4: (CancelRecord, _is_valid_id, False),
+    5: (TakenRecord, _is_valid_id, False),
+    6: (LostRecord, _is_valid_peer, False),
 }
-"""By its number: a kind, the check of its fields before the body, and whether it has a body."""
-_BY_TYPE = {kind: (number, has_body) for number, (kind, _, has_body) in _DECLARED.items()}
-_ORIGIN = CallRecord._fields.index("origin")
-"""The place of the field that a call leaves out if it is empty."""
-_new = tuple.__new__
-"""Makes tuples with names in half the time that their classes take: for what is done for every call."""
+"""For each kind: its class, the check of its fields before the body, and whether it has a body."""
+_KINDS_BY_CLASS = {
+    kind: (number, has_body) for number, (kind, _, has_body) in _KINDS_BY_NUMBER.items()
+}
+_ORIGIN_INDEX = CallRecord._fields.index("origin")
+"""The index of the one field that is left out if it is empty."""
+_MAX_HEADER_ITEMS = len(CallRecord._fields)
+
+_new_tuple = tuple.__new__
+"""Makes a named tuple in half the time that its class takes."""
 _unpack = msgpack.unpackb
-_pack = msgpack.Packer().pack  # runs no code of ours or of users while it packs: safe to share
+# Threads can share this packer, because it runs no Python code while it packs.
+_pack = msgpack.Packer().pack
 
 
 def encode(message: DecodedRecord) -> Record:
-    """The record of a message that this process vouches for."""
+    """Return the header and the buffers of `message`, whose fields are not checked here."""
     fields: tuple[Any, ...] = message
-    number, has_body = _BY_TYPE[type(message)]
+    number, has_body = _KINDS_BY_CLASS[type(message)]
     if not has_body:
         return Record(_pack((number, *fields)))
     if type(message) is CallRecord and not message.origin:
         # Every version reads this form, so processes can tell each other that theirs differ.
-        fields = fields[:_ORIGIN] + fields[_ORIGIN + 1 :]
-    body, buffers = fields[-2], fields[-1]
+        fields = fields[:_ORIGIN_INDEX] + fields[_ORIGIN_INDEX + 1 :]
+    body = fields[-2]
+    buffers = fields[-1]
     if len(body) <= INLINE_BODY:
-        return _new(Record, (_pack((number, *fields[:-1])), buffers))
-    return Record(_pack((number, *fields[:-2], None)), (body, *buffers))
+        header = _pack((number, *fields[:-1]))
+        return _new_tuple(Record, (header, buffers))
+    header = _pack((number, *fields[:-2], None))
+    return Record(header, (body, *buffers))
 
 
 def decode(record: Record) -> DecodedRecord:
-    """What a record says. Raises `WireError`, and nothing else, for anything amiss."""
+    """Check a record that has arrived, and return it as one of the classes. Raises `WireError`."""
     header, buffers = record
     try:
-        number, *fields = _unpack(header, max_array_len=len(CallRecord._fields), max_map_len=0)
-        kind, check, has_body = _DECLARED[number]
+        number, *fields = _unpack(header, max_array_len=_MAX_HEADER_ITEMS, max_map_len=0)
+        kind, check_fields, has_body = _KINDS_BY_NUMBER[number]
         body = fields.pop() if has_body else None
-        if kind is CallRecord and len(fields) == _ORIGIN:
+        if kind is CallRecord and len(fields) == _ORIGIN_INDEX:
             fields.append("")
-        fits = check(*fields)  # `TypeError` for too many or too few
+        is_valid = check_fields(*fields)  # Too many or too few fields raise `TypeError`.
     except KeyError:
         raise WireError("unknown message", str(number)[:20]) from None
     except (ValueError, TypeError, IndexError) as error:
         raise WireError("malformed message", str(error)[:200]) from None
-    if not fits:
+    if not is_valid:
         raise WireError("malformed message", f"{reprlib.repr(fields):.200} in kind {number}")
+
     if type(body) is bytes:
-        fields += body, buffers
-    elif has_body and body is None and buffers:
-        fields += buffers[0], buffers[1:]
+        fields += (body, buffers)
+    elif has_body and body is None and buffers:  # A large body has come as the first buffer.
+        fields += (buffers[0], buffers[1:])
     elif has_body or buffers:
         raise WireError("malformed message", f"no body, or stray buffers, in kind {number}")
-    message: DecodedRecord = _new(kind, fields)
+    message: DecodedRecord = _new_tuple(kind, fields)
     return message
 
 
 def is_call_of(header: bytes, method: str) -> bool:
-    """Tell from its header alone whether a record calls `method`."""
+    """Return whether a record is a call of `method`, judging from its header alone."""
     try:
-        number, _, called, *_ = _unpack(
-            header, max_array_len=len(CallRecord._fields), max_map_len=0
-        )
+        number, _, called, *_ = _unpack(header, max_array_len=_MAX_HEADER_ITEMS, max_map_len=0)
     except (ValueError, TypeError):
         return False
-    return bool(number == _BY_TYPE[CallRecord][0] and called == method)
+    call_number, _ = _KINDS_BY_CLASS[CallRecord]
+    return bool(number == call_number and called == method)
 
 
 def check_method_name(method: str) -> None:
-    """Raises `MisuseError` for a method name that no peer would accept."""
+    """Raise `MisuseError` for a method name that no peer would accept."""
     if not 0 < len(method) <= MAX_NAME_LENGTH:
         raise MisuseError(
             f"a method name has 1 to {MAX_NAME_LENGTH} characters, this one {len(method)}"

@@ -1,8 +1,9 @@
-"""Pickle whatever holds tensors so that it arrives on the CPU, and says so.
+"""Pickles objects that hold tensors so that they arrive on the CPU, and name that as their device.
 
-Plain tensors travel as raw bytes (`wire.tensors`). That covers all that only contains them: modules,
-Parameters, the batches and outputs of transformers. Three kinds of objects also record a device,
-and are handled here: storages, subclasses of Tensor that wrap other tensors, and TensorDicts.
+Plain tensors travel as raw bytes (`wire.tensors`). That covers every object that only contains
+them, such as modules, Parameters, and the batches and outputs of transformers. Three kinds of
+objects also record a device, and are handled here: storages, subclasses of Tensor that wrap other
+tensors, and TensorDicts.
 """
 
 from __future__ import annotations
@@ -19,27 +20,27 @@ from runtime.wire.sharded import Reducer
 
 _PROTOCOL = 5
 _ALIGNMENT = 16
-"""Bytes of the widest dtype, complex128."""
+"""The size in bytes of the widest dtype, complex128."""
 
 
 class DispatchTable(dict[type, Reducer]):
-    """A pickler's `dispatch_table` that covers subclasses, too. `others` is the one that it had."""
+    """A pickler's `dispatch_table` that covers subclasses too. `fallback` is the one it had."""
 
     def __init__(
-        self, reading: tensors.TensorEncodingState, others: Mapping[type, Reducer]
+        self, state: tensors.TensorEncodingState, fallback: Mapping[type, Reducer]
     ) -> None:
-        plain = sys.modules["torch"].Tensor
-        super().__init__({plain: functools.partial(tensors.reduce_tensor, reading=reading)})
-        self._others = others
+        tensor_class = sys.modules["torch"].Tensor
+        super().__init__({tensor_class: functools.partial(tensors.reduce_tensor, state=state)})
+        self._fallback = fallback
 
     def __missing__(self, kind: type) -> Reducer:
         reducer = sharded.find_reducer(kind)
         if reducer is not None:
             return reducer
-        move_to_cpu = _find_mover(kind)
-        if move_to_cpu is None:
-            return self._others[kind]
-        return functools.partial(move_to_cpu, reduce=self._others.get(kind, _reduce_as_usual))
+        cpu_reducer = _find_cpu_reducer(kind)
+        if cpu_reducer is None:
+            return self._fallback[kind]
+        return functools.partial(cpu_reducer, reduce=self._fallback.get(kind, _reduce_as_usual))
 
 
 def _reduce_as_usual(value: Any) -> Any:
@@ -47,13 +48,14 @@ def _reduce_as_usual(value: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=1024)
-def _find_mover(kind: type) -> Any:
+def _find_cpu_reducer(kind: type) -> Any:
+    """Return the reducer for a type that records a device, or None for any other type."""
     torch = sys.modules["torch"]
     if issubclass(kind, torch.Tensor):
         return _reduce_subclass
     if issubclass(kind, (torch.UntypedStorage, torch.TypedStorage)):
         return _reduce_storage
-    # Not issubclass: tensordict registers tensorclasses, which only hold a TensorDict, as subclasses.
+    # `issubclass` would also be true of tensorclasses, which only hold a TensorDict.
     tensordict = sys.modules.get("tensordict")
     if getattr(tensordict, "TensorDictBase", None) in kind.__mro__:
         return _reduce_tensordict
@@ -74,13 +76,14 @@ def _reduce_subclass(tensor: Any, reduce: Reducer) -> Any:
 
 
 def _adapt_argument(argument: Any) -> Any:
+    """Replace the devices and storages among the arguments that rebuild a subclass of Tensor."""
     torch = sys.modules["torch"]
     if type(argument) is tuple:
         return tuple(map(_adapt_argument, argument))
     if type(argument) is torch.device and _is_accelerator(argument):
         return torch.device("cpu")
     if type(argument) is torch.UntypedStorage:
-        # For fp8 and other new dtypes torch gives an untyped storage, but rebuilds from a typed one.
+        # For new dtypes such as fp8, torch gives an untyped storage but rebuilds from a typed one.
         return torch.TypedStorage(wrap_storage=argument, dtype=torch.uint8, _internal=True)
     return argument
 
@@ -123,6 +126,6 @@ def _reduce_tensordict(tensordict: Any, reduce: Reducer) -> Any:
     state = dict(tensordict.__getstate__())
     if names_gpu:
         state["_device"] = sys.modules["torch"].device("cpu")
-    # The record of a consolidation names the device of every part. The entries travel without it.
+    # The record of a consolidation names the device of every part. So it is left out.
     state.pop("_consolidated", None)
     return copyreg.__newobj__, (type(tensordict),), state  # type: ignore[attr-defined]

@@ -1,18 +1,25 @@
-"""Exceptions across process borders.
+"""Carries exceptions from one process to another.
 
-An error travels as its type's name, its message and the traceback as text; beside them, if pickle is allowed, its
-class (by reference), arguments and attributes. At the caller it becomes a `RemoteError` that is also an instance of
-that class, so that `except KeyError` works over there. It is made without calling the class's constructor, whose
-parameters nobody knows; the members of an exception group travel likewise.
+An error travels as the name of its type, its message, and its traceback as text. If pickle is
+allowed, its class (by reference), its arguments and its attributes go along. At the caller it
+becomes a `RemoteError` that is also an instance of that class, so that `except KeyError` works
+there. It is made without calling the class's constructor, whose parameters are unknown. The members
+of an exception group travel in the same way.
 
-Each part is pickled by itself, so that one that cannot be pickled, or not be rebuilt, costs no other. If it is the
-class, the nearest of its bases that can takes its place. What the original has under a name that `RemoteError` uses
-as well (`message`, `reason`, `rank` …) is what the caller sees there; its text always tells both.
+Each part is pickled by itself, so that a part which cannot be pickled or rebuilt costs no other. If
+that part is the class, its nearest base that can takes its place. Where the original has an
+attribute that `RemoteError` has too, such as `message` or `rank`, the caller sees the original's.
+The error's text always tells both.
 
-Some types are never made again, since raised in the middle of
-somebody's coroutine they would mean something else: what is no `Exception`, cancellation, the ends of iterators.
+Some types are never rebuilt, since they would mean something else in the caller's coroutine: those
+that are no `Exception`, cancellation, and the ends of iterators.
 
-Errors of our own machinery (`own=True`: "no such method", "timed out") arrive as themselves.
+The runtime's own errors (`own=True`), such as "no such method" or "timed out", arrive as they are.
+
+The body is one of two lists:
+
+    [True, class name, args, attributes]                     for one of the runtime's own errors
+    [False, type name, message, traceback, parts or None]    for any other (see `_pickle_parts`)
 """
 
 from __future__ import annotations
@@ -24,143 +31,163 @@ import os.path
 import traceback
 import types
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import runtime.errors
 from runtime.errors import CallGroupError, MisuseError, RemoteError, RuntimeFault, WireError
 from runtime.wire.frames import Buffer
-from runtime.wire.values import RAISED, Encoded, decode, dump, encode, format_class_name
+from runtime.wire.unsendable import format_class_name
+from runtime.wire.value_decoding import decode
+from runtime.wire.value_format import USER_CODE_ERRORS, Encoded
+from runtime.wire.values import encode, encode_as_pickle
 
-MAX_TEXT = 32 * 1024
-"""Characters of a message or a traceback; of longer ones the middle is left out."""
+MAX_TEXT_LENGTH = 32 * 1024
+"""The most characters of a message or a traceback. The middle of a longer one is left out."""
 
-_PACKAGE = os.path.dirname(runtime.errors.__file__) + os.sep
-_NEVER = (
-    StopIteration,
-    StopAsyncIteration,
-    concurrent.futures.CancelledError,
-)
+_PACKAGE_FOLDER = os.path.dirname(runtime.errors.__file__) + os.sep
+_NEVER_REBUILT = (StopIteration, StopAsyncIteration, concurrent.futures.CancelledError)
 _REMOTE_FIELDS = ("type_name", "message", "remote_traceback", "peer", "role", "rank")
-_REMOTE = "_remote_error"
-"""Where an error that is also something else keeps these: they may be its own attributes, too."""
-_C_FIELDS = (types.MemberDescriptorType, types.GetSetDescriptorType)
+"""The attributes of a `RemoteError`, in the order of its constructor's arguments."""
+_REMOTE_FIELDS_KEY = "_remote_error"
+"""The attribute in which a rebuilt error keeps those, since its own may have the same names."""
+_C_DESCRIPTOR_TYPES = (types.MemberDescriptorType, types.GetSetDescriptorType)
 
 
-# sending
+# -- sending ----------------------------------------------------------------------------------
 
 
 def encode_error(error: BaseException, *, own: bool = False, pickle: bool = True) -> Encoded:
-    """Take an error apart. With `own` (ours only) it arrives as itself. Never raises."""
-    if own and isinstance(error, RuntimeFault) and _own_class(type(error).__name__) is type(error):
-        return _encode_state([True, type(error).__name__, list(error.args)], vars(error), pickle)
+    """Encode an error, without ever raising. With `own`, one of `runtime.errors` stays itself."""
+    if own and _find_own_class(type(error).__name__) is type(error):
+        return _encode_own_error(error, pickle)
+
     if isinstance(error, RemoteError):
-        name, message, *_ = _remote_fields(error)
+        type_name, message, *_ = _get_remote_fields(error)
     else:
-        name, message = format_class_name(type(error)), _text(error)
-    head = [False, _short(name), _short(message), _short(_traceback(error))]
-    origin = origin_class(error)
-    packed = None
+        type_name = format_class_name(type(error))
+        message = _format_message(error)
+    texts = [_shorten(type_name), _shorten(message), _shorten(_format_traceback(error))]
+
+    origin = _find_origin_class(error)
+    parts = None
     if pickle and origin is not None:
-        try:
-            packed = _original(error, origin)
-        except RecursionError:  # groups in groups in groups …: from here on the words alone
-            pass
-    return encode([*head, packed], pickle=False)
+        # Groups can be nested too deeply. From that depth on, only the texts travel.
+        with suppress(RecursionError):
+            parts = _pickle_parts(error, origin)
+    return encode([False, *texts, parts], pickle=False)
 
 
-def _original(error: BaseException, origin: type[Exception]) -> list[Any]:
-    """Its classes, arguments, attributes, fields and members, each part packed by itself."""
-    classes = list(filter(None, map(_packed, _candidates(origin))))
-    if isinstance(error, ExceptionGroup):
-        members = [_plain(encode_error(member)) for member in error.exceptions]
-        args: tuple[Any, ...] = (error.message,)
-    else:
-        members, args = [], error.args
-    attributes, fields = _attributes(error), _c_fields(origin, error)
-    if isinstance(error, CallGroupError):
-        attributes["partial"] = {}  # the results of the other members stay here
-    return [
-        classes,
-        [_packed(arg) or _packed(f"<{format_class_name(type(arg))}>") for arg in args],
-        {name: _packed(value) for name, value in attributes.items() if type(name) is str},
-        {name: _packed(value) for name, value in fields.items()},
-        members,
-    ]
-
-
-def _candidates(origin: type[Exception]) -> list[type]:
-    """The class and its bases up to the first builtin one, which exists everywhere."""
-    found: list[type] = []
-    for kind in origin.__mro__:
-        if issubclass(kind, Exception):
-            found.append(kind)
-            if kind.__module__ == "builtins":
-                break
-    return found
-
-
-def _packed(value: Any) -> list[Any] | None:
-    """A pickle in its own envelope, opened only where pickle is allowed; None if it cannot be pickled."""
-    try:
-        return _plain(dump(value))
-    except RAISED:
-        return None
-
-
-def _plain(encoded: Encoded) -> list[Any]:
-    return [encoded.body, [bytes(buffer) for buffer in encoded.buffers]]
-
-
-def _encode_state(head: list[Any], state: dict[str, Any], pickle: bool) -> Encoded:
-    for attempt in ([*head, state], [*head, {}], [*head[:2], [str(a) for a in head[2]], {}]):
-        try:
+def _encode_own_error(error: BaseException, pickle: bool) -> Encoded:
+    """Encode one of the runtime's own errors, with as much of its state as can travel."""
+    class_name = type(error).__name__
+    args = list(error.args)
+    attempts = (
+        [True, class_name, args, vars(error)],
+        [True, class_name, args, {}],
+        [True, class_name, [str(arg) for arg in args], {}],
+    )
+    for attempt in attempts:
+        with suppress(MisuseError):
             return encode(attempt, pickle=pickle)
-        except MisuseError:
-            continue  # an attribute that cannot travel: the words still can
-    raise AssertionError("words can always be encoded")
+    raise AssertionError("texts can always be encoded")
 
 
-def origin_class(error: BaseException) -> type[Exception] | None:
-    """The class that `error` is to be an instance of at the caller; None if it is none that may be."""
+def _find_origin_class(error: BaseException) -> type[Exception] | None:
+    """Return the class that `error` is to be an instance of at the caller, if there is one."""
     kind = type(error)
     if isinstance(error, RemoteError):
         kind = getattr(kind, "_origin", kind)
         if kind is RemoteError:
             return None
-    if not issubclass(kind, Exception) or issubclass(kind, _NEVER):
+    if not issubclass(kind, Exception) or issubclass(kind, _NEVER_REBUILT):
         return None
     return kind
 
 
-def _attributes(error: BaseException) -> dict[str, Any]:
-    """Those of the original, without what makes it a `RemoteError`."""
-    hidden = () if not isinstance(error, RemoteError) else (_REMOTE,)
-    return {name: value for name, value in vars(error).items() if name not in hidden}
+def _pickle_parts(error: BaseException, origin: type[Exception]) -> list[Any]:
+    """Return an error's classes, arguments, attributes, C fields and members, each pickled."""
+    pickled_classes = list(filter(None, map(_pickle_part, _list_candidate_classes(origin))))
+    args = error.args
+    members = []
+    if isinstance(error, ExceptionGroup):
+        members = [_convert_to_lists(encode_error(member)) for member in error.exceptions]
+        args = (error.message,)
+    attributes = _get_own_attributes(error)
+    c_fields = _read_c_fields(origin, error)
+    if isinstance(error, CallGroupError):
+        attributes["partial"] = {}  # The results of the other members stay here.
+
+    # An argument that cannot be pickled is replaced by the name of its type.
+    pickled_args = [
+        _pickle_part(arg) or _pickle_part(f"<{format_class_name(type(arg))}>") for arg in args
+    ]
+    pickled_attributes = {
+        name: _pickle_part(value) for name, value in attributes.items() if type(name) is str
+    }
+    pickled_c_fields = {name: _pickle_part(value) for name, value in c_fields.items()}
+    return [pickled_classes, pickled_args, pickled_attributes, pickled_c_fields, members]
 
 
-def _remote_fields(error: RemoteError) -> tuple[Any, ...]:
-    found = vars(error).get(_REMOTE)
-    return found or tuple(vars(error)[name] for name in _REMOTE_FIELDS)
+def _list_candidate_classes(origin: type[Exception]) -> list[type]:
+    """Return the class and its bases up to the first builtin one, which exists everywhere."""
+    candidates: list[type] = []
+    for kind in origin.__mro__:
+        if issubclass(kind, Exception):
+            candidates.append(kind)
+            if kind.__module__ == "builtins":
+                break
+    return candidates
 
 
-def _c_fields(kind: type, error: BaseException) -> dict[str, Any]:
-    """What builtin exceptions keep outside of `__dict__`: errno, filename, lineno …"""
+def _pickle_part(value: Any) -> list[Any] | None:
+    """Return a pickle of `value` as plain data, or None if it cannot be pickled.
+
+    Plain data passes a receiver that does not allow pickle, which then leaves the part unopened.
+    """
+    try:
+        return _convert_to_lists(encode_as_pickle(value))
+    except USER_CODE_ERRORS:
+        return None
+
+
+def _convert_to_lists(encoded: Encoded) -> list[Any]:
+    return [encoded.body, [bytes(buffer) for buffer in encoded.buffers]]
+
+
+def _get_own_attributes(error: BaseException) -> dict[str, Any]:
+    """Return the attributes of the original error, without those that make it a `RemoteError`."""
+    attributes = dict(vars(error))
+    if isinstance(error, RemoteError):
+        attributes.pop(_REMOTE_FIELDS_KEY, None)
+    return attributes
+
+
+def _get_remote_fields(error: RemoteError) -> tuple[Any, ...]:
+    """Return the values of `_REMOTE_FIELDS`, whatever attributes the original class shadows."""
+    attributes = vars(error)
+    stored = attributes.get(_REMOTE_FIELDS_KEY)
+    return stored or tuple(attributes[name] for name in _REMOTE_FIELDS)
+
+
+def _read_c_fields(kind: type, error: BaseException) -> dict[str, Any]:
+    """Return what builtin exceptions keep outside of `__dict__`, such as `errno` and `filename`."""
     fields: dict[str, Any] = {}
     for base in kind.__mro__:
         if base in (Exception, BaseException, BaseExceptionGroup, object):
             continue
         for name, descriptor in vars(base).items():
-            if isinstance(descriptor, _C_FIELDS) and not name.startswith("__"):
+            if isinstance(descriptor, _C_DESCRIPTOR_TYPES) and not name.startswith("__"):
                 value = getattr(error, name, None)
                 if value is not None:
                     fields[name] = value
     return fields
 
 
-def _traceback(error: BaseException) -> str:
-    """As Python prints it, without our own frames at the top (those that called the handler)."""
+def _format_traceback(error: BaseException) -> str:
+    """Format a traceback as Python does, without the runtime's frames that called the handler."""
     start = error.__traceback__
-    while start is not None and start.tb_frame.f_code.co_filename.startswith(_PACKAGE):
+    while start is not None and start.tb_frame.f_code.co_filename.startswith(_PACKAGE_FOLDER):
         start = start.tb_next
     try:
         return "".join(traceback.format_exception(type(error), error, start or error.__traceback__))
@@ -168,21 +195,22 @@ def _traceback(error: BaseException) -> str:
         return f"(the traceback could not be printed: {type(failure).__name__})"
 
 
-def _text(error: BaseException) -> str:
+def _format_message(error: BaseException) -> str:
     try:
         return str(error)
     except Exception as failure:  # noqa: BLE001 - a user's __str__ may raise anything
         return f"(its __str__ raised {type(failure).__name__})"
 
 
-def _short(text: str) -> str:
-    if len(text) > MAX_TEXT:
-        half = MAX_TEXT // 2
+def _shorten(text: str) -> str:
+    """Leave out the middle of a text that is too long, and escape what UTF-8 cannot encode."""
+    if len(text) > MAX_TEXT_LENGTH:
+        half = MAX_TEXT_LENGTH // 2
         text = f"{text[:half]}\n… {len(text) - 2 * half} characters left out …\n{text[-half:]}"
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-# receiving
+# -- receiving --------------------------------------------------------------------------------
 
 
 def decode_error(
@@ -194,135 +222,154 @@ def decode_error(
     rank: int = -1,
     pickle: bool = True,
 ) -> Exception:
-    """The error to raise at the caller. Raises `WireError` when the body is none of `encode_error`.
+    """Return the error to raise at the caller. Raises `WireError` if the body is no encoded error.
 
-    Without `pickle` it is a plain `RemoteError`, unless it is one of our own.
+    Without `pickle` the result is a plain `RemoteError`, unless it is one of the runtime's own.
     """
     value = decode(body, buffers, pickle=pickle)
     if type(value) is not list or not value:
         raise WireError("malformed error")
-    if value[0] is True and len(value) == 4:
-        return _restore_own(*value[1:])
-    if value[0] is not False or len(value) != 5 or not {str}.issuperset(map(type, value[1:4])):
+    is_own = value[0]
+    if is_own is True and len(value) == 4:
+        return _restore_own_error(*value[1:])
+    if is_own is not False or len(value) != 5 or not {str}.issuperset(map(type, value[1:4])):
         raise WireError("malformed error")
-    name, message, text, packed = value[1:]
-    remote = (name, message, text, peer, role, rank)
-    error = _rebuild(packed, remote) if pickle and packed is not None else None
-    return RemoteError(*remote) if error is None else error
+
+    type_name, message, traceback_text, parts = value[1:]
+    remote_fields = (type_name, message, traceback_text, peer, role, rank)
+    if pickle and parts is not None:
+        rebuilt = _rebuild_from_parts(parts, remote_fields)
+        if rebuilt is not None:
+            return rebuilt
+    return RemoteError(*remote_fields)
 
 
 def summarize_remote_error(error: RemoteError) -> str:
     """Return the type and message of `error`, whatever attributes its original class shadows."""
-    return RemoteError(*_remote_fields(error)).reason
+    return RemoteError(*_get_remote_fields(error)).reason
 
 
-def _own_class(name: object) -> type[RuntimeFault] | None:
-    found = getattr(runtime.errors, name, None) if type(name) is str else None
-    return found if isinstance(found, type) and issubclass(found, RuntimeFault) else None
+def _find_own_class(name: object) -> type[RuntimeFault] | None:
+    """Return the class of `runtime.errors` that has this name, if there is one."""
+    if type(name) is not str:
+        return None
+    candidate = getattr(runtime.errors, name, None)
+    if isinstance(candidate, type) and issubclass(candidate, RuntimeFault):
+        return candidate
+    return None
 
 
-def _restore_own(name: object, args: object, state: object) -> Exception:
-    kind = _own_class(name)
-    if kind is None or type(args) is not list or type(state) is not dict:
+def _restore_own_error(class_name: object, args: object, attributes: object) -> Exception:
+    """Rebuild one of the runtime's own errors, without its constructor. Raises `WireError`."""
+    kind = _find_own_class(class_name)
+    if kind is None or type(args) is not list or type(attributes) is not dict:
         raise WireError("malformed error")
     error = kind.__new__(kind, *args)
     error.args = tuple(args)
-    vars(error).update({key: value for key, value in state.items() if type(key) is str})
+    vars(error).update({name: value for name, value in attributes.items() if type(name) is str})
     return error
 
 
-def _rebuild(packed: Any, remote: tuple[Any, ...]) -> RemoteError | None:
-    """None when not even a base of the class can be made again: a plain `RemoteError` does then."""
+def _rebuild_from_parts(parts: Any, remote_fields: tuple[Any, ...]) -> RemoteError | None:
+    """Rebuild an error from `_pickle_parts`. Return None if none of its classes can be rebuilt."""
+    *_, peer, role, rank = remote_fields
     try:
-        classes, args, attributes, fields, members = packed
-        at = dict(zip(("peer", "role", "rank"), remote[3:], strict=True))
-        group = [decode_error(*member, **at) for member in members]
-        state = (_opened_all(attributes), _opened_all(fields))
-        given = _opened_all(dict(enumerate(args)))
-        args = tuple(given.get(place, "<lost>") for place in range(len(args)))
+        pickled_classes, pickled_args, pickled_attributes, pickled_c_fields, members = parts
+        group = [decode_error(*member, peer=peer, role=role, rank=rank) for member in members]
+        attributes = _unpickle_values(pickled_attributes)
+        c_fields = _unpickle_values(pickled_c_fields)
+        args_by_index = _unpickle_values(dict(enumerate(pickled_args)))
+        args = tuple(args_by_index.get(index, "<lost>") for index in range(len(pickled_args)))
     except (WireError, ValueError, TypeError, AttributeError, RecursionError):
         return None
-    for reference in classes:
+    if group:
+        args = (*args, group)
+
+    for pickled_class in pickled_classes:
         try:
-            kind = decode(*reference)
-            if issubclass(kind, Exception) and not issubclass(kind, _NEVER):
-                return _make(kind, remote, (*args, group) if group else args, *state)
-        except Exception:  # noqa: BLE001 - runs users' classes; a base may do
+            kind = decode(*pickled_class)
+            if issubclass(kind, Exception) and not issubclass(kind, _NEVER_REBUILT):
+                return _make(kind, remote_fields, args, attributes, c_fields)
+        except Exception:  # noqa: BLE001 - this runs users' classes, and a base may still work
             continue
     return None
 
 
-def _opened_all(parts: dict[Any, Any]) -> dict[Any, Any]:
-    """Without those that cannot be rebuilt here."""
-    opened = {}
-    for name, part in parts.items():
-        try:
-            if part is not None:
-                opened[name] = decode(*part)
-        except WireError:
-            continue
-    return opened
+def _unpickle_values(parts: dict[Any, Any]) -> dict[Any, Any]:
+    """Unpickle the values of `parts`, and leave out those that cannot be rebuilt here."""
+    values = {}
+    for key, part in parts.items():
+        if part is not None:
+            with suppress(WireError):
+                values[key] = decode(*part)
+    return values
 
 
 def _make(
     kind: type[Exception],
-    remote: tuple[Any, ...],
+    remote_fields: tuple[Any, ...],
     args: tuple[Any, ...],
     attributes: dict[str, Any],
-    fields: dict[str, Any],
+    c_fields: dict[str, Any],
 ) -> RemoteError:
-    """An instance of the class that is both. Also what its pickles call."""
-    both = _both(kind)  # type: ignore[arg-type]  # classes do hash
-    base: Any = both
+    """Make an error that is both a `RemoteError` and a `kind`.
+
+    The pickles of such errors, which users may have stored, call this function by its name.
+    """
+    combined_class = _make_combined_class(kind)  # type: ignore[arg-type]  # Classes are hashable.
+    # Use the `__new__` of the nearest builtin base. What others add came with the attributes.
+    base: Any = combined_class
     while not isinstance(vars(base).get("__new__"), types.BuiltinMethodType):
-        base = base.__base__  # whatever a class adds in `__new__` came with the attributes
-    error: RemoteError = vars(base)["__new__"](both, *args)
-    for name, value in fields.items():
-        try:
+        base = base.__base__
+    error: RemoteError = vars(base)["__new__"](combined_class, *args)
+    for name, value in c_fields.items():
+        with suppress(AttributeError, TypeError):  # The field is read-only.
             setattr(error, name, value)
-        except (AttributeError, TypeError):
-            continue  # read-only
     vars(error).update(attributes)
-    vars(error)[_REMOTE] = remote
+    vars(error)[_REMOTE_FIELDS_KEY] = remote_fields
     error.args = args
     return error
 
 
-class _Fallback:
-    """An attribute of `RemoteError`, for those who have no own one of that name."""
+class _RemoteAttribute:
+    """Gives an attribute of `RemoteError` to a rebuilt error that has none of that name itself."""
 
     def __init__(self, name: str) -> None:
         self._name = name
 
     def __get__(self, error: RemoteError | None, owner: type) -> Any:
-        return self if error is None else getattr(RemoteError(*_remote_fields(error)), self._name)
+        if error is None:
+            return self
+        return getattr(RemoteError(*_get_remote_fields(error)), self._name)
 
 
 @functools.lru_cache(maxsize=512)
-def _both(kind: type[Exception]) -> type[RemoteError]:
-    """The class whose instances are `RemoteError` and `kind`. Raises TypeError where there can be none."""
+def _make_combined_class(kind: type[Exception]) -> type[RemoteError]:
+    """Return a subclass of both `RemoteError` and `kind`. Raises `TypeError` if none can exist."""
     name = f"RemoteError[{kind.__qualname__}]"
-    body = {
+    namespace = {
         "__module__": "runtime",
         "__qualname__": name,
         "_origin": kind,
-        "__reduce__": _reduce,
-        "__init__": _initialise,
-        "__str__": _told,
+        "__reduce__": _reduce_combined,
+        "__init__": _ignore_arguments,
+        "__str__": _format_combined,
     }
     for field in (*_REMOTE_FIELDS, "reason"):
-        body[field] = inspect.getattr_static(kind, field, _Fallback(field))
-    return type(name, (RemoteError, kind), body)
+        namespace[field] = inspect.getattr_static(kind, field, _RemoteAttribute(field))
+    return type(name, (RemoteError, kind), namespace)
 
 
-def _initialise(self: RemoteError, *args: Any, **kwargs: Any) -> None:
-    """Takes anything and does nothing: `_make` fills the instance in."""
+def _ignore_arguments(self: RemoteError, *args: Any, **kwargs: Any) -> None:
+    """Do nothing as the constructor of a combined class, whose instances `_make` fills in."""
 
 
-def _told(self: RemoteError) -> str:
-    return str(RemoteError(*_remote_fields(self)))
+def _format_combined(self: RemoteError) -> str:
+    return str(RemoteError(*_get_remote_fields(self)))
 
 
-def _reduce(self: RemoteError) -> tuple[Any, ...]:
+def _reduce_combined(self: RemoteError) -> tuple[Any, ...]:
     kind: type[Exception] = type(self)._origin  # type: ignore[attr-defined]
-    return _make, (kind, _remote_fields(self), self.args, _attributes(self), _c_fields(kind, self))
+    remote_fields = _get_remote_fields(self)
+    attributes = _get_own_attributes(self)
+    return _make, (kind, remote_fields, self.args, attributes, _read_c_fields(kind, self))

@@ -1,4 +1,4 @@
-"""Pickle the tensors of `torch.distributed`: whole ones as plain tensors, shards not at all.
+"""Pickles whole tensors of `torch.distributed` as plain tensors, and refuses shards.
 
 torch pickles a DTensor with the local shard only. The receiver would get a tensor of the full shape
 that holds a part of the values, and that refers to a mesh which it does not have.
@@ -29,7 +29,7 @@ class ShardError(MisuseError):
 
 @functools.lru_cache(maxsize=1024)
 def find_reducer(kind: type) -> Reducer | None:
-    """Return the function that pickles or refuses values of `kind`, if it is one of ours."""
+    """Return the function that pickles or refuses values of `kind`, if there is one."""
     for base in kind.__mro__:
         is_distributed = str(base.__module__).startswith("torch.distributed.")
         if is_distributed and base.__name__ in _REDUCERS:
@@ -38,6 +38,7 @@ def find_reducer(kind: type) -> Reducer | None:
 
 
 def _reduce_dtensor(tensor: Any) -> tuple[Any, ...]:
+    """Reduce a DTensor to a plain tensor. Raises `ShardError` if this rank lacks a part of it."""
     mesh = tensor.device_mesh
     if mesh.get_coordinate() is None:
         raise ShardError(

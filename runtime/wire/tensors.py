@@ -1,16 +1,18 @@
-"""Tensors and arrays as a short description and one raw buffer.
+"""Encodes a tensor or an array as a short description and one raw buffer, and restores it.
 
-numpy and torch are looked at only where they are loaded already: a value cannot be a tensor in a process
-that never imported torch. A process that *receives* one imports it then. What arrives is writable and,
-where the buffer it came in is, shares its memory; a read-only buffer is copied once.
+The sender uses numpy and torch only if they are imported already, since it can have no tensor
+otherwise. A process that *receives* a tensor imports its library. What arrives is writable. It
+shares the memory of the buffer in which it came, unless that is read-only and so is copied once.
 
-    torch    strided, plain `torch.Tensor` of every dtype, with `requires_grad` but without its graph;
-             from another device by way of the CPU. Its strides stay, unless it has gaps (`x[:, ::2]`),
-             which do not travel. Tensors that show the same memory from end to end (tied weights, `w` and
-             `w.t()`) share it over there. Parameters and other subclasses, those with attributes of their
-             own, sparse, quantized, nested and meta tensors are pickled (`wire.reducers`).
-    numpy    `numpy.ndarray` of every dtype without objects, structured ones and datetimes included, in
-             C or Fortran order (anything else arrives in C order); scalars. The rest is pickled.
+torch: a strided, plain `torch.Tensor` of any dtype travels with `requires_grad`, but without its
+graph, and from another device by way of the CPU. It keeps its strides unless it has gaps
+(`x[:, ::2]`), which do not travel. Tensors that cover the same memory from end to end, such as tied
+weights or `w` and `w.t()`, share it at the receiver. Parameters and other subclasses, tensors with
+attributes, and sparse, quantized, nested and meta tensors are pickled (`wire.reducers`).
+
+numpy: scalars travel, and so does a `numpy.ndarray` of any dtype without objects, including
+structured dtypes and datetimes. An array keeps C or Fortran order, and any other arrives in C
+order. All else is pickled.
 """
 
 from __future__ import annotations
@@ -28,47 +30,63 @@ from runtime.errors import WireError
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes, GpuCopy, GpuMode
 
-_RAW_KINDS = frozenset("biufcSUmM")
-_SCALAR_KINDS = frozenset("biufcmM")
-_MAX_DIMENSIONS = 64
-_DTYPE = re.compile(r"[<>|][biufcSUmMV][0-9]{0,9}(\[[0-9]{0,9}[A-Za-zμ]{1,2}\])?")
-"""How numpy writes dtypes that are not structured; it would read much else."""
+# The kinds of values that this module describes.
+TENSOR = 0  # A torch tensor.
+ARRAY = 1  # A numpy array.
+SCALAR = 2  # A numpy scalar.
 
-_MISFITS = (
-    TypeError, ValueError, LookupError, AttributeError, ArithmeticError, RuntimeError, MemoryError,
-    SyntaxError, ImportError,
-)  # fmt: skip
-"""What numpy and torch raise for descriptions that make no sense."""
-
-_BUFFERS = frozenset({bytes, bytearray, memoryview})
 PINNED_LIMIT = 1 << 30
-"""The most that one value pins. Torch keeps pinned memory for good, and rounds its blocks up."""
-_LEAST_LEFT_BYTES = 64 * 1024
+"""The most bytes that one value pins. torch keeps pinned memory for good, and rounds it up."""
+
+_MIN_LEFT_ON_GPU_BYTES = 64 * 1024
 """Smaller tensors are not worth being left on their GPU."""
-_module = cache(importlib.import_module)
+_MAX_DIMENSIONS = 64
+_BUFFER_TYPES = frozenset({bytes, bytearray, memoryview})
+_RAW_DTYPE_KINDS = frozenset("biufcSUmM")
+"""The values of numpy's `dtype.kind` for which an array is nothing but its bytes."""
+_SCALAR_DTYPE_KINDS = frozenset("biufcmM")
+"""The same for scalars."""
+_DTYPE_PATTERN = re.compile(r"[<>|][biufcSUmMV][0-9]{0,9}(\[[0-9]{0,9}[A-Za-zμ]{1,2}\])?")
+"""How numpy writes a dtype that is not structured. It would read many other texts, too."""
+
+_BAD_DESCRIPTION_ERRORS = (
+    TypeError,
+    ValueError,
+    LookupError,
+    AttributeError,
+    ArithmeticError,
+    RuntimeError,
+    MemoryError,
+    SyntaxError,
+    ImportError,
+)
+"""What numpy and torch raise for a description that makes no sense."""
+
+_import_module = cache(importlib.import_module)
 
 Description = list[Any]
-"""Plain data: what `restore_*` needs beside the buffer."""
+"""The plain data, such as dtype and shape, that restores a value from its bytes."""
 Described = tuple[int, Description, Any]
-"""Which kind, its description, and its raw bytes; or the tensor before it that shows the same memory."""
+"""A value's kind, its description, and its bytes or an earlier tensor with the same memory."""
 
 
 class TensorEncodingState:
-    """The state of reading the tensors of one value."""
+    """What the tensors of one value share while that value is encoded."""
 
     def __init__(self, gpu_mode: GpuMode = GpuMode.COPY) -> None:
         self.gpu_mode = gpu_mode
-        self.pinned_room = PINNED_LIMIT if gpu_mode is GpuMode.QUEUE else 0
-        """How many more bytes may be copied without waiting."""
-        self.known: dict[tuple[int, int], Any] = {}
-        """The first tensor that shows a stretch of memory, by address and size."""
-        self.gpu_copies: dict[int, tuple[PickleBuffer, GpuCopy | GpuBytes]] = {}
-        """The buffers that a pickler was given in place of what is on a GPU, with that, by `id`."""
+        self.pinnable_bytes = PINNED_LIMIT if gpu_mode is GpuMode.QUEUE else 0
+        """How many more bytes may be copied from a GPU without waiting."""
+        self.tensors_by_memory: dict[tuple[int, int], Any] = {}
+        """The first tensor that covers a stretch of memory, by its address and size."""
+        self.gpu_placeholders: dict[int, tuple[PickleBuffer, GpuCopy | GpuBytes]] = {}
+        """Each buffer that a pickler got in place of bytes on a GPU, with those, by its `id`."""
 
 
-def describer(kind: type) -> Callable[[Any, TensorEncodingState], Described | None] | None:
-    """For a type that this module knows: what describes its values, or returns None for one that has to be
-    pickled.
+def find_describer(kind: type) -> Callable[[Any, TensorEncodingState], Described | None] | None:
+    """Return the function that describes values of type `kind`, or None for other types.
+
+    That function returns None for a value that has to be pickled.
     """
     torch = sys.modules.get("torch")
     if torch is not None and kind is getattr(torch, "Tensor", None):
@@ -82,153 +100,40 @@ def describer(kind: type) -> Callable[[Any, TensorEncodingState], Described | No
     return None
 
 
-TENSOR, ARRAY, SCALAR = 0, 1, 2
+def restore(kind: int, description: object, source: Any) -> Any:
+    """Rebuild a described value from `source`: its bytes, or a tensor with the same memory.
 
-
-def restore(which: int, description: object, source: Any) -> Any:
-    """The value that was described, from its bytes or from the tensor whose memory it shows.
-
-    Raises `WireError` when the two do not fit together.
+    Raises `WireError` if the description and the source do not fit together.
     """
     if type(description) is not list or not description:
         raise WireError("malformed tensor", "no description")
     try:
-        buffer = source if type(source) in _BUFFERS else _bytes_of(_flat(source.detach()))
-        if which == TENSOR:
+        buffer = source
+        if type(source) not in _BUFFER_TYPES:
+            buffer = _read_bytes(_flatten_memory(source.detach()))
+        if kind == TENSOR:
             return _restore_tensor(*description, buffer=buffer)
-        if which == ARRAY:
+        if kind == ARRAY:
             return _restore_array(*description, buffer=buffer)
         return _restore_scalar(*description, buffer=buffer)
     except WireError:
         raise
-    except _MISFITS as error:
+    except _BAD_DESCRIPTION_ERRORS as error:
         raise WireError("malformed tensor", f"{type(error).__name__}: {error}"[:200]) from None
 
 
-def writable(buffer: Buffer) -> bytearray | memoryview:
-    """The buffer itself if it may be written to, else a copy."""
+def make_writable(buffer: Buffer) -> bytearray | memoryview:
+    """Return `buffer` if it may be written to, and otherwise a copy."""
     if isinstance(buffer, bytearray):
         return buffer
     view = memoryview(buffer)
-    return bytearray(view) if view.readonly else view
+    if view.readonly:
+        return bytearray(view)
+    return view
 
 
-# torch
-
-
-def _describe_tensor(tensor: Any, reading: TensorEncodingState) -> Described | None:
-    return None if tensor.__dict__ else _take_apart(tensor, reading)
-
-
-def _take_apart(tensor: Any, reading: TensorEncodingState) -> Described | None:
-    torch = sys.modules["torch"]
-    if tensor.layout is not torch.strided or tensor.is_quantized:
-        return None
-    if tensor.is_meta or tensor.is_nested:
-        return None
-    wanted = tensor.requires_grad
-    plain = tensor.detach() if wanted else tensor
-    if plain.is_conj() or plain.is_neg():
-        plain = plain.resolve_conj().resolve_neg()
-    flat = _flat(plain)
-    description: Description = [str(plain.dtype)[6:], list(plain.shape)]  # without "torch."
-    if flat is None:
-        flat = _flat(plain.contiguous())
-    elif not plain.is_contiguous():
-        description += [wanted, list(plain.stride())]
-    if wanted and len(description) == 2:
-        description.append(True)
-    address = flat.data_ptr()
-    # Only the sender's own memory is known by its address: that of a copy could be used again.
-    is_own_memory = address and address == tensor.data_ptr()
-    if is_own_memory:
-        first = reading.known.setdefault((address, flat.nbytes), tensor)
-        if first is not tensor:
-            return TENSOR, description, first
-    if flat.is_cuda and 0 < flat.nbytes <= reading.pinned_room:
-        reading.pinned_room -= flat.nbytes
-        with suppress(RuntimeError):  # without pinned memory, waiting is the only way
-            return TENSOR, description, GpuCopy(flat.view(torch.uint8))
-    # A copy that was made here is not left on the GPU, which may have no room for many of them.
-    may_stay = flat.is_cuda and is_own_memory and reading.gpu_mode is not GpuMode.COPY
-    if may_stay and flat.nbytes >= _LEAST_LEFT_BYTES:
-        return TENSOR, description, GpuBytes(flat.view(torch.uint8))
-    return TENSOR, description, _bytes_of(flat)
-
-
-def _flat(tensor: Any) -> Any:
-    """The memory from its first to its last element, as one row; None if there are gaps in it."""
-    count = tensor.numel()
-    span = count if tensor.is_contiguous() else _span(tensor.shape, tensor.stride())
-    return tensor.as_strided((span,), (1,)) if span <= count else None
-
-
-def _span(shape: Sequence[int], strides: Sequence[int]) -> int:
-    """Elements from the first to the last one, in memory."""
-    return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
-
-
-def _bytes_of(flat: Any) -> Buffer:
-    if flat.numel() == 0:
-        return b""
-    raw: memoryview = flat.cpu().view(sys.modules["torch"].uint8).numpy().data
-    return raw
-
-
-def rebuild_tensor(description: Description, source: Any, attributes: dict[str, Any] | None) -> Any:
-    """What pickles of tensors call on arrival (see `wire.values`)."""
-    tensor = restore(TENSOR, description, source)
-    if attributes:
-        vars(tensor).update(attributes)
-    return tensor
-
-
-def reduce_tensor(tensor: Any, reading: TensorEncodingState) -> tuple[Any, ...]:
-    """For a pickler: how to rebuild `tensor` from a view of its bytes."""
-    described = _take_apart(tensor, reading)
-    if described is None:
-        reduced: tuple[Any, ...] = tensor.__reduce_ex__(5)
-        return reduced
-    _, description, source = described
-    if type(source) in _BUFFERS:
-        source = PickleBuffer(source)
-    elif type(source) in (GpuCopy, GpuBytes):
-        buffer = PickleBuffer(bytearray(1))  # only a token, which the pickler hands back to us
-        reading.gpu_copies[id(buffer)] = (buffer, source)
-        source = buffer
-    return rebuild_tensor, (description, source, vars(tensor) or None)
-
-
-def _restore_tensor(
-    dtype: str,
-    shape: list[int],
-    wanted: bool = False,
-    strides: list[int] | None = None,
-    *,
-    buffer: Buffer,
-) -> Any:
-    torch = _module("torch")
-    kind = vars(torch).get(dtype) if type(dtype) is str else None  # getattr would import modules
-    if not isinstance(kind, torch.dtype):
-        raise WireError("malformed tensor", f"no such dtype: {dtype!r}")
-    count = _elements(shape)
-    if strides is not None and count:
-        _elements(strides)  # are numbers, and none is negative
-        count = _span(shape, strides)
-    if count * kind.itemsize != len(buffer):
-        size = count * kind.itemsize
-        raise WireError("malformed tensor", f"{len(buffer)} bytes, {dtype}{shape} has {size}")
-    if count == 0:
-        return torch.empty(shape, dtype=kind, device="cpu", requires_grad=wanted)
-    flat = torch.frombuffer(writable(buffer), dtype=torch.uint8)
-    if flat.data_ptr() % min(kind.itemsize, 8):
-        flat = flat.clone()
-    flat = flat.view(kind)
-    tensor = flat.reshape(shape) if strides is None else flat.as_strided(shape, strides)
-    return tensor.requires_grad_() if wanted else tensor
-
-
-def _elements(shape: object) -> int:
+def _count_elements(shape: object) -> int:
+    """Check a shape that has arrived, and return its number of elements. Raises `WireError`."""
     if type(shape) is not list or len(shape) > _MAX_DIMENSIONS:
         raise WireError("malformed tensor", "no shape")
     count = 1
@@ -239,82 +144,238 @@ def _elements(shape: object) -> int:
     return count
 
 
-# numpy
+# -- torch ------------------------------------------------------------------------------------
 
 
-def _describe_array(array: Any, _reading: TensorEncodingState) -> Described | None:
-    numpy = sys.modules["numpy"]
-    descr = _describe_dtype(array.dtype)
-    if descr is None:
+def _describe_tensor(tensor: Any, state: TensorEncodingState) -> Described | None:
+    if tensor.__dict__:
+        return None  # Only pickle carries a tensor's own attributes.
+    return _describe_tensor_data(tensor, state)
+
+
+def _describe_tensor_data(tensor: Any, state: TensorEncodingState) -> Described | None:
+    """Describe a tensor without its attributes. Return None if it has no plain, strided memory.
+
+    The description is `[dtype, shape, requires_grad, strides]`, without the defaults at its end.
+    """
+    torch = sys.modules["torch"]
+    if tensor.layout is not torch.strided or tensor.is_quantized:
         return None
-    fortran = array.flags.fnc  # in Fortran's order, and not in C's
-    # `ravel` copies only what has gaps, or another order.
-    raw = array.ravel("F" if fortran else "C").view(numpy.uint8).data if array.nbytes else b""
-    return ARRAY, [descr, list(array.shape), fortran], raw
+    if tensor.is_meta or tensor.is_nested:
+        return None
+    requires_grad = tensor.requires_grad
+    plain = tensor.detach() if requires_grad else tensor
+    if plain.is_conj() or plain.is_neg():
+        plain = plain.resolve_conj().resolve_neg()
+
+    description: Description = [str(plain.dtype).removeprefix("torch."), list(plain.shape)]
+    flat = _flatten_memory(plain)
+    if flat is None:
+        flat = _flatten_memory(plain.contiguous())
+    elif not plain.is_contiguous():
+        description += [requires_grad, list(plain.stride())]
+    if requires_grad and len(description) == 2:
+        description.append(True)
+
+    # Only the sender's own memory is known by its address. That of a copy could be used again.
+    address = flat.data_ptr()
+    is_own_memory = address and address == tensor.data_ptr()
+    if is_own_memory:
+        first_tensor = state.tensors_by_memory.setdefault((address, flat.nbytes), tensor)
+        if first_tensor is not tensor:
+            return TENSOR, description, first_tensor
+
+    if flat.is_cuda and 0 < flat.nbytes <= state.pinnable_bytes:
+        state.pinnable_bytes -= flat.nbytes
+        with suppress(RuntimeError):  # Without pinned memory, waiting is the only way.
+            return TENSOR, description, GpuCopy(flat.view(torch.uint8))
+    # A copy that was made here is not left on the GPU, which may have no room for many of them.
+    may_stay_on_gpu = flat.is_cuda and is_own_memory and state.gpu_mode is not GpuMode.COPY
+    if may_stay_on_gpu and flat.nbytes >= _MIN_LEFT_ON_GPU_BYTES:
+        return TENSOR, description, GpuBytes(flat.view(torch.uint8))
+    return TENSOR, description, _read_bytes(flat)
+
+
+def _flatten_memory(tensor: Any) -> Any:
+    """Return a 1-D view of a tensor's memory, or None if there are gaps between its elements."""
+    count = tensor.numel()
+    span = count
+    if not tensor.is_contiguous():
+        span = _measure_span(tensor.shape, tensor.stride())
+    if span > count:
+        return None
+    return tensor.as_strided((span,), (1,))
+
+
+def _measure_span(shape: Sequence[int], strides: Sequence[int]) -> int:
+    """Return how many elements of memory lie from a tensor's first element to its last."""
+    return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
+
+
+def _read_bytes(flat: Any) -> Buffer:
+    """Return the bytes of a 1-D tensor. They are copied only if it is not on the CPU."""
+    if flat.numel() == 0:
+        return b""
+    raw: memoryview = flat.cpu().view(sys.modules["torch"].uint8).numpy().data
+    return raw
+
+
+def reduce_tensor(tensor: Any, state: TensorEncodingState) -> tuple[Any, ...]:
+    """Tell a pickler how to rebuild `tensor` from a view of its bytes."""
+    described = _describe_tensor_data(tensor, state)
+    if described is None:
+        reduced: tuple[Any, ...] = tensor.__reduce_ex__(5)
+        return reduced
+    _, description, source = described
+    if type(source) in _BUFFER_TYPES:
+        source = PickleBuffer(source)
+    elif type(source) in (GpuCopy, GpuBytes):
+        placeholder = PickleBuffer(bytearray(1))  # The pickler hands it to its `buffer_callback`.
+        state.gpu_placeholders[id(placeholder)] = (placeholder, source)
+        source = placeholder
+    return rebuild_tensor, (description, source, vars(tensor) or None)
+
+
+def rebuild_tensor(description: Description, source: Any, attributes: dict[str, Any] | None) -> Any:
+    """Rebuild a tensor that `reduce_tensor` has pickled."""
+    tensor = restore(TENSOR, description, source)
+    if attributes:
+        vars(tensor).update(attributes)
+    return tensor
+
+
+def _restore_tensor(
+    dtype_name: str,
+    shape: list[int],
+    requires_grad: bool = False,
+    strides: list[int] | None = None,
+    *,
+    buffer: Buffer,
+) -> Any:
+    """Check a tensor's description against `buffer`, and return the tensor over that memory."""
+    torch = _import_module("torch")
+    # `getattr` would import modules of torch.
+    dtype = vars(torch).get(dtype_name) if type(dtype_name) is str else None
+    if not isinstance(dtype, torch.dtype):
+        raise WireError("malformed tensor", f"no such dtype: {dtype_name!r}")
+    count = _count_elements(shape)
+    if strides is not None and count:
+        _count_elements(strides)  # This checks that they are ints, and that none is negative.
+        count = _measure_span(shape, strides)
+    size = count * dtype.itemsize
+    if size != len(buffer):
+        raise WireError("malformed tensor", f"{len(buffer)} bytes, {dtype_name}{shape} has {size}")
+    if count == 0:
+        return torch.empty(shape, dtype=dtype, device="cpu", requires_grad=requires_grad)
+
+    flat = torch.frombuffer(make_writable(buffer), dtype=torch.uint8)
+    if flat.data_ptr() % min(dtype.itemsize, 8):
+        flat = flat.clone()  # The buffer is not aligned for this dtype.
+    flat = flat.view(dtype)
+    tensor = flat.reshape(shape) if strides is None else flat.as_strided(shape, strides)
+    if requires_grad:
+        tensor.requires_grad_()
+    return tensor
+
+
+# -- numpy ------------------------------------------------------------------------------------
+
+
+def _describe_array(array: Any, _state: TensorEncodingState) -> Described | None:
+    """Describe an array as `[dtype, shape, is_fortran]`. Return None if it has to be pickled."""
+    dtype_description = _describe_dtype(array.dtype)
+    if dtype_description is None:
+        return None
+    is_fortran = array.flags.fnc  # It is in Fortran order, and not in C order too.
+    raw = b""
+    if array.nbytes:
+        # `ravel` copies only an array that has gaps, or a third order.
+        order = "F" if is_fortran else "C"
+        raw = array.ravel(order).view(sys.modules["numpy"].uint8).data
+    return ARRAY, [dtype_description, list(array.shape), is_fortran], raw
 
 
 def _describe_dtype(dtype: Any) -> Any:
-    """Plain data from which `_restore_dtype` makes the same dtype, or None if there is none."""
-    if dtype.kind in _RAW_KINDS and dtype.metadata is None:
-        return dtype.str if dtype.isbuiltin or dtype.kind in "SUmM" or not dtype.isnative else None
+    """Return plain data from which `_restore_dtype` makes `dtype`, or None if there is none."""
+    if dtype.kind in _RAW_DTYPE_KINDS and dtype.metadata is None:
+        if dtype.isbuiltin or dtype.kind in "SUmM" or not dtype.isnative:
+            return dtype.str
+        return None
     if dtype.hasobject or dtype.names is None:
         return None
     numpy = sys.modules["numpy"]
-    descr = _lists(numpy.lib.format.dtype_to_descr(dtype))
-    return descr if _restore_dtype(descr) == dtype else None
+    fields = _convert_tuples_to_lists(numpy.lib.format.dtype_to_descr(dtype))
+    if _restore_dtype(fields) == dtype:
+        return fields
+    return None
 
 
-def _lists(value: Any) -> Any:
-    return [_lists(part) for part in value] if isinstance(value, list | tuple) else value
+def _convert_tuples_to_lists(value: Any) -> Any:
+    if isinstance(value, list | tuple):
+        return [_convert_tuples_to_lists(part) for part in value]
+    return value
 
 
-def _restore_dtype(descr: Any) -> Any:
-    numpy = _module("numpy")
-    if type(descr) is str:
-        return numpy.dtype(_dtype_text(descr))
-    return numpy.lib.format.descr_to_dtype([_field(field) for field in descr])
+def _restore_dtype(description: Any) -> Any:
+    numpy = _import_module("numpy")
+    if type(description) is str:
+        return numpy.dtype(_check_dtype_text(description))
+    return numpy.lib.format.descr_to_dtype([_restore_field(field) for field in description])
 
 
-def _dtype_text(text: Any) -> str:
-    if type(text) is not str or not _DTYPE.fullmatch(text):
+def _check_dtype_text(text: Any) -> str:
+    if type(text) is not str or not _DTYPE_PATTERN.fullmatch(text):
         raise WireError("malformed tensor", f"no such dtype: {text!r:.60}")
     return text
 
 
-def _field(field: Any) -> tuple[Any, ...]:
-    """(name or (title, name), dtype[, shape]), as numpy wants it: tuples where msgpack has lists."""
-    name, kind, *shape = field
-    name = tuple(name) if type(name) is list else name
-    kind = [_field(part) for part in kind] if type(kind) is list else _dtype_text(kind)
-    return (name, kind, *(tuple(part) for part in shape))
+def _restore_field(field: Any) -> tuple[Any, ...]:
+    """Return one field of a structured dtype with tuples, as numpy wants it, in place of lists."""
+    name, dtype, *optional_shape = field
+    if type(name) is list:
+        name = tuple(name)  # It is a title and a name.
+    if type(dtype) is list:
+        dtype = [_restore_field(subfield) for subfield in dtype]
+    else:
+        dtype = _check_dtype_text(dtype)
+    return (name, dtype, *map(tuple, optional_shape))
 
 
-def _restore_array(descr: Any, shape: list[int], fortran: bool, *, buffer: Buffer) -> Any:
-    numpy = _module("numpy")
-    dtype = _restore_dtype(descr)
+def _restore_array(
+    dtype_description: Any, shape: list[int], is_fortran: bool, *, buffer: Buffer
+) -> Any:
+    """Check an array's description against `buffer`, and return the array over that memory."""
+    numpy = _import_module("numpy")
+    dtype = _restore_dtype(dtype_description)
     if dtype.hasobject:
         raise WireError("malformed tensor", "an array of objects cannot be raw")
-    size = _elements(shape) * dtype.itemsize
+    size = _count_elements(shape) * dtype.itemsize
     if size != len(buffer):
         raise WireError("malformed tensor", f"{len(buffer)} bytes, {dtype}{shape} has {size}")
     if size == 0:
-        return numpy.empty(shape, dtype, order="F" if fortran else "C")
-    array = numpy.frombuffer(writable(buffer), dtype)
+        order = "F" if is_fortran else "C"
+        return numpy.empty(shape, dtype, order=order)
+
+    array = numpy.frombuffer(make_writable(buffer), dtype)
     if not array.flags.aligned:
         array = array.copy()
-    return array.reshape(shape[::-1]).T if fortran else array.reshape(shape)
+    if is_fortran:
+        return array.reshape(shape[::-1]).T
+    return array.reshape(shape)
 
 
-def _describe_scalar(scalar: Any, _reading: TensorEncodingState) -> Described | None:
+def _describe_scalar(scalar: Any, _state: TensorEncodingState) -> Described | None:
     dtype = scalar.dtype
-    if dtype.kind not in _SCALAR_KINDS or type(scalar) is not dtype.type or not dtype.isnative:
+    if dtype.kind not in _SCALAR_DTYPE_KINDS:
+        return None
+    if type(scalar) is not dtype.type or not dtype.isnative:
         return None
     return SCALAR, [dtype.str], scalar.tobytes()
 
 
-def _restore_scalar(descr: str, *, buffer: Buffer) -> Any:
-    numpy = _module("numpy")
-    dtype = numpy.dtype(_dtype_text(descr))
-    if dtype.kind not in _SCALAR_KINDS or dtype.itemsize != len(buffer):
-        raise WireError("malformed tensor", f"{len(buffer)} bytes for a {descr}")
+def _restore_scalar(dtype_text: str, *, buffer: Buffer) -> Any:
+    numpy = _import_module("numpy")
+    dtype = numpy.dtype(_check_dtype_text(dtype_text))
+    if dtype.kind not in _SCALAR_DTYPE_KINDS or dtype.itemsize != len(buffer):
+        raise WireError("malformed tensor", f"{len(buffer)} bytes for a {dtype_text}")
     return numpy.frombuffer(bytes(buffer), dtype)[0]

@@ -1,4 +1,4 @@
-"""`peer-runtime check`: small jobs test a cluster, and one table says what works.
+"""Test a cluster with small jobs, and show in one table what works (`peer-runtime check`).
 
 `survey` runs the jobs, whose workers are in `workers`, and fills the `records`. `judging` makes
 findings of those, and `table` shows them.

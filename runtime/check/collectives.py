@@ -1,4 +1,4 @@
-"""Times and verifies all-reduces in the default process group."""
+"""Time and verify all-reduces in the default process group."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def measure_all_reduce() -> dict[str, Any]:
     for size in _SIZES[device.type]:
         tensor = _allocate(size, device)
         _verify(tensor)  # also the warm-up: NCCL connects and allocates at the first use
-        seconds = _time(tensor)
+        seconds = _time_all_reduce(tensor)
         measured_bytes = tensor.nbytes
         del tensor
         if seconds > _LONG_ENOUGH_S:
@@ -52,21 +52,21 @@ def _verify(tensor: torch.Tensor) -> None:
     """All-reduce small whole numbers, whose sum is exact in any order, and check every element."""
     ranks = dist.get_world_size()
     pattern = torch.arange(_PERIOD, dtype=torch.float32).to(tensor.device)
-    tensor.copy_(pattern + _share_of(dist.get_rank()))
+    tensor.copy_(pattern + _compute_contribution(dist.get_rank()))
     dist.all_reduce(tensor)
 
-    expected = pattern * ranks + sum(_share_of(rank) for rank in range(ranks))
+    expected = pattern * ranks + sum(_compute_contribution(rank) for rank in range(ranks))
     if not bool((tensor == expected).all()):
         raise RuntimeFault(
             f"an all-reduce of {tensor.nbytes} bytes on {tensor.device} gave a wrong sum"
         )
 
 
-def _share_of(rank: int) -> int:
+def _compute_contribution(rank: int) -> int:
     return rank % 16 + 1
 
 
-def _time(tensor: torch.Tensor) -> float:
+def _time_all_reduce(tensor: torch.Tensor) -> float:
     """Return the seconds that one all-reduce takes on the slowest rank."""
     tensor.zero_()  # repeated sums of anything else would overflow
     dist.all_reduce(tensor)  # the ranks leave this one together

@@ -1,4 +1,4 @@
-"""`peer-runtime check`: from the command line to a table or a report, and an exit code."""
+"""Run `peer-runtime check`: read its options, print a table or a report, and set the exit code."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dataclasses import asdict
 from typing import Any
 
 from runtime.check import table
-from runtime.check.flags import launch_options
+from runtime.check.flags import read_launch_options
 from runtime.check.judging import has_failed, judge
 from runtime.check.records import Finding, Survey
 from runtime.check.survey import Surveyor
@@ -35,7 +35,7 @@ def run(arguments: argparse.Namespace) -> int:
         surveyor = _make_surveyor(arguments)
     except ConfigError as error:
         for line in str(error).splitlines():
-            _tell(f"error: {line}")
+            _log_progress(f"error: {line}")
         return _USAGE
     if surveyor is None:
         return 0
@@ -63,13 +63,13 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _make_surveyor(arguments: argparse.Namespace) -> Surveyor | None:
     """Read the options. Return None in a task of `srun` that leaves the check to the first one."""
-    options = launch_options(arguments, os.environ)
+    options = read_launch_options(arguments, os.environ)
     if slurm.needs_submission(options, os.environ):
         raise ConfigError("--launcher slurm: run the check inside an allocation (salloc, sbatch)")
     if slurm.is_follower(options, os.environ):
         return None
     facts = gather_facts(options)
-    return Surveyor(options, facts, arguments.step_timeout, _tell)
+    return Surveyor(options, facts, arguments.step_timeout, _log_progress)
 
 
 async def _survey_until_signal(surveyor: Surveyor) -> signal.Signals | None:
@@ -108,6 +108,6 @@ def _print(text: str) -> None:
     sys.stdout.buffer.write(text.encode(errors="backslashreplace"))
 
 
-def _tell(text: str) -> None:
+def _log_progress(text: str) -> None:
     sys.stderr.write(f"runtime: {text}\n")
     sys.stderr.flush()

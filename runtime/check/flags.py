@@ -1,4 +1,4 @@
-"""The command line of `check`: two flags of its own, and those of `launch` that concern hosts."""
+"""Declare the flags of `check`: two of its own, and those of `launch` that concern hosts."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ _LAUNCH_FLAGS = (
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    """Declare the flags. Those of `launch` stay text, for `launch_options` to read."""
+    """Declare the flags. Those of `launch` stay text, for `read_launch_options` to read."""
     parser.add_argument(
         "--json", action="store_true", help="print a report to attach to a bug report"
     )
     parser.add_argument(
         "--step-timeout",
-        type=_positive_seconds,
+        type=_parse_positive_seconds,
         default=_DEFAULT_STEP_TIMEOUT_S,
         metavar="SECONDS",
         help=f"a step that takes longer has failed ({_DEFAULT_STEP_TIMEOUT_S:g})",
@@ -56,7 +56,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         )
 
 
-def launch_options(arguments: argparse.Namespace, env: Mapping[str, str]) -> LaunchOptions:
+def read_launch_options(arguments: argparse.Namespace, env: Mapping[str, str]) -> LaunchOptions:
     """Read the flags of `launch`, and their variables, with its parser. Raise `ConfigError`."""
     words = []
     for name in _LAUNCH_FLAGS:
@@ -69,7 +69,7 @@ def launch_options(arguments: argparse.Namespace, env: Mapping[str, str]) -> Lau
     return LaunchOptions(**{field: getattr(parsed, field) for field in fields})
 
 
-def _positive_seconds(text: str) -> float:
+def _parse_positive_seconds(text: str) -> float:
     try:
         seconds = float(text)
     except ValueError:

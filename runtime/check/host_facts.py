@@ -1,4 +1,4 @@
-"""What Linux says about this host, as a worker sees it: limits, GPUs and their driver."""
+"""Read what Linux says about this host, as a worker sees it: limits, GPUs and their driver."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ def read_limits() -> HostLimits:
     locked_memory, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return HostLimits(
-        shm_free=_free_bytes("/dev/shm"),
+        shm_free=_measure_free_bytes("/dev/shm"),
         memory=memory,
         cgroup_memory=allowed_memory if allowed_memory < memory else None,
         locked_memory=None if locked_memory == resource.RLIM_INFINITY else locked_memory,
         descriptors=descriptors,
         rdma_devices=sorted(path.name for path in Path("/sys/class/infiniband").glob("*")),
         kernel=platform.release(),
-        variables=relevant_variables(os.environ),
+        variables=select_relevant_variables(os.environ),
     )
 
 
-def relevant_variables(env: Mapping[str, str]) -> dict[str, str]:
+def select_relevant_variables(env: Mapping[str, str]) -> dict[str, str]:
     """Pick the variables that steer CUDA and the collectives, and hide what may be a secret."""
     relevant = {}
     for name, value in sorted(env.items()):
@@ -75,7 +75,7 @@ def count_pci_gpus() -> int:
     return count
 
 
-def _free_bytes(folder: str) -> int:
+def _measure_free_bytes(folder: str) -> int:
     try:
         return shutil.disk_usage(folder).free
     except OSError:

@@ -1,4 +1,4 @@
-"""Runs one job of the check through the launcher, within a time limit, and records what it says."""
+"""Run one job of the check through the launcher, within a time limit, and record its output."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ CALL = CheckTask(workers.call_next_host.__name__, workers.CALL_STEPS, needs_torc
 ALL_REDUCE = CheckTask(workers.all_reduce.__name__, workers.ALL_REDUCE_STEPS, needs_group=True)
 
 
-def options_for(
+def make_job_options(
     options: LaunchOptions, task: CheckTask, step_timeout_s: float, ranks: int = 1, hosts: int = 1
 ) -> LaunchOptions:
     """Add a job of one elastic role to the user's options."""
@@ -103,7 +103,7 @@ class CheckJob:
     ) -> None:
         ranks = {host.name: host.slots or 1 for host in hosts}
         self.record = JobRecord(task.steps, ranks)
-        options = options_for(options, task, step_timeout_s, sum(ranks.values()), len(hosts))
+        options = make_job_options(options, task, step_timeout_s, sum(ranks.values()), len(hosts))
         self._options = replace(options, chosen_hosts=tuple(hosts))
         facts = replace(facts, job_id=f"{facts.job_id}-{os.urandom(3).hex()}")
         self._step_timeout_s = step_timeout_s
@@ -121,7 +121,7 @@ class CheckJob:
         start_s = self._options.connect_timeout + self._step_timeout_s
         self._set_alarm(start_s, f"the workers did not start within {start_s:g} s")
         try:
-            outcome = await self._run.run(self._take)
+            outcome = await self._run.run(self._handle_event)
         except HostsFailed as error:
             self.record.refused = {failure.host: failure.reason for failure in error.failures}
             self.record.failure = str(error)
@@ -129,31 +129,31 @@ class CheckJob:
             self.record.failure = str(error)
         else:
             assert outcome is not None  # it is not detached
-            self._take_outcome(outcome)
+            self._record_outcome(outcome)
         finally:
             self._cancel_alarm()
         self.record.ended = True
 
-    async def _take(self, event: LaunchEvent) -> None:
+    async def _handle_event(self, event: LaunchEvent) -> None:
         if event.kind == "started":
             self._expect_result(self._first_result_s)
         elif event.kind == "message":
-            self._keep(event.text)
+            self._record_output(event.text)
         for line in event.data.decode(errors="replace").splitlines():
             result = StepResult.from_line(line)
             if result is None:
-                self._keep(line)
+                self._record_output(line)
             else:
                 self.record.results.append(result)
                 self._expect_result(self._step_timeout_s)
 
-    def _take_outcome(self, outcome: report.Outcome) -> None:
+    def _record_outcome(self, outcome: report.Outcome) -> None:
         if outcome.code and not self.record.timed_out:
             self.record.failure = _describe_failure(outcome)
             for line in report.format_failure_box(outcome).splitlines():
-                self._keep(line)
+                self._record_output(line)
 
-    def _keep(self, line: str) -> None:
+    def _record_output(self, line: str) -> None:
         if _NCCL_WARNING in line and not self.record.nccl_warning:
             self.record.nccl_warning = line[line.index(_NCCL_WARNING) :]
         self.record.output.append(line)

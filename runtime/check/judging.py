@@ -1,4 +1,4 @@
-"""Turns a survey into findings. Pure."""
+"""Turn a survey into findings. This module does no I/O."""
 
 from __future__ import annotations
 

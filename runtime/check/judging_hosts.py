@@ -1,4 +1,4 @@
-"""Judges what hosts are: their logins, versions, GPUs and limits. Pure."""
+"""Judge the logins, versions, GPUs and limits of hosts. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -75,6 +75,7 @@ def _judge_login(host: HostRecord) -> Finding:
 
 
 def _judge_versions(host: HostRecord) -> Finding:
+    """Judge whether a host has Python, torch and this package as a job needs them."""
     finding = partial(Finding, Check.VERSIONS, host.name)
     if host.refusal or host.versions is None:
         return finding(Status.FAILED, host.refusal, _SAME_ENVIRONMENT)
@@ -87,6 +88,7 @@ def _judge_versions(host: HostRecord) -> Finding:
 
 
 def _judge_cuda(host: str, own: Software, with_gpus: Sequence[Software]) -> Finding:
+    """Compare a host's CUDA, NCCL and driver with those of most hosts that have GPUs."""
     finding = partial(Finding, Check.CUDA, host)
     text = f"CUDA {own.cuda or 'none'}, NCCL {own.nccl or 'none'}, driver {own.driver or 'none'}"
     if not own.gpus:
@@ -94,11 +96,11 @@ def _judge_cuda(host: str, own: Software, with_gpus: Sequence[Software]) -> Find
     if not own.nccl:
         return finding(Status.FAILED, text, "Install a build of torch that has NCCL.")
 
-    cuda, nccl = _most_common([(other.cuda, other.nccl) for other in with_gpus])
+    cuda, nccl = _find_most_common([(other.cuda, other.nccl) for other in with_gpus])
     if (own.cuda, own.nccl) != (cuda, nccl):
         text += f"; other hosts have CUDA {cuda}, NCCL {nccl}"
         return finding(Status.FAILED, text, "Install the same build of torch on all hosts.")
-    driver = _most_common([other.driver for other in with_gpus])
+    driver = _find_most_common([other.driver for other in with_gpus])
     if own.driver != driver:
         text += f"; other hosts have driver {driver}"
         advice = "If only these hosts fail or are slow, give them the driver of the others."
@@ -107,6 +109,7 @@ def _judge_cuda(host: str, own: Software, with_gpus: Sequence[Software]) -> Find
 
 
 def _judge_gpus(host: HostRecord, own: Software, with_gpus: Sequence[Software]) -> Finding:
+    """Compare the GPUs that torch can use with the driver's, the slots and the other hosts."""
     if not own.gpus:
         return _judge_no_gpus(host.name, own, others_have_gpus=bool(with_gpus))
 
@@ -124,7 +127,9 @@ def _judge_gpus(host: HostRecord, own: Software, with_gpus: Sequence[Software]) 
         text += f", but the launcher counts {own.launcher_gpus}"
         return finding(Status.WARNING, text, f"Say how many there are: --hosts HOST:{count}.")
 
-    usual = _most_common([(len(other.gpus), _describe_gpus(other.gpus)) for other in with_gpus])
+    usual = _find_most_common(
+        [(len(other.gpus), _describe_gpus(other.gpus)) for other in with_gpus]
+    )
     if text != usual[1]:
         text += f"; other hosts have {usual[1]}"
         return finding(Status.WARNING, text, f"Jobs run on unequal hosts, too. {_MISSING_GPU}")
@@ -132,6 +137,7 @@ def _judge_gpus(host: HostRecord, own: Software, with_gpus: Sequence[Software]) 
 
 
 def _judge_no_gpus(host: str, own: Software, others_have_gpus: bool) -> Finding:
+    """Judge whether it is intended that torch finds no GPU on a host."""
     finding = partial(Finding, Check.GPUS, host)
     if own.launcher_gpus:
         text = f"the host has {own.launcher_gpus}, but torch can use none: {own.cuda_error}"
@@ -156,7 +162,7 @@ def _describe_gpus(gpus: Sequence[str]) -> str:
     return ", ".join(f"{count} x {name}" for name, count in sorted(Counter(gpus).items()))
 
 
-def _most_common(values: Sequence[T]) -> T:
+def _find_most_common(values: Sequence[T]) -> T:
     """Return the most common value. Of equally common ones, take the greatest, or the newest."""
     counts = Counter(values)
     return max(counts, key=lambda value: (counts[value], value))
@@ -174,6 +180,7 @@ def _judge_shm(host: str, limits: HostLimits) -> Finding:
 
 
 def _judge_memory(host: str, limits: HostLimits, gpu_memory: int) -> Finding:
+    """Warn if a cgroup allows less memory than a save of the GPUs' state would need."""
     if limits.cgroup_memory is None:
         size = limits.memory / _GIB
         return Finding(Check.MEMORY, host, Status.OK, "no cgroup limit", value=size, unit="GiB")
@@ -189,6 +196,7 @@ def _judge_memory(host: str, limits: HostLimits, gpu_memory: int) -> Finding:
 
 
 def _judge_locked_memory(host: str, limits: HostLimits) -> Finding:
+    """Warn if locked memory is limited on a host that has RDMA devices."""
     if limits.locked_memory is None:
         return Finding(Check.LOCKED_MEMORY, host, Status.OK, "unlimited")
 

@@ -1,4 +1,4 @@
-"""Judges what the jobs of a check did: calls, tensors, checkpoints and all-reduces. Pure."""
+"""Judge the calls, tensors, checkpoints and all-reduces of a check's jobs, without I/O."""
 
 from __future__ import annotations
 
@@ -104,16 +104,17 @@ def judge_jobs(survey: Survey) -> Iterator[Finding]:
             yield _judge_all_reduce(Check.ALL_REDUCE_BETWEEN, between, host.name, on_gpus)
 
 
-def bus_bandwidth(size: int, seconds: float, ranks: int) -> float:
+def compute_bus_bandwidth(size: int, seconds: float, ranks: int) -> float:
     """Return the bus bandwidth of an all-reduce in GB/s, as nccl-tests defines it."""
     algorithm_bandwidth = size / seconds / 1e9
     return algorithm_bandwidth * 2 * (ranks - 1) / ranks
 
 
 def _judge_inspection(job: JobRecord, host: str) -> Iterator[Finding]:
+    """Judge the steps of the job that inspected one host, up to where it ended."""
     for step in job.steps:
         check = _INSPECTION_CHECKS[step]
-        results = job.results_of(step, host)
+        results = job.list_results(step, host)
         errors = [result for result in results if result.error]
         if errors:
             text = f"rank {errors[0].rank}: {errors[0].error}"
@@ -124,10 +125,8 @@ def _judge_inspection(job: JobRecord, host: str) -> Iterator[Finding]:
                 yield _judge_unfinished(check, job, host)
             yield from _skip_after(step, job, host)
             return
-        if not errors and step not in (
-            CheckStep.LIMITS,
-            CheckStep.SOFTWARE,
-        ):  # `judging_hosts` has those
+        is_judged_with_hosts = step in (CheckStep.LIMITS, CheckStep.SOFTWARE)
+        if not errors and not is_judged_with_hosts:
             yield _describe_passed(check, results)
     if job.failure:
         text = f"the job did not end in order: {job.failure}"
@@ -141,6 +140,7 @@ def _skip_after(last: CheckStep, job: JobRecord, host: str) -> Iterator[Finding]
 
 
 def _describe_passed(check: Check, results: Sequence[StepResult]) -> Finding:
+    """Make the finding of a step that all workers of a host have passed."""
     finding = partial(Finding, check, results[0].host, Status.OK)
     if check in (Check.CALL, Check.CALL_BETWEEN):
         slowest_s = max(result.values["round_trip_s"] for result in results)
@@ -161,13 +161,14 @@ def _describe_passed(check: Check, results: Sequence[StepResult]) -> Finding:
 
 
 def _judge_call_between(job: JobRecord | None, host: str) -> Finding:
+    """Judge one host's part in the ring of calls between hosts."""
     finding = partial(Finding, Check.CALL_BETWEEN, host)
     if job is not None and host in job.refused:
         return finding(Status.FAILED, job.refused[host], _ADVICE[Check.CALL_BETWEEN])
     if job is None or job.refused.keys() & job.ranks.keys():
         return finding(Status.SKIPPED, "no other host to call")
 
-    results = job.results_of(CheckStep.CALL, host)
+    results = job.list_results(CheckStep.CALL, host)
     if results and results[0].error:
         return finding(Status.FAILED, results[0].error, _ADVICE[Check.CALL_BETWEEN])
     # If only some hosts lack a result, the job's failure is theirs.
@@ -178,6 +179,7 @@ def _judge_call_between(job: JobRecord | None, host: str) -> Finding:
 
 
 def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: bool) -> Finding:
+    """Judge one host's part in an all-reduce, and compute its bandwidth."""
     finding = partial(Finding, check, host)
     if job is None and check is Check.ALL_REDUCE:
         return finding(Status.SKIPPED, "torch has not answered there")
@@ -186,7 +188,7 @@ def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: b
     if host not in job.ranks:
         return finding(Status.SKIPPED, "left out after a failure, or for want of GPUs")
 
-    values = job.values_of(CheckStep.ALL_REDUCE, host)
+    values = job.find_values(CheckStep.ALL_REDUCE, host)
     if values is None or job.failure:
         advice = _choose_all_reduce_advice(check, job, on_gpus)
         return _judge_unfinished(check, job, host, advice)
@@ -196,7 +198,7 @@ def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: b
     if ranks == 1:
         return finding(Status.OK, f"{backend} starts; one GPU has nothing to exchange")
     text = f"{backend}, {ranks} ranks, {values['bytes'] / 2**20:.0f} MiB"
-    bandwidth = bus_bandwidth(values["bytes"], values["seconds"], ranks)
+    bandwidth = compute_bus_bandwidth(values["bytes"], values["seconds"], ranks)
     return finding(Status.OK, text, value=bandwidth, unit="GB/s bus bandwidth")
 
 
@@ -222,13 +224,13 @@ def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "")
     if job.timed_out or GROUP_LIMIT_VARIABLE in job.failure:
         advice += _MAYBE_SLOW
     if job.timed_out and CheckStep.GROUP in job.steps:
-        text += f": {_where_it_hung(job)}"
+        text += f": {_describe_hang(job)}"
     if job.nccl_warning:
         text += f" ({job.nccl_warning})"
     return Finding(check, host, Status.FAILED, text, advice)
 
 
-def _where_it_hung(job: JobRecord) -> str:
+def _describe_hang(job: JobRecord) -> str:
     ranks = sum(job.ranks.values())
     if sum(result.step == CheckStep.GROUP for result in job.results) < ranks:
         return "the process group did not form"
@@ -245,10 +247,10 @@ def _find_slow_hosts(hosts: Sequence[HostRecord]) -> set[str]:
         software = host.software
         if job is None or software is None or not software.gpus:
             continue
-        values = job.values_of(CheckStep.ALL_REDUCE, host.name)
+        values = job.find_values(CheckStep.ALL_REDUCE, host.name)
         if values is not None:
             ranks = job.ranks[host.name]
-            bandwidth = bus_bandwidth(values["bytes"], values["seconds"], ranks)
+            bandwidth = compute_bus_bandwidth(values["bytes"], values["seconds"], ranks)
             bandwidths[software.gpus[0], ranks][host.name] = bandwidth
 
     slow = set()

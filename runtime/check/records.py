@@ -1,4 +1,4 @@
-"""What a check has seen, and what it makes of that, as plain data."""
+"""Define the plain data of a check: what it has observed, and its findings."""
 
 from __future__ import annotations
 
@@ -104,13 +104,13 @@ class JobRecord:
     output: list[str] = field(default_factory=list)
     """The last lines of the workers and the launcher, other than results."""
 
-    def results_of(self, step: CheckStep, host: str) -> list[StepResult]:
+    def list_results(self, step: CheckStep, host: str) -> list[StepResult]:
         """Return what the workers of one host have reported of a step."""
         return [result for result in self.results if result.step == step and result.host == host]
 
-    def values_of(self, step: CheckStep, host: str) -> dict[str, Any] | None:
+    def find_values(self, step: CheckStep, host: str) -> dict[str, Any] | None:
         """Return the values of the first worker of the host that has passed the step."""
-        for result in self.results_of(step, host):
+        for result in self.list_results(step, host):
             if not result.error:
                 return result.values
         return None
@@ -155,13 +155,13 @@ class HostRecord:
     @property
     def limits(self) -> HostLimits | None:
         """Return the host's limits, if a worker has reported them."""
-        values = self.inspection and self.inspection.values_of(CheckStep.LIMITS, self.name)
+        values = self.inspection and self.inspection.find_values(CheckStep.LIMITS, self.name)
         return HostLimits(**values) if values else None
 
     @property
     def software(self) -> Software | None:
         """Return what torch finds on the host, if a worker has reported that."""
-        values = self.inspection and self.inspection.values_of(CheckStep.SOFTWARE, self.name)
+        values = self.inspection and self.inspection.find_values(CheckStep.SOFTWARE, self.name)
         return Software(**values) if values else None
 
 

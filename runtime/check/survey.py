@@ -1,4 +1,4 @@
-"""The order of a check: which jobs run on which hosts.
+"""Decide which jobs of a check run on which hosts, and in which order.
 
 A failure ends a whole job, and the launcher refuses a job of which one host is unfit. So each host
 is first tested by jobs of its own, and only those that pass meet in the all-reduce between hosts.
@@ -24,9 +24,10 @@ _JOBS_AT_ONCE = 2
 
 
 class Surveyor:
-    """Fills `survey`, which is valid at any moment. `tell` hears of each stage as it begins.
+    """Runs the jobs of a check and fills `survey`, which is valid at any moment.
 
-    The constructor raises `ConfigError` for options that name no usable list of hosts.
+    `log_progress` gets a line as each stage begins. The constructor raises `ConfigError` for
+    options that name no usable list of hosts.
     """
 
     def __init__(
@@ -34,14 +35,14 @@ class Surveyor:
         options: LaunchOptions,
         facts: Facts,
         step_timeout_s: float,
-        tell: Callable[[str], None],
+        log_progress: Callable[[str], None],
     ) -> None:
         self._options = options
         self._facts = facts
         self._step_timeout_s = step_timeout_s
-        self._tell = tell
+        self._log_progress = log_progress
 
-        with_job = jobs.options_for(options, jobs.INSPECT, step_timeout_s)
+        with_job = jobs.make_job_options(options, jobs.INSPECT, step_timeout_s)
         # A host file may keep hosts for roles of the user's job. Here, all are tested alike.
         hosts = [replace(host, role=None) for host in choose_hosts(with_job, facts)]
         self._hosts = {host.name: host for host in hosts}
@@ -57,46 +58,50 @@ class Surveyor:
 
     async def run(self) -> None:
         """Run all stages. Cancelling ends every job."""
-        self._tell("asking each host for its versions")
-        await self._greet()
+        self._log_progress("asking each host for its versions")
+        await self._ask_for_versions()
         usable = [host for host in self.survey.hosts if host.usable]
         if not usable:
             return
 
-        self._tell("testing GPUs, calls, checkpoints and an all-reduce on each host")
+        self._log_progress("testing GPUs, calls, checkpoints and an all-reduce on each host")
         raise_fd_limit(_JOBS_AT_ONCE * len(usable))
         async with asyncio.TaskGroup() as group:
             group.create_task(self._call_between(usable))
             for host in usable:
                 group.create_task(self._test_alone(host))
 
-        fit = self._fit_for_all_reduce()
+        fit = self._select_for_all_reduce()
         if len(fit) > 1:
-            self._tell(f"testing an all-reduce between {len(fit)} hosts")
+            self._log_progress(f"testing an all-reduce between {len(fit)} hosts")
             await self._all_reduce_between(fit)
 
-    async def _greet(self) -> None:
+    async def _ask_for_versions(self) -> None:
+        """Log in to each host, and record its versions or why it cannot be used."""
         hellos, failures = await survey_hosts(list(self._hosts.values()), self._dialling)
-        failure_of = {failure.host: failure for failure in failures}
+        failures_by_host = {failure.host: failure for failure in failures}
         for host in self.survey.hosts:
             host.reached = True
-            if host.name in failure_of:
-                host.reached = not failure_of[host.name].unreachable
-                host.refusal = failure_of[host.name].reason
+            if host.name in failures_by_host:
+                host.reached = not failures_by_host[host.name].unreachable
+                host.refusal = failures_by_host[host.name].reason
             if host.name in hellos:
                 hello = hellos[host.name]
                 host.versions = Versions(hello.python, hello.torch or "", hello.runtime)
                 self._counted_gpus[host.name] = hello.gpu_count
 
     async def _test_alone(self, host: HostRecord) -> None:
-        ranks = max(_FEWEST_RANKS, _within_slots(host, self._counted_gpus[host.name]))
-        inspection = self._job(jobs.INSPECT, {host.name: ranks})
+        """Inspect one host, and then run an all-reduce within it."""
+        ranks = max(_FEWEST_RANKS, _limit_to_slots(host, self._counted_gpus[host.name]))
+        inspection = self._make_job(jobs.INSPECT, {host.name: ranks})
         host.inspection = inspection.record
         await inspection.run()
         if host.software is None:
             return  # torch cannot be imported, or CUDA hangs: another job would only wait again
 
-        all_reduce = self._job(jobs.ALL_REDUCE, {host.name: _gpu_ranks(host) or _FEWEST_RANKS})
+        all_reduce = self._make_job(
+            jobs.ALL_REDUCE, {host.name: _count_gpu_ranks(host) or _FEWEST_RANKS}
+        )
         host.all_reduce = all_reduce.record
         await all_reduce.run()
 
@@ -105,17 +110,18 @@ class Surveyor:
         names = [host.name for host in hosts]
         refused: dict[str, str] = {}
         while len(names) > 1:
-            job = self._job(jobs.CALL, dict.fromkeys(names, 1))
+            job = self._make_job(jobs.CALL, dict.fromkeys(names, 1))
             self.survey.calls_between = job.record
             await job.run()
-            cut_off = _blame(names, job.record.refused)
+            cut_off = _choose_hosts_to_drop(names, job.record.refused)
             refused |= cut_off
             job.record.refused = refused
             if not cut_off:
                 return
             names = [name for name in names if name not in cut_off]
 
-    def _fit_for_all_reduce(self) -> list[HostRecord]:
+    def _select_for_all_reduce(self) -> list[HostRecord]:
+        """Return the hosts that have passed so far and can form one process group."""
         calls = self.survey.calls_between
         cut_off = calls.refused if calls else {}
         fit = []
@@ -123,30 +129,32 @@ class Surveyor:
             if host.all_reduce and host.all_reduce.passed and host.name not in cut_off:
                 fit.append(host)
         # Ranks with NCCL and ranks with only gloo cannot form one group.
-        with_gpus = [host for host in fit if _gpu_ranks(host)]
+        with_gpus = [host for host in fit if _count_gpu_ranks(host)]
         return with_gpus or fit
 
     async def _all_reduce_between(self, hosts: Sequence[HostRecord]) -> None:
-        job = self._job(jobs.ALL_REDUCE, {host.name: _gpu_ranks(host) or 1 for host in hosts})
+        job = self._make_job(
+            jobs.ALL_REDUCE, {host.name: _count_gpu_ranks(host) or 1 for host in hosts}
+        )
         self.survey.all_reduce_between = job.record
         await job.run()
 
-    def _job(self, task: jobs.CheckTask, ranks: dict[str, int]) -> jobs.CheckJob:
+    def _make_job(self, task: jobs.CheckTask, ranks: dict[str, int]) -> jobs.CheckJob:
         hosts: list[Host] = [replace(self._hosts[name], slots=ranks[name]) for name in ranks]
         return jobs.CheckJob(task, hosts, self._options, self._facts, self._step_timeout_s)
 
 
-def _gpu_ranks(host: HostRecord) -> int:
+def _count_gpu_ranks(host: HostRecord) -> int:
     """Return how many ranks with a GPU of their own the host takes."""
     software = host.software
-    return _within_slots(host, len(software.gpus)) if software else 0
+    return _limit_to_slots(host, len(software.gpus)) if software else 0
 
 
-def _within_slots(host: HostRecord, gpus: int) -> int:
+def _limit_to_slots(host: HostRecord, gpus: int) -> int:
     return min(gpus, host.slots or gpus)
 
 
-def _blame(names: Sequence[str], refused: dict[str, str]) -> dict[str, str]:
+def _choose_hosts_to_drop(names: Sequence[str], refused: dict[str, str]) -> dict[str, str]:
     """Choose the hosts to go on without. The launcher names those that cannot reach the first."""
     first, *others = names
     if len(others) > 1 and refused.keys() == set(others):

@@ -1,4 +1,4 @@
-"""Shows findings as one table. Hosts with the same finding share a row. Pure."""
+"""Show findings as one table, in which hosts with the same finding share a row."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from typing import NamedTuple
 
 from runtime.check.records import Check, Finding, Status
 
-_MOST_ROWS = 4
-"""For one check and status. Further hosts share one last row."""
+_MAX_ROWS = 4
+"""The most rows for one check and status. Further hosts share one last row."""
 _HOSTS_WIDTH = 20
-_MOST_HOST_LINES = 4
+_MAX_HOST_LINES = 4
 _NARROWEST_DETAILS = 30
 _LONGEST_TEXT = 400
 _GAP = "  "
 
 
 class _Row(NamedTuple):
+    """One row of the table, before its cells are wrapped."""
+
     check: str
     status: str
     hosts: str
@@ -35,7 +37,7 @@ def render(findings: Sequence[Finding], width: int) -> str:
         for status in Status:
             alike = [item for item in findings if item.check is check and item.status is status]
             rows += _make_rows(alike, len(all_hosts))
-    lines = _lay_out(rows, width) + _advice_lines(findings, width)
+    lines = _lay_out(rows, width) + _format_advice(findings, width)
     return "\n".join(lines) + "\n"
 
 
@@ -44,9 +46,9 @@ def summarize(findings: Sequence[Finding]) -> str:
     counts = Counter(status for _, status in {(item.check, item.status) for item in findings})
     failures = counts[Status.FAILED]
     warnings = counts[Status.WARNING]
-    text = f"{_count(failures, 'check')} failed" if failures else "passed"
+    text = f"{_format_count(failures, 'check')} failed" if failures else "passed"
     if warnings:
-        text += f", with {_count(warnings, 'warning')}"
+        text += f", with {_format_count(warnings, 'warning')}"
     return text
 
 
@@ -54,7 +56,7 @@ def compress_hosts(names: Sequence[str]) -> str:
     """Write host names as `--hosts` takes them: gpu01, gpu02 and gpu03 become gpu[01-03]."""
     runs: list[list[str]] = []
     for name in names:
-        if runs and name == _successor(runs[-1][-1]):
+        if runs and name == _increment_name(runs[-1][-1]):
             runs[-1].append(name)
         else:
             runs.append([name])
@@ -77,7 +79,7 @@ def _split_at_number(name: str) -> tuple[str, str, str]:
     return match[1], match[2], match[3]
 
 
-def _successor(name: str) -> str | None:
+def _increment_name(name: str) -> str | None:
     prefix, number, suffix = _split_at_number(name)
     if not number:
         return None
@@ -92,9 +94,9 @@ def _make_rows(findings: Sequence[Finding], host_count: int) -> list[_Row]:
     groups = sorted(by_text.values(), key=len, reverse=True)
 
     rows = []
-    for group in groups[:_MOST_ROWS]:
+    for group in groups[:_MAX_ROWS]:
         rows.append(_make_row(group, _describe(group), host_count))
-    rest = [finding for group in groups[_MOST_ROWS:] for finding in group]
+    rest = [finding for group in groups[_MAX_ROWS:] for finding in group]
     if rest:
         rows.append(_make_row(rest, f"{len(rest)} more; --json has the details", host_count))
     return rows
@@ -153,12 +155,12 @@ def _lay_out(rows: Sequence[_Row], width: int) -> list[str]:
 
 def _wrap_hosts(hosts: str) -> list[str]:
     lines = _wrap(hosts, _HOSTS_WIDTH)
-    if len(lines) > _MOST_HOST_LINES:
-        return [*lines[: _MOST_HOST_LINES - 1], "and more"]
+    if len(lines) > _MAX_HOST_LINES:
+        return [*lines[: _MAX_HOST_LINES - 1], "and more"]
     return lines
 
 
-def _advice_lines(findings: Sequence[Finding], width: int) -> list[str]:
+def _format_advice(findings: Sequence[Finding], width: int) -> list[str]:
     """Give each piece of advice once, that for failures first."""
     advised = [finding for finding in findings if finding.advice]
     advised.sort(key=lambda finding: finding.status is not Status.FAILED)
@@ -179,5 +181,5 @@ def _wrap(text: str, width: int) -> list[str]:
     return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
 
 
-def _count(number: int, noun: str) -> str:
+def _format_count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -1,4 +1,4 @@
-"""The steps that use one device: what torch finds, a matmul, tensors in calls and checkpoints."""
+"""Run the steps that use one device: torch's view of it, a matmul, calls and checkpoints."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from runtime.plan.hostinfo import count_gpus
 from runtime.worker import rank_setup
 from runtime.worker.identity import current_worker
 
-_SIDE = 1024
+_MATRIX_SIDE = 1024
 _QUEUED_MATMULS = 512
 """These should keep a fast GPU busy for tens of milliseconds, longer than a handover takes."""
 
@@ -64,8 +64,8 @@ def read_software() -> Software:
 def multiply() -> dict[str, Any]:
     """Do the matmul of the runtime's node check on this rank's device."""
     device = _use_own_device()
-    who = rank_setup.describe_rank(current_worker().actor_info)
-    rank_setup.check_matmul(who, str(device))
+    rank_name = rank_setup.describe_rank(current_worker().actor_info)
+    rank_setup.check_matmul(rank_name, str(device))
     return {"device": str(device)}
 
 
@@ -113,7 +113,7 @@ async def _send_from_busy_gpu(values: Tensors, call_echo: Callable[[Any], Any]) 
 
 def _keep_busy(stream: torch.cuda.Stream) -> None:
     """Queue matmuls on `stream`, which is the current one."""
-    matrix = torch.ones(_SIDE, _SIDE, device=stream.device)
+    matrix = torch.ones(_MATRIX_SIDE, _MATRIX_SIDE, device=stream.device)
     for _ in range(_QUEUED_MATMULS):
         torch.mm(matrix, matrix)
         if stream.query():
@@ -132,10 +132,10 @@ def save_and_restore() -> dict[str, Any]:
 
 def _save_twice_and_compare(device: torch.device) -> None:
     """Save two steps and restore both. The memory is pinned from the first save on."""
-    checkpoints = CheckpointManager(_checkpoint_folder(), "local", keep_last_n=None)
+    checkpoints = CheckpointManager(_locate_checkpoint_folder(), "local", keep_last_n=None)
     steps = (1, 2)
 
-    holder = _Holder(_copy_to(_draw_tensors(seed=0), device))
+    holder = _TensorHolder(_copy_to(_draw_tensors(seed=0), device))
     for step in steps:
         for name, tensor in _copy_to(_draw_tensors(seed=step), device).items():
             holder.tensors[name].copy_(tensor)
@@ -162,7 +162,7 @@ class _WarningCollector(logging.Handler):
         self.messages.append(record.getMessage())
 
 
-class _Holder:
+class _TensorHolder:
     """An object that keeps the very tensors that it is given, as an EMA of weights often does."""
 
     def __init__(self, tensors: Tensors) -> None:
@@ -180,7 +180,7 @@ def _use_own_device() -> torch.device:
     return torch.device(rank_setup.select_gpu(context.get_identity()))
 
 
-def _checkpoint_folder() -> str:
+def _locate_checkpoint_folder() -> str:
     """Return a path in the job's own folder, which is removed however the job ends."""
     spec = context.get_identity()
     assert spec is not None
@@ -193,9 +193,9 @@ def _draw_tensors(seed: int) -> Tensors:
     me = current_worker().actor_info
     generator = torch.Generator().manual_seed(seed * me.world_size + me.rank)
     return {
-        "float32": torch.randn(_SIDE, _SIDE, generator=generator),
-        "bfloat16": torch.randn(_SIDE, generator=generator).bfloat16(),
-        "transposed": torch.randn(_SIDE, 8, generator=generator).t(),
+        "float32": torch.randn(_MATRIX_SIDE, _MATRIX_SIDE, generator=generator),
+        "bfloat16": torch.randn(_MATRIX_SIDE, generator=generator).bfloat16(),
+        "transposed": torch.randn(_MATRIX_SIDE, 8, generator=generator).t(),
     }
 
 
@@ -211,9 +211,11 @@ def _compare(
         tensor = found[name]
         if tensor.device != device:
             raise RuntimeFault(f"{when}, a {name} tensor is on {tensor.device}, not on {device}")
-        if tensor.dtype != wanted.dtype or not torch.equal(_bits(tensor), _bits(wanted)):
+        if tensor.dtype != wanted.dtype or not torch.equal(
+            _view_as_bytes(tensor), _view_as_bytes(wanted)
+        ):
             raise RuntimeFault(f"{when}, a {name} tensor has other bits than before")
 
 
-def _bits(tensor: torch.Tensor) -> torch.Tensor:
+def _view_as_bytes(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.cpu().contiguous().view(torch.uint8)

@@ -1,4 +1,4 @@
-"""The entries of the check's jobs.
+"""Provide the functions that the workers of a check's jobs run.
 
 Workers print each result as soon as they have it. So it reaches the launcher even if calls do not
 work, or if the next step hangs or crashes. Calls between hosts are tested without importing torch.
@@ -85,6 +85,7 @@ def _call_echo(value: Any) -> Any:
 
 
 def _time_calls() -> dict[str, Any]:
+    """Call the next worker repeatedly, and return the median time of a round trip."""
     # This call also makes the connection. It is large, since a wrong MTU lets small packets pass.
     payload = os.urandom(_PAYLOAD_BYTES)
     if _call_echo(payload).result() != payload:

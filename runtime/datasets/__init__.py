@@ -1,4 +1,4 @@
-"""Decides which rank reads which sample, and reads it.
+"""Decide which rank reads which sample, and read it.
 
 Begin with `source.py` and `cursors.py`. A *source* has the samples of an epoch in one order, and
 a *position* is a place in that order. A *cursor* deals positions to a rank, as *tasks*. Then read

@@ -1,4 +1,4 @@
-"""Keeps accelerate from sharding a dataset that is sharded already.
+"""Keep accelerate from sharding a dataset that is sharded already.
 
 accelerate builds a new loader from the attributes of the one that it is given, and has no hook by
 which a dataset could object. So its two functions that do this are wrapped, and `prepared.py`

@@ -1,4 +1,4 @@
-"""Makes the batch of a task, in the training process or in one of a loader's workers."""
+"""Make the batch of a task, in the training process or in one of a loader's workers."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ log = logging.getLogger(__name__)
 Collate = Callable[[list[Any]], Any]
 
 
-class Batches(Dataset[Any]):
-    """Gives a task's batch. It has no position, so any process can do any task."""
+class BatchDataset(Dataset[Any]):
+    """Maps a task to its batch. It has no position, so any process can do any task."""
 
     def __init__(
         self, source: SampleSource, stages: Sequence[Stage], collate: Collate, seed: int
@@ -75,12 +75,13 @@ def collate_as_torch(samples: list[Any]) -> Any:
         ) from error
 
 
-def keep(value: Any) -> Any:
+def keep_unchanged(value: Any) -> Any:
     """Return the value as it is, in place of a `collate_fn`."""
     return value
 
 
 def _warn_of_transposing(sample: Any) -> None:
+    """Warn if a sample has lists of integers, which torch's default would transpose."""
     values = sample.values() if isinstance(sample, Mapping) else [sample]
     lists = [value for value in values if isinstance(value, list) and len(value) > 1]
     if any(set(map(type, value)) == {int} for value in lists):

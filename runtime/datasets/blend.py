@@ -1,4 +1,4 @@
-"""`blend`: several datasets as one, in given proportions.
+"""Provide `blend`, which makes one dataset of several, in given proportions.
 
 A blend is one endless sequence (`blend_order.py`), and its epochs are stretches of equal length.
 Each source goes through its own epochs at its own pace, whatever the epoch of the blend is. So a
@@ -16,7 +16,7 @@ from typing import Any
 
 from runtime import config
 from runtime.base.checks import check_int
-from runtime.datasets.blend_order import WHOLE, BlendOrder
+from runtime.datasets.blend_order import TOTAL_PARTS, BlendOrder
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.registry import announce
@@ -32,7 +32,7 @@ def blend(
     shuffle: bool = False,
     seed: int | None = None,
 ) -> Blend:
-    """Return a dataset for `loader` or `ShardedDataset` that takes from `datasets` by `weights`.
+    """Return a dataset for `loader` or `ShardedDataset` that takes from `datasets` by `list_weights`.
 
     Each of them is the id of registered files, a map-style dataset, another blend, or a
     `ShardedDataset` with `map` stages of its own. `shuffle` and `seed` are for the map-style ones.
@@ -60,7 +60,7 @@ def blend(
 
 
 class Blend(SampleSource):
-    """Reads `sources` in the proportions of `weights`. See `blend`."""
+    """Reads `sources` in the proportions of `list_weights`. See `blend`."""
 
     def __init__(
         self, sources: Sequence[SampleSource], weights: Sequence[float], epoch_size: int | str
@@ -80,7 +80,7 @@ class Blend(SampleSource):
         contents = [own_facts.pop("content", None) for own_facts in facts]
         return {
             "samples": self._length,
-            "weights": [parts / WHOLE for parts in self._order.parts],
+            "weights": [parts / TOTAL_PARTS for parts in self._order.parts],
             # These are texts, since torch's checkpoints refuse a state with other nested keys
             # before `find_differences` can say why.
             "sources": json.dumps(facts),
@@ -127,15 +127,17 @@ class Blend(SampleSource):
     def summarize(self) -> str:
         """Say in one line how much of each source the first epoch takes."""
         counts = self._order.count(self._length)
-        shares = [
-            f"{count:,} of the {len(source):,} in {source.name!r}"
-            if count <= len(source)
-            else f"{count / len(source):,.2f} times the {len(source):,} in {source.name!r}"
-            for source, count in zip(self._sources, counts, strict=True)
-        ]
+        shares = []
+        for source, count in zip(self._sources, counts, strict=True):
+            if count <= len(source):
+                amount = f"{count:,} of"
+            else:
+                amount = f"{count / len(source):,.2f} times"
+            shares.append(f"{amount} the {len(source):,} in {source.name!r}")
         return f"an epoch of the blend has {self._length:,} samples: {join_names(shares)}"
 
     def _measure_epoch(self, epoch_size: int | str) -> int:
+        """Return the number of samples that the argument `epoch_size` stands for."""
         if epoch_size == "first_exhausted":
             return self._order.find_first_exhausted(self._sizes)
         if epoch_size == "all_exhausted":
@@ -148,7 +150,7 @@ class Blend(SampleSource):
         return check_int("epoch_size", epoch_size, 1)
 
 
-class _Mapped(SampleSource):
+class _MappedSource(SampleSource):
     """Applies the `map` stages of one dataset in a blend."""
 
     def __init__(self, source: SampleSource, functions: Sequence[Callable[[Any], Any]]) -> None:
@@ -176,6 +178,7 @@ class _Mapped(SampleSource):
 
 
 def _check_weights(weights: Any, count: int) -> list[float]:
+    """Return `count` weights as floats, or raise `MisuseError`."""
     # Arrays and tensors become lists of Python's numbers.
     values = weights.tolist() if hasattr(weights, "tolist") else weights
     is_list = isinstance(values, Iterable) and not isinstance(values, Mapping | set)
@@ -217,4 +220,4 @@ def _unwrap(dataset: ShardedDataset) -> SampleSource:
             f"{source.name!r} has {extras[0]}, but within a blend a dataset may have only .map(). "
             "Filters and batches go to ShardedDataset(blend(...)), in ordered mode"
         )
-    return _Mapped(source, [function for _, function in dataset._stages])
+    return _MappedSource(source, [function for _, function in dataset._stages])

@@ -1,4 +1,4 @@
-"""The order of a blend: which source gives the sample at each position.
+"""Compute which source of a blend gives the sample at each position.
 
 A blend is one endless sequence. Its sources are the leaves of a binary tree, and each fork deals
 the positions that reach it to its two sides, as evenly as whole numbers allow. So any position is
@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from fractions import Fraction
 from typing import NamedTuple
 
-WHOLE = 10**12
-"""Shares are counted in so many parts, so that 70 : 30 and 0.7 : 0.3 are the same."""
+TOTAL_PARTS = 10**12
+"""The number of parts in which shares are counted, so that 70 : 30 and 0.7 : 0.3 are the same."""
 
 
 class _BlendNode(NamedTuple):
@@ -37,11 +37,11 @@ class _BlendNode(NamedTuple):
 
 
 class BlendOrder:
-    """Deals positions to sources by `weights`, which are above 0. Sources count from 0."""
+    """Deals positions to sources by `list_weights`, which are above 0. Sources count from 0."""
 
     def __init__(self, weights: Sequence[float]) -> None:
         total = sum(map(Fraction, weights))
-        self.parts = [max(1, round(Fraction(weight) / total * WHOLE)) for weight in weights]
+        self.parts = [max(1, round(Fraction(weight) / total * TOTAL_PARTS)) for weight in weights]
         nodes = sorted(_BlendNode(parts, source) for source, parts in enumerate(self.parts))
         for number in range(len(weights), 2 * len(weights) - 1):
             lighter = heapq.heappop(nodes)

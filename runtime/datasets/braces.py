@@ -1,4 +1,4 @@
-"""Expands brace patterns as a shell does: `part-{000..127}.jsonl` and `{en,de}/*.csv`."""
+"""Expand brace patterns as a shell does: `part-{000..127}.jsonl` and `{en,de}/*.csv`."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from itertools import islice
 
 from runtime.errors import DatasetError
 
-_MOST_MEMBERS = 1_000_000
+_MAX_MEMBERS = 1_000_000
 _GROUP = re.compile(r"\{(?:(\d+)\.\.(\d+)|([^{}]*,[^{}]*))\}")
 """An innermost group. Other braces, as in `${HOME}`, are part of the name."""
 
 
 def expand_braces(pattern: str) -> list[str]:
     """Return the members of a pattern in the order in which it names them."""
-    members = list(islice(_expand(pattern), _MOST_MEMBERS + 1))
-    if len(members) > _MOST_MEMBERS:
-        raise DatasetError(f"{pattern} names more than {_MOST_MEMBERS:,} files", pattern)
+    members = list(islice(_expand(pattern), _MAX_MEMBERS + 1))
+    if len(members) > _MAX_MEMBERS:
+        raise DatasetError(f"{pattern} names more than {_MAX_MEMBERS:,} files", pattern)
     if re.search(r"\{[^}]*\{", pattern):
         # Nested groups are expanded from within, which gives the outer one's members repeatedly.
         return list(dict.fromkeys(members))
@@ -30,11 +30,11 @@ def _expand(pattern: str) -> Iterator[str]:
         yield pattern
         return
     first, last, choices = group.groups()
-    for choice in choices.split(",") if choices else _count(first, last):
+    for choice in choices.split(",") if choices else _count_range(first, last):
         yield from _expand(pattern[: group.start()] + choice + pattern[group.end() :])
 
 
-def _count(first: str, last: str) -> Iterator[str]:
+def _count_range(first: str, last: str) -> Iterator[str]:
     """Count up or down. If either end has a leading zero, all numbers get the same width."""
     is_padded = any(len(end) > 1 and end.startswith("0") for end in (first, last))
     width = max(len(first), len(last)) if is_padded else 0

@@ -1,4 +1,4 @@
-"""Tells whether one of accelerate's loaders is reading a dataset.
+"""Tell whether one of accelerate's loaders is reading a dataset.
 
 They announce themselves in no way, and may read through a dataset of the user's, so only the call
 stack shows them. It is looked at once for each loop.

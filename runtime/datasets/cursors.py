@@ -1,4 +1,4 @@
-"""Where a rank is in a source.
+"""Track where a rank is in a source.
 
 A cursor hands out *tasks*, which are ranges of positions, and is told how far they are consumed.
 Tasks may be taken far ahead, and on another thread; only the `mark` counts for a checkpoint.
@@ -38,11 +38,11 @@ class ReaderGroup(NamedTuple):
     rank: int
     world: int
     is_given: bool = False
-    """Whether the user has named it. If not, it consists of all ranks."""
+    """True if the user has named the group. Otherwise it consists of all ranks."""
 
 
 class Cursor:
-    """What ordered and dynamic mode have in common."""
+    """The place of one rank in a source. Ordered and dynamic mode each have a subclass."""
 
     mode = ""
 
@@ -51,15 +51,15 @@ class Cursor:
         self.epoch = epoch
         self.rank = 0
         self.world = 1
-        """How many ranks share a batch."""
+        """The number of ranks that share a batch."""
         self.in_step = True
-        """Whether ranks that have taken equally many items are at the same step."""
-        self.jumps = 0
+        """True if ranks that have taken equally many items are at the same step."""
+        self.jump_count = 0
         """How often the cursor was set. Tasks from before a jump are void."""
-        self.resumed: int | None = None
+        self.resumed_epoch: int | None = None
         """The epoch of the state that was loaded last."""
         self.mark: tuple[ReadTask, int] | None = None
-        """All before this position of this task is consumed."""
+        """The task that the loop is in, and the position before which all is consumed."""
 
     def tasks(self, size: int | None) -> Iterator[ReadTask]:
         """Yield the rest of the epoch in batches of `size`, as far as it can be had now."""
@@ -71,17 +71,18 @@ class Cursor:
 
     def finish(self) -> bool:
         """Go to the next epoch, as all tasks are consumed. Return False if there are new ones."""
-        self.next_epoch()
+        self.go_to_next_epoch()
         return True
 
-    def next_epoch(self) -> None:
-        self.go(self.epoch + 1)
+    def go_to_next_epoch(self) -> None:
+        """Go to the beginning of the next epoch."""
+        self.go_to_epoch(self.epoch + 1)
 
-    def go(self, epoch: int) -> None:
+    def go_to_epoch(self, epoch: int) -> None:
         """Go to the beginning of an epoch."""
         self.epoch = epoch
         self.mark = None
-        self.jumps += 1
+        self.jump_count += 1
 
     def acknowledge(self, *, partly: bool = False) -> None:
         """Tell the master of the shards up to the mark; with `partly` also of an unfinished one."""
@@ -90,16 +91,19 @@ class Cursor:
         """Give all leases back."""
 
     def reset(self) -> None:
-        self.go(0)
+        """Go to the beginning of epoch 0."""
+        self.go_to_epoch(0)
 
     def state(self) -> dict[str, Any]:
+        """Return the position as plain data, for a checkpoint."""
         # torch's `dcp.load` refuses a checkpoint that lacks one of these keys, so add none.
         return {"format": _FORMAT, "mode": self.mode, **self.source.describe(), "epoch": self.epoch}
 
     def load(self, state: Mapping[str, Any]) -> None:
+        """Go to a position that `state` has returned."""
         self._check(state)
-        self.go(state["epoch"])
-        self.resumed = self.epoch
+        self.go_to_epoch(state["epoch"])
+        self.resumed_epoch = self.epoch
 
     def _check(self, state: Mapping[str, Any]) -> None:
         """Refuse a state that is no position in this source."""
@@ -119,7 +123,10 @@ class Cursor:
 
 
 class OrderedCursor(Cursor):
-    """Each step takes the next `size` positions, and each rank a slice of them. Nobody is asked."""
+    """The cursor of ordered mode, which needs no communication between ranks.
+
+    Each step takes the next `size` positions, and each rank a slice of them.
+    """
 
     mode = "ordered"
 
@@ -130,17 +137,17 @@ class OrderedCursor(Cursor):
         self.rank, self.world, self.is_group_given = group
         self.drop_last = drop_last
         self.begin = (0, 0)
-        """What `where` gives while there is no mark."""
+        """The position at which a loop starts, in the form of `get_position`."""
         self.size = 0
         """The global batch size of the last loop."""
         self._is_loaded = False
 
     @property
     def is_at_loaded_position(self) -> bool:
-        """Whether a state was loaded, and the cursor has not moved since."""
+        """Tell whether a state was loaded, and the cursor has not moved since."""
         return self._is_loaded and self.mark is None
 
-    def where(self) -> tuple[int, int]:
+    def get_position(self) -> tuple[int, int]:
         """Return where the current step begins, and how much of its slice this rank has taken."""
         if self.mark is None:
             return self.begin
@@ -149,10 +156,10 @@ class OrderedCursor(Cursor):
             return task.last, 0
         if self.world == 1 and not self.drop_last:  # a step may begin anywhere
             return position, 0
-        own_slice = self.task(task.epoch, task.first, task.last)
+        own_slice = self.make_task(task.epoch, task.first, task.last)
         return task.first, position - own_slice.start
 
-    def steps(self, position: int, size: int) -> tuple[range, int]:
+    def list_steps(self, position: int, size: int) -> tuple[range, int]:
         """Return where the steps from `position` on begin, and where the last one ends."""
         if size < self.world:
             raise MisuseError(
@@ -168,7 +175,7 @@ class OrderedCursor(Cursor):
             return range(position, total - rest, size), total
         return range(position, total, size), total
 
-    def task(self, epoch: int, first: int, last: int) -> ReadTask:
+    def make_task(self, epoch: int, first: int, last: int) -> ReadTask:
         """Return this rank's slice of a step. The first ranks get the larger slices."""
 
         def find_start(rank: int) -> int:
@@ -185,32 +192,35 @@ class OrderedCursor(Cursor):
             )
         self.size = size
         epoch = self.epoch
-        position, taken = self.where()
-        firsts, end = self.steps(position, size)
+        position, taken = self.get_position()
+        firsts, end = self.list_steps(position, size)
         for first in firsts:
             last = end if first == firsts[-1] else first + size
-            task = self.task(epoch, first, last)
-            yield task._replace(start=task.start + taken) if taken else task
-            taken = 0
+            task = self.make_task(epoch, first, last)
+            if taken:
+                # The loop resumes within its first step.
+                task = task._replace(start=task.start + taken)
+                taken = 0
+            yield task
 
     def has_steps(self, size: int) -> bool:
         """Tell whether the epoch has a step left, if steps take `size` samples."""
-        firsts, _ = self.steps(self.where()[0], size)
+        firsts, _ = self.list_steps(self.get_position()[0], size)
         return bool(firsts)
 
     def is_spent(self) -> bool:
         return self.mark is not None and not self.has_steps(self.size)
 
-    def go(self, epoch: int) -> None:
-        super().go(epoch)
+    def go_to_epoch(self, epoch: int) -> None:
+        super().go_to_epoch(epoch)
         self.begin = (0, 0)
         self.in_step = True
         self._is_loaded = False
 
     def go_to_step(self, step: int, size: int) -> None:
         """Go to a step of this epoch; past the last step, to the epoch's end."""
-        firsts, end = self.steps(0, size)
-        self.go(self.epoch)
+        firsts, end = self.list_steps(0, size)
+        self.go_to_epoch(self.epoch)
         self.begin = (firsts[step] if step < len(firsts) else end, 0)
 
     def regroup(self, rank: int, world: int) -> None:
@@ -222,7 +232,7 @@ class OrderedCursor(Cursor):
                 f"{self.source.name!r} is within a step of {self.world} ranks, "
                 f"and cannot go on with {world}: call reset() first"
             )
-        self.begin = self.where()
+        self.begin = self.get_position()
         self._is_loaded = self.is_at_loaded_position
         self.mark = None
         self.in_step = True
@@ -230,9 +240,12 @@ class OrderedCursor(Cursor):
         self.world = world
 
     def state(self) -> dict[str, Any]:
-        position, taken = self.where()
-        own = [self.rank, self.world, self.size, taken, self.in_step]
-        return super().state() | {"position": position, "own": [] if self._holds_for_all() else own}
+        position, taken = self.get_position()
+        # Within a step the position is this rank's alone, and needs these facts as well.
+        own = []
+        if not self._holds_for_all():
+            own = [self.rank, self.world, self.size, taken, self.in_step]
+        return super().state() | {"position": position, "own": own}
 
     def load(self, state: Mapping[str, Any]) -> None:
         self._check(state)
@@ -272,10 +285,10 @@ class OrderedCursor(Cursor):
         )
 
     def _is_between_steps(self) -> bool:
-        position, taken = self.where()
+        position, taken = self.get_position()
         return not taken and (self.in_step or not position)
 
     def _holds_for_all(self) -> bool:
         """Tell whether the position says all there is to know, on any number of ranks."""
-        _, taken = self.where()
+        _, taken = self.get_position()
         return self._is_between_steps() or (self.world == 1 and not taken)

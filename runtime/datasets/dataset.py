@@ -1,4 +1,4 @@
-"""`ShardedDataset`: one rank's samples, as an `IterableDataset` of torch."""
+"""Provide `ShardedDataset`, an `IterableDataset` of torch with one rank's samples."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from runtime.datasets.opening import choose_seed, make_cursor, open_files, open_
 from runtime.datasets.progress import ReadProgress
 from runtime.datasets.registry import DatasetRegistry, look_up
 from runtime.datasets.source import SampleSource
-from runtime.datasets.stages import Marked, Stage, read_items
+from runtime.datasets.stages import MarkedItems, Stage, read_items
 
 
 class ShardedDataset(IterableDataset[Any]):
@@ -66,16 +66,16 @@ class ShardedDataset(IterableDataset[Any]):
         return self._add_stage("filter", function)
 
     def batch(self, size: int, drop_last: bool = False) -> ShardedDataset:
-        """Put so many items into each list."""
+        """Put `size` items into each list."""
         return self._add_stage("batch", (check_int("size", size, 1), drop_last))
 
     def prefetch(self, count: int) -> ShardedDataset:
-        """Have a thread keep so many items ready."""
+        """Have a thread keep `count` items ready."""
         return self._add_stage("prefetch", check_int("count", count, 1))
 
     @property
     def epoch(self) -> int:
-        """The epoch of the loop that is under way, or else of the next."""
+        """Return the epoch of the loop that is under way, or else of the next."""
         return self._progress.get_epoch()
 
     def set_epoch(self, epoch: int) -> None:
@@ -89,7 +89,9 @@ class ShardedDataset(IterableDataset[Any]):
         return self._progress.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from there, also in a loop that is under way. In dynamic mode all ranks call it."""
+        """Go on from a saved position, also in a loop that is under way. In dynamic mode all ranks
+        call it.
+        """
         self._progress.load(state)
 
     def reset(self) -> None:
@@ -102,10 +104,10 @@ class ShardedDataset(IterableDataset[Any]):
         self._progress.move()
 
     def __iter__(self) -> Iterator[Any]:
-        def read_tasks(tasks: Iterator[ReadTask]) -> Marked:
+        def read_tasks(tasks: Iterator[ReadTask]) -> MarkedItems:
             return read_items(self._source, tasks, self._stages)
 
-        def read_rest(cursor: Cursor) -> Marked:
+        def read_rest(cursor: Cursor) -> MarkedItems:
             return read_tasks(cursor.tasks(self._size))
 
         worker = get_worker_info()

@@ -1,4 +1,4 @@
-"""`FileSource`: the samples of registered files, in the order of an epoch."""
+"""Read the samples of registered files in the order of an epoch."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class FileSource(SampleSource):
 
     def _open_reader(self) -> SampleReader:
         if self._reader is None:
-            self._index = self._index.scanned()
+            self._index = self._index.scan()
             self._reader = SampleReader(self._index)
         return self._reader
 
@@ -90,7 +90,7 @@ class FileSource(SampleSource):
     ) -> Iterator[tuple[Window, list[int]]]:
         """Yield the numbers of the samples, for each run of positions within one window."""
         if self._order is None or self._order.epoch != epoch:
-            self._order = self._index.order(epoch)
+            self._order = self._index.make_order(epoch)
             self._window = None
 
         window = self._window
@@ -105,6 +105,7 @@ class FileSource(SampleSource):
             begin = end
 
     def _enter(self, window: Window) -> None:
+        """Go to a new window, and tell the reader which samples will be needed."""
         assert self._order is not None
         self._window = window
         places = window.places

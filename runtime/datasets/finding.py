@@ -1,4 +1,4 @@
-"""Chooses a dataset's files among those that its paths stand for, and notes what is doubtful.
+"""Choose a dataset's files among those that its paths stand for, and note what is doubtful.
 
 Stored positions hold only for the same files. So a doubtful file, such as a README among texts or
 a second link to the same data, is taken with a warning instead of being dropped. For the same
@@ -40,8 +40,8 @@ _DOCUMENT = re.compile(
 )
 _ABOUT_A_FILE = re.compile(r"\.(crc|idx|index|lock|md5|metadata|sha\d+)$", re.IGNORECASE)
 _HUB_NAME = re.compile(r"[\w-]+/[\w-]+")
-_SHOWN = 4
-"""A message names so many files."""
+_MAX_NAMED_FILES = 4
+"""The most files that one message names."""
 
 
 @dataclass
@@ -50,16 +50,18 @@ class DatasetFiles:
 
     files: dict[str, int] = field(default_factory=dict)
     left_out: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
-    """The other files, by the reason, which reads on from "2 files"."""
+    """The files that were not taken, by a reason that continues "left out 2 files …"."""
     warnings: list[str] = field(default_factory=list)
 
     def summarize(self, samples: int) -> str:
         """Say in one line what was taken, and what was left out."""
-        summary = _count(samples, "sample")
+        summary = _format_count(samples, "sample")
         if self.files:
-            summary += f" in {_count(len(self.files), 'file')} ({_name_files(self.files)})"
+            summary += f" in {_format_count(len(self.files), 'file')} ({_name_files(self.files)})"
         for reason, files in self.left_out.items():
-            summary += f"; left out {_count(len(files), 'file')} {reason} ({_name_files(files)})"
+            summary += (
+                f"; left out {_format_count(len(files), 'file')} {reason} ({_name_files(files)})"
+            )
         return summary
 
 
@@ -70,61 +72,64 @@ def find_files(
     *,
     needed: bool = True,
 ) -> DatasetFiles:
-    """Find the files of a format that `paths` stand for: files, folders and patterns.
+    """Find the files of a format that `list_paths` stand for: files, folders and patterns.
 
     Raises `DatasetError` for a path that has none, unless they are not `needed` yet.
     """
     wanted = _check_split(split)
     needed = needed or wanted is not None
-    found = DatasetFiles()
-    listings = [listing for path in paths for listing in _list_members(path)]
-    candidates = [_find_candidates(listing, format, found) for listing in listings]
+    result = DatasetFiles()
+    listings = []
+    for path in paths:
+        listings += _list_members(path)
+    candidates = [_find_candidates(listing, format, result) for listing in listings]
     for listing, files in zip(listings, candidates, strict=True):
         if files:
             continue
         if needed:
             raise DatasetError(_explain_absence(listing, format), listing.path)
         if any(candidates):
-            found.warnings.append(_explain_absence(listing, format))
+            result.warnings.append(_explain_absence(listing, format))
 
     splits = _find_all_splits(listings, candidates)
     if wanted is not None and wanted != ["all"]:
         _refuse_missing_splits(wanted, splits, paths)
         if splits:
-            candidates = [_keep_splits(files, splits, wanted, found) for files in candidates]
+            candidates = [_keep_splits(files, splits, wanted, result) for files in candidates]
 
     times_listed = Counter[str]()
     for listing, files in zip(listings, candidates, strict=True):
         if listing.is_folder:
-            files = _prefer_usual_endings(files, format, found)
-            _warn_of_configs(listing, files, splits, found)
-        found.files.update({file: listing.sizes[file] for file in files})
+            files = _prefer_usual_endings(files, format, result)
+            _warn_of_configs(listing, files, splits, result)
+        result.files.update({file: listing.sizes[file] for file in files})
         times_listed.update(files)
 
-    _forget_taken(found)
+    _forget_taken(result)
     if wanted is None:
-        _warn_of_mixed_splits(splits, found)
-    _warn_of_files_left_out(format, found)
-    _warn_of_doubtful_files(times_listed, found)
-    return found
+        _warn_of_mixed_splits(splits, result)
+    _warn_of_files_left_out(format, result)
+    _warn_of_doubtful_files(times_listed, result)
+    return result
 
 
 # -- which files have the format --------------------------------------------------------------
 
 
 def _list_members(path: str) -> list[Listing]:
+    """List a path, once for each member of a brace pattern. Refuse a pattern with gaps."""
     listings = storage.list_files(path)
     missing = [listing.path for listing in listings if not listing.sizes]
     if 0 < len(missing) < len(listings):
         raise DatasetError(
             f"{path} lacks {len(missing)} of its {len(listings)} members: "
-            f"{join_names(missing, _SHOWN)}",
+            f"{join_names(missing, _MAX_NAMED_FILES)}",
             missing[0],
         )
     return listings
 
 
-def _find_candidates(listing: Listing, format: str, found: DatasetFiles) -> list[str]:
+def _find_candidates(listing: Listing, format: str, result: DatasetFiles) -> list[str]:
     """Find the files that may be data, in natural order. Those of a pattern all count."""
     files = sorted(listing.sizes, key=_pad_numbers)
     if not listing.is_folder:
@@ -134,18 +139,18 @@ def _find_candidates(listing: Listing, format: str, found: DatasetFiles) -> list
     candidates = []
     for file in files:
         folder, name = os.path.split(file)
-        parts = _below(listing.root, file).split("/")
+        parts = _make_relative(listing.root, file).split("/")
         if any(part.startswith(".") for part in parts):
             continue  # Nobody takes `.git` for data, and on disk it is not even listed.
         if any(part.startswith(("_", "~$")) for part in parts):
             # Spark's `_temporary` and Excel's lock files are such.
-            found.left_out["with a hidden name"].append(file)
+            result.left_out["with a hidden name"].append(file)
         elif _SIDE_FILE.fullmatch(name):
-            found.left_out["of metadata or caches"].append(file)
+            result.left_out["of metadata or caches"].append(file)
         elif not ending.search(name):
-            found.left_out["with another ending"].append(file)
+            result.left_out["with another ending"].append(file)
         elif folder in saved and name not in saved[folder]:
-            found.left_out["that state.json does not list"].append(file)
+            result.left_out["that state.json does not list"].append(file)
         else:
             candidates.append(file)
     return candidates
@@ -172,7 +177,7 @@ def _read_saved_files(listing: Listing) -> dict[str, set[str]]:
         folder, name = os.path.split(path)
         if name != "state.json" or f"{folder}/dataset_info.json" not in listing.sizes:
             continue
-        with storage.opened(path, size) as file:
+        with storage.open_file(path, size) as file:
             try:
                 saved[folder] = {entry["filename"] for entry in json.load(file)["_data_files"]}
             except (ValueError, KeyError, TypeError):
@@ -187,16 +192,17 @@ def _read_saved_files(listing: Listing) -> dict[str, set[str]]:
     return saved
 
 
-def _prefer_usual_endings(files: list[str], format: str, found: DatasetFiles) -> list[str]:
+def _prefer_usual_endings(files: list[str], format: str, result: DatasetFiles) -> list[str]:
     ending = _compile_ending(format, fallbacks=False)
     usual = [file for file in files if ending.search(file)]
     if not usual:
         return files
-    found.left_out["with another ending"] += [file for file in files if not ending.search(file)]
+    result.left_out["with another ending"] += [file for file in files if not ending.search(file)]
     return usual
 
 
 def _explain_absence(listing: Listing, format: str) -> str:
+    """Explain why a path has no file of the format, and guess what the user meant."""
     message = f"{listing.path}: there is no {format} file"
     if _HUB_NAME.fullmatch(listing.path) and not os.path.exists(listing.path.partition("/")[0]):
         return (
@@ -213,18 +219,21 @@ def _explain_absence(listing: Listing, format: str) -> str:
     return f"{message}, but {others}; a pattern such as '*.data' takes files with any ending"
 
 
-def _forget_taken(found: DatasetFiles) -> None:
+def _forget_taken(result: DatasetFiles) -> None:
     """Keep as left out only what no other path has brought in."""
-    for reason, files in list(found.left_out.items()):
-        found.left_out[reason] = [file for file in dict.fromkeys(files) if file not in found.files]
-        if not found.left_out[reason]:
-            del found.left_out[reason]
+    for reason, files in list(result.left_out.items()):
+        result.left_out[reason] = [
+            file for file in dict.fromkeys(files) if file not in result.files
+        ]
+        if not result.left_out[reason]:
+            del result.left_out[reason]
 
 
 # -- splits -----------------------------------------------------------------------------------
 
 
 def _check_split(split: object) -> list[str] | None:
+    """Return the names that the argument `split` stands for, or raise `MisuseError`."""
     if split is None:
         return None
     # `datasets.Split.TRAIN` is no string, but prints as one.
@@ -250,10 +259,12 @@ def _find_all_splits(
     beside_by_root = defaultdict[str, set[str]](set)
     for listing, files in zip(listings, candidates, strict=True):
         files_by_root[listing.root] += files
-        beside_by_root[listing.root].update(_below(listing.root, file) for file in listing.sizes)
+        beside_by_root[listing.root].update(
+            _make_relative(listing.root, file) for file in listing.sizes
+        )
 
     def find_below(root: str, files: list[str]) -> dict[str, DatasetSplit]:
-        by_name = {_below(root, file): file for file in files}
+        by_name = {_make_relative(root, file): file for file in files}
         named = find_splits(list(by_name), beside_by_root[root])
         return {by_name[name]: split for name, split in named.items()}
 
@@ -271,29 +282,32 @@ def _find_all_splits(
 def _refuse_missing_splits(
     wanted: list[str], splits: dict[str, DatasetSplit], paths: Sequence[str]
 ) -> None:
+    """Raise `DatasetError` if no file belongs to one of the wanted splits."""
     # As on the hub, files without any splits are all for training.
     present = sorted({split.name for split in splits.values()}) or ["train"]
     for name in wanted:
         if name in present:
             continue
-        there = (
-            f"there are {join_names(present)}" if splits else "no name of a file tells of a split"
-        )
+        there = "no name of a file tells of a split"
+        if splits:
+            there = f"there are {join_names(present)}"
+        subject = join_names(list(paths), _MAX_NAMED_FILES)
         raise DatasetError(
-            f"{join_names(list(paths), _SHOWN)} has no split {name!r}{suggest_name(name, present)}: {there}",
+            f"{subject} has no split {name!r}{suggest_name(name, present)}: {there}",
             paths[0],
         )
 
 
 def _keep_splits(
-    files: list[str], splits: dict[str, DatasetSplit], wanted: list[str], found: DatasetFiles
+    files: list[str], splits: dict[str, DatasetSplit], wanted: list[str], result: DatasetFiles
 ) -> list[str]:
+    """Return the files of the wanted splits, and note the others as left out."""
     kept = []
     for file in files:
         if file not in splits:
-            found.left_out["of no split"].append(file)
+            result.left_out["of no split"].append(file)
         elif splits[file].name not in wanted:
-            found.left_out["of another split"].append(file)
+            result.left_out["of another split"].append(file)
         else:
             kept.append(file)
     return kept
@@ -302,69 +316,73 @@ def _keep_splits(
 # -- warnings ---------------------------------------------------------------------------------
 
 
-def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], found: DatasetFiles) -> None:
+def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], result: DatasetFiles) -> None:
+    """Warn if the files belong to several splits, and the user has chosen none."""
     files_by_split = defaultdict[str, list[str]](list)
-    for file in found.files:
+    for file in result.files:
         files_by_split[splits[file].name if file in splits else "no split"].append(file)
     if len(files_by_split) < 2 or set(files_by_split) == {"train", "no split"}:
         return
     parts = [f"{name} ({_name_files(files, 2)})" for name, files in files_by_split.items()]
     names = sorted(set(files_by_split) - {"no split"})
     example = "train" if "train" in names else names[0]
-    found.warnings.append(
+    result.warnings.append(
         f"its files are of several splits, and all are taken: {join_names(parts, 8)}. Choose with "
         f"split={example!r}, or write split='all' if you mean that"
     )
 
 
 def _warn_of_configs(
-    listing: Listing, files: list[str], splits: dict[str, DatasetSplit], found: DatasetFiles
+    listing: Listing, files: list[str], splits: dict[str, DatasetSplit], result: DatasetFiles
 ) -> None:
+    """Warn if a folder of the hub has several configs, all of which are taken."""
     configs = sorted({splits[file].config or "." for file in files if file in splits})
     if len(configs) > 1:
-        found.warnings.append(
+        result.warnings.append(
             f"{listing.path} has several configs, and all are taken: {join_names(configs, 8)}. "
             "Give the folder of one, or a list of those that you mean"
         )
 
 
-def _warn_of_files_left_out(format: str, found: DatasetFiles) -> None:
+def _warn_of_files_left_out(format: str, result: DatasetFiles) -> None:
+    """Warn of files that were left out but may be data."""
     endings = _ENDINGS[format] + "|" + _FALLBACK_ENDINGS.get(format, _ENDINGS[format])
     near_ending = re.compile(rf"\.({endings})(?![a-z])", re.IGNORECASE)
     near = [
         file
-        for file in found.left_out.get("with another ending", ())
+        for file in result.left_out.get("with another ending", ())
         if near_ending.search(os.path.basename(file)) and not _ABOUT_A_FILE.search(file)
     ]
     if near:
-        found.warnings.append(
+        result.warnings.append(
             f"files that look like data are left out for their ending: {_name_files(near)}. "
             "A pattern or a list takes exactly the files that it names"
         )
-    unnamed = found.left_out.get("of no split")
+    unnamed = result.left_out.get("of no split")
     if unnamed:
-        found.warnings.append(
+        result.warnings.append(
             f"files whose names tell of no split are left out: {_name_files(unnamed)}. "
             "To take them, name the files that you mean, without split="
         )
 
 
-def _warn_of_doubtful_files(times_listed: Counter[str], found: DatasetFiles) -> None:
+def _warn_of_doubtful_files(times_listed: Counter[str], result: DatasetFiles) -> None:
+    """Warn of files that were taken but are listed twice, are no data, or are copies."""
     repeated = [file for file, times in times_listed.items() if times > 1]
     if repeated:
-        found.warnings.append(
+        result.warnings.append(
             f"files that are listed more than once count once: {_name_files(repeated)}. "
             "runtime.data.blend gives some data more weight"
         )
-    no_data = [file for file in found.files if _is_no_data(os.path.basename(file))]
+    no_data = [file for file in result.files if _is_no_data(os.path.basename(file))]
     if no_data:
-        found.warnings.append(
+        result.warnings.append(
             f"files that seem to be no data are read as samples: {_name_files(no_data)}. "
             "Give a pattern that leaves them out"
         )
-    doubles = [_name_files(pair) for pair in _find_doubles(found.files)]
+    doubles = [_name_files(pair) for pair in _find_doubles(result.files)]
     if doubles:
-        found.warnings.append(
+        result.warnings.append(
             "some data seems to be taken twice, through a link or a compressed copy: "
             f"{'; '.join(doubles[:2])}{'; and more' if len(doubles) > 2 else ''}. "
             "Give a folder or a pattern that has it once"
@@ -392,7 +410,7 @@ def _find_doubles(files: dict[str, int]) -> Iterable[list[str]]:
 # -- names in messages ------------------------------------------------------------------------
 
 
-def _below(root: str, file: str) -> str:
+def _make_relative(root: str, file: str) -> str:
     return file.removeprefix(root).lstrip("/")
 
 
@@ -401,11 +419,11 @@ def _find_common_folder(files: Iterable[str]) -> str:
     return os.path.commonprefix(list(files)).rpartition("/")[0]  # noqa: RUF071
 
 
-def _name_files(files: Collection[str], limit: int = _SHOWN) -> str:
+def _name_files(files: Collection[str], limit: int = _MAX_NAMED_FILES) -> str:
     """Name some of the files, without the folder that they have in common."""
     folder = _find_common_folder(files)
-    return join_names([_below(folder, file) for file in files], limit)
+    return join_names([_make_relative(folder, file) for file in files], limit)
 
 
-def _count(number: int, thing: str) -> str:
+def _format_count(number: int, thing: str) -> str:
     return f"{number:,} {thing}{'' if number == 1 else 's'}"

@@ -1,4 +1,4 @@
-"""Tells map-style datasets apart by some of their samples.
+"""Tell map-style datasets apart by some of their samples.
 
 Only samples that are plainly stored count. A `__getitem__` or transform of the user's is never
 called: it may draw random numbers, and then the same dataset would look like another one.
@@ -24,8 +24,8 @@ def compute_fingerprint(dataset: Any) -> str:
     numbers = sorted({last * probe // (_PROBES - 1) for probe in range(_PROBES)})
     digest = hashlib.sha256()
     for number in numbers:
-        for piece in _encode(_read_stored(dataset, number)):
-            digest.update(piece + b"\0")
+        for chunk in _encode(_read_stored(dataset, number)):
+            digest.update(chunk + b"\0")
     return digest.hexdigest()[:16]
 
 

@@ -1,4 +1,4 @@
-"""Lets accelerate's `gather` take batches that differ in length between the ranks.
+"""Let accelerate's `gather` take batches that differ in length between the ranks.
 
 accelerate's own loaders pad an epoch's last step, so programs gather a row for each sample without
 a look at the lengths. Ours pad nothing, and a collective over unequal tensors aborts or hangs.

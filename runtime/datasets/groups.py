@@ -1,4 +1,4 @@
-"""Finds the ranks that share a dataset, and checks that they mean the same one."""
+"""Find the ranks that share a dataset, and check that they mean the same one."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
 
-_MOST_COMPARED = 100
+_MAX_COMPARED = 100
 """Each comparison is remembered, and a program may make a new loader in every step."""
 
 
@@ -64,7 +64,7 @@ def check_agreement(cursor: OrderedCursor, number: int) -> None:
     which counts them in the order in which each process has made them. Nobody waits: the ranks
     that come later compare themselves with one that came earlier.
     """
-    if number >= _MOST_COMPARED:
+    if number >= _MAX_COMPARED:
         return
     facts = cursor.source.describe()
     content = facts.pop("content", "")

@@ -1,4 +1,4 @@
-"""The helper processes of a `DataLoaderIter`.
+"""Run the helper processes of a `DataLoaderIter`.
 
 Unlike torch's workers, each has a pipe of its own. So one that dies takes nothing with it but its
 own batches, which its successor makes again.
@@ -35,7 +35,7 @@ from runtime.errors import DatasetError, Timeout
 
 log = logging.getLogger(__name__)
 
-_MOST_DEATHS = 3
+_MAX_DEATHS = 3
 _SETTINGS = (
     "dataset",
     "collate_fn",
@@ -47,11 +47,11 @@ _SETTINGS = (
 
 
 Answer = tuple[str, Any]
-"""("batch", the batch), ("error", what was raised), or ("end", None)."""
+"""A helper's answer: ("batch", the batch), ("error", what was raised), or ("end", None)."""
 
 
 class _Helper:
-    """One place in the round: a process, or its successor."""
+    """One helper process, which is replaced by a new one if it dies."""
 
     def __init__(
         self, loader: Any, number: int, count: int, seed: int, pinner: ThreadRunner | None
@@ -63,17 +63,18 @@ class _Helper:
         self._number = number
         self._count = count
         self._seed = seed + number
-        self.asked = deque[Any]()
+        self.unanswered_requests = deque[Any]()
         """The requests that are not answered yet."""
-        self.given = 0
+        self.delivered_count = 0
         """How many batches it has given in this loop."""
         self._start()
 
     def _start(self) -> None:
+        """Start the process, or its successor."""
         self._pipe, far_end = self._context.Pipe()
         # A stream must come again as it was; random changes to single samples should not.
         is_stream = isinstance(self._settings["dataset"], IterableDataset)
-        seed = self._seed if is_stream else self._seed + self.given * self._count
+        seed = self._seed if is_stream else self._seed + self.delivered_count * self._count
         with far_end:
             self._process = self._context.Process(
                 target=_serve,
@@ -88,9 +89,12 @@ class _Helper:
         )
 
     def ask(self, indices: Any) -> None:
-        self.asked.append((self.given + len(self.asked), indices))
+        """Ask the process for the batch of these indices."""
+        self.unanswered_requests.append(
+            (self.delivered_count + len(self.unanswered_requests), indices)
+        )
         with suppress(OSError):  # `take_answer` finds that it has died
-            self._pipe.send(self.asked[-1])
+            self._pipe.send(self.unanswered_requests[-1])
 
     def pin_ahead(self) -> None:
         """Have the pinning thread, if there is one, receive and pin the next answer."""
@@ -115,16 +119,16 @@ class _Helper:
 
     def take_answer(self) -> Answer:
         """Return the next answer. A process that has died is replaced, and asked again."""
-        for _ in range(_MOST_DEATHS):
+        for _ in range(_MAX_DEATHS):
             answer = self._wait_for_answer()
             if answer is not None:
-                self.asked.popleft()
-                self.given += 1
+                self.unanswered_requests.popleft()
+                self.delivered_count += 1
                 return answer
             self.stop()
             code = self._process.exitcode
-            unanswered = self.asked
-            self.asked = deque()
+            unanswered = self.unanswered_requests
+            self.unanswered_requests = deque()
             log.warning(
                 "helper %d of a DataLoader has died (exit code %s) and is replaced",
                 self._number,
@@ -134,9 +138,9 @@ class _Helper:
             for _, indices in unanswered:
                 self.ask(indices)
         self.stop()
-        batches = [indices for _, indices in self.asked]
+        batches = [indices for _, indices in self.unanswered_requests]
         raise DatasetError(
-            f"{_MOST_DEATHS} helpers in a row have died (exit code {code}) "
+            f"{_MAX_DEATHS} helpers in a row have died (exit code {code}) "
             f"at one of the batches {batches!s:.200}"
         )
 
@@ -179,6 +183,7 @@ def _prepare_pinning(device: int) -> None:
 def _stop(
     process: Any, pipe: Connection, ahead: list[SafeFuture[Answer | None]], parent: int
 ) -> None:
+    """End a helper process and close its pipe. Do nothing in the child of a fork."""
     if os.getpid() != parent:
         return
     with pipe:
@@ -211,9 +216,10 @@ class Helpers:
         self._reset(loader)
 
     def _reset(self, loader: Any) -> None:
+        """Begin a loop. Helpers that have work left from the last loop are replaced."""
         self._sampler = loader._index_sampler
         self._indices = repeat(None) if self._is_stream else iter(self._sampler)
-        if not self._helpers or any(helper.asked for helper in self._helpers):
+        if not self._helpers or any(helper.unanswered_requests for helper in self._helpers):
             # Stopping them frees the pinning thread, which may wait for one of them.
             for helper in self._helpers:
                 helper.stop()
@@ -225,7 +231,7 @@ class Helpers:
             ]
         self._turns = deque[_Helper]()
         for helper in self._helpers:
-            helper.given = 0
+            helper.delivered_count = 0
         for helper in self._helpers * self._prefetch:
             self._ask(helper)
 
@@ -269,7 +275,7 @@ def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, 
     )
     parent = os.getppid()
     answers = SimpleQueue[Any]()
-    maker = _Maker(settings, number)
+    maker = _BatchMaker(settings, number)
 
     # A thread sends, so that requests are taken while an answer waits for room in the pipe.
     def send() -> None:
@@ -298,7 +304,7 @@ def _pack_failure(number: int) -> bytes:
     return pickle.dumps(("error", error))
 
 
-class _Maker:
+class _BatchMaker:
     """Makes batches in a helper process, as torch's fetchers do."""
 
     def __init__(self, settings: dict[str, Any], number: int) -> None:
@@ -311,13 +317,13 @@ class _Maker:
         self._number = number
         self._stream: Iterator[Any] | None = None
 
-    def make(self, given: int, indices: Any) -> Answer:
-        """Make a batch. This helper and its predecessors have `given` so many in this loop."""
+    def make(self, delivered_count: int, indices: Any) -> Answer:
+        """Make a batch. This helper and its predecessors have made `delivered_count` so far."""
         if self._init is not None:
             self._init(self._number)
             self._init = None
         if isinstance(self._dataset, IterableDataset):
-            return self._make_of_stream(given)
+            return self._make_of_stream(delivered_count)
         return "batch", self._collate(self._fetch(indices))
 
     def _fetch(self, indices: Any) -> Any:
@@ -328,9 +334,10 @@ class _Maker:
             return read_many(indices)
         return [self._dataset[index] for index in indices]
 
-    def _make_of_stream(self, given: int) -> Answer:
-        if self._stream is None or not given:
-            rest = islice(self._dataset, given * self._size, None)
+    def _make_of_stream(self, delivered_count: int) -> Answer:
+        """Make the next batch of an `IterableDataset`. A successor first skips what was read."""
+        if self._stream is None or not delivered_count:
+            rest = islice(self._dataset, delivered_count * self._size, None)
             # A generator has ended once it has raised, which `islice` does not promise.
             self._stream = (item for item in rest)
         items = list(islice(self._stream, self._size))

@@ -1,4 +1,4 @@
-"""A dataset's index: its files and their numbers of samples. The master keeps it."""
+"""Build a dataset's index, which lists its files and their samples. The master keeps it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from runtime.datasets.cache.folders import Cache
 from runtime.datasets.cache.parts import FileVersion, WholeFile, read_ends
 from runtime.datasets.formats import json, parquet
 from runtime.datasets.order import EpochOrder
-from runtime.datasets.shares import MOST_SHARDS
+from runtime.datasets.shares import MAX_SHARDS
 from runtime.errors import DatasetError
 
 _LEAST_PARQUET_ROWS = 1000
@@ -22,7 +22,7 @@ _LEAST_PARQUET_ROWS = 1000
 
 
 class _ScanResult(NamedTuple):
-    """What a scan has found out about a file. `ends` is a digest of its first and last bytes."""
+    """The result of scanning one file. `ends` is a digest of its first and last bytes."""
 
     samples: int
     how: dict[str, Any]
@@ -32,9 +32,9 @@ class _ScanResult(NamedTuple):
 
 @dataclass(frozen=True)
 class Index:
-    """Samples are numbered through the files. With `seed` None, they are not shuffled.
+    """The files of a dataset, through which its samples are numbered. It travels as JSON.
 
-    The fields that have defaults are empty until the index is `scanned`.
+    With `seed` None the samples are not shuffled. The fields with defaults are empty until `scan`.
     """
 
     format: str
@@ -60,20 +60,22 @@ class Index:
 
     @property
     def shards(self) -> int:
-        return -(-self.total // self.shard_size)
+        """Return the number of shards. The last one may be short."""
+        return (self.total + self.shard_size - 1) // self.shard_size
 
     def locate(self, sample: int) -> int:
         """Return the number of the file that holds a sample."""
         return bisect(self.firsts, sample) - 1
 
-    def order(self, epoch: int) -> EpochOrder:
+    def make_order(self, epoch: int) -> EpochOrder:
+        """Return the order of the shards in an epoch."""
         return EpochOrder(self.total, self.shard_size, self.seed, epoch)
 
     def find_samples(self, shard: int) -> range:
         """Return the numbers of a shard's samples."""
         return range(shard * self.shard_size, min(self.total, (shard + 1) * self.shard_size))
 
-    def paths(self, shard: int) -> list[str]:
+    def list_paths(self, shard: int) -> list[str]:
         """Return the files that hold a shard's samples; all files if they were not counted."""
         if not self.firsts:
             return self.files
@@ -81,7 +83,7 @@ class Index:
         files = range(self.locate(samples[0]), self.locate(samples[-1]) + 1)
         return [self.files[file] for file in files if self.firsts[file] < self.firsts[file + 1]]
 
-    def weights(self) -> list[int]:
+    def list_weights(self) -> list[int]:
         """Return the samples of each file, or its bytes if they were not counted."""
         return [end - first for first, end in pairwise(self.firsts)] or self.sizes
 
@@ -92,7 +94,7 @@ class Index:
             options = options | {"lines": True}
         return FileVersion.find(self.format, self.files[number], self.sizes[number], options)
 
-    def scanned(self) -> Index:
+    def scan(self) -> Index:
         """Return the index with its samples counted. Raises `DatasetError`.
 
         This reads the files that the cache does not know; of parquet files, only the ends.
@@ -100,7 +102,10 @@ class Index:
         if self.firsts:
             return self
         files = [self.find_file(number) for number in range(len(self.files))]
-        scans = list(map(_scan_parquet, files)) if self.format == "parquet" else _scan_whole(files)
+        if self.format == "parquet":
+            scans = [_scan_parquet(file) for file in files]
+        else:
+            scans = _scan_whole(files)
         for number in json.find_misjudged_arrays([scan.how for scan in scans]):
             scans[number] = _scan_as_one_sample(files[number])
         hows = [scan.how for scan in scans]
@@ -123,7 +128,7 @@ class Index:
             stamps=[list(file.stamp) for file in files],
             file_digest=f"{_digest(sorted(facts))}-{_digest(facts)}",
         )
-        refuse_many(index.shards)
+        check_shard_count(index.shards)
         return index
 
 
@@ -148,6 +153,7 @@ def _scan_as_one_sample(file: FileVersion) -> _ScanResult:
 
 
 def _scan_parquet(file: FileVersion) -> _ScanResult:
+    """Count the rows of a parquet file from its footer, and join its row groups into blocks."""
     how = dict(file.options)
     with file.open() as source:
         samples = parquet.count_rows(source, file.path, how)
@@ -166,19 +172,21 @@ def _digest(facts: list[str]) -> str:
     return hashlib.sha256(" ".join(facts).encode()).hexdigest()[:8]
 
 
-def refuse_many(shards: int) -> None:
-    if shards > MOST_SHARDS:
-        raise DatasetError(f"a dataset may have {MOST_SHARDS:,} shards: raise shard_size")
+def check_shard_count(shards: int) -> None:
+    if shards > MAX_SHARDS:
+        raise DatasetError(f"a dataset may have {MAX_SHARDS:,} shards: raise shard_size")
 
 
-def content_of(files: dict[str, int]) -> str:
+def digest_content(files: dict[str, int]) -> str:
     """Return a digest that tells datasets apart without reading them, wherever their copies lie.
 
     Saved positions hold it, so it must be the same in every release.
     """
     digest = hashlib.sha256(str(list(files.values())).encode())
     paths = list(files)
-    for path in paths if len(paths) < 2 else (paths[0], paths[-1]):
-        with storage.opened(path, files[path]) as source:
+    if len(paths) > 2:
+        paths = [paths[0], paths[-1]]
+    for path in paths:
+        with storage.open_file(path, files[path]) as source:
             digest.update(read_ends(source, files[path]))
     return digest.hexdigest()[:16]

@@ -1,4 +1,4 @@
-"""`ShardIterator`: a rank's shards, for programs that read or acknowledge by themselves."""
+"""Provide `ShardIterator`, for programs that read or acknowledge their shards themselves."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class ShardIterator:
                 if not self._dataset.ask("unleased", epoch=self.epoch):
                     break
         self._slices = None
-        self._cursor.next_epoch()
+        self._cursor.go_to_next_epoch()
         self._skip_committed()
         raise StopIteration
 
@@ -110,13 +110,13 @@ class ShardIterator:
                 return self._note_lease(answer)
             unleased = self._dataset.message("unleased", epoch=self.epoch)
             if not await asyncio.wrap_future(self._dataset.link.submit("shard_leases", unleased)):
-                self._cursor.next_epoch()
+                self._cursor.go_to_next_epoch()
                 raise StopAsyncIteration
 
     def read(self, shard: Shard | ShardAssignment) -> list[Any]:
         """Return a shard's samples, in the order of the files."""
         if self._reader is None:
-            self._index = self._index.scanned()
+            self._index = self._index.scan()
             self._reader = SampleReader(self._index)
         samples = self._index.find_samples(shard.shard_id)
         if shard.shard_id != self._read_shard:
@@ -206,23 +206,23 @@ class ShardIterator:
             self._dataset.ask("rewind")
 
     def _slice_steps(self) -> Iterator[Shard]:
-        order = self._index.order(self.epoch)
+        order = self._index.make_order(self.epoch)
         for task in self._cursor.tasks(self._size):
-            for place, start, end in order.runs(task.start, task.end):
+            for place, start, end in order.split_into_runs(task.start, task.end):
                 self._last = task
-                self._cursor.mark = (task, order.start(place) + end)
+                self._cursor.mark = (task, order.find_start(place) + end)
                 yield self._make_shard(order.shards[place], start, end, task.first // self._size)
 
     def _note_lease(self, answer: list[int]) -> Shard:
         assert isinstance(self._cursor, DynamicCursor)
-        self._last = self._cursor.leased(answer)
+        self._last = self._cursor.note_lease(answer)
         return self._make_leased_shard(self._last)
 
     def _make_leased_shard(self, task: ReadTask) -> Shard:
-        order = self._index.order(task.epoch)
-        ((place, start, end),) = order.runs(task.start, task.end)
+        order = self._index.make_order(task.epoch)
+        ((place, start, end),) = order.split_into_runs(task.start, task.end)
         return self._make_shard(order.shards[place], start, end, place)
 
     def _make_shard(self, number: int, start: int, end: int, position: int) -> Shard:
         base = number * self._index.shard_size
-        return Shard(number, self._index.paths(number), base + start, base + end, position)
+        return Shard(number, self._index.list_paths(number), base + start, base + end, position)

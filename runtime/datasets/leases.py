@@ -1,4 +1,4 @@
-"""`DynamicCursor`: the cursor of dynamic mode, in which ranks lease shards as they need them."""
+"""Implement the cursor of dynamic mode, in which ranks lease shards as they need them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from runtime.errors import BarrierBroken, LeaseLost
 
 log = logging.getLogger(__name__)
 
-_TOGETHER_S = 300.0
+_BARRIER_TIMEOUT_S = 300.0
 _DEFAULT_TASK_SIZE = 64
 
 
@@ -43,12 +43,12 @@ class DynamicCursor(Cursor):
         """Return the message that asks for the next lease."""
         return self.dataset.message("lease", epoch=self.epoch, generation=self.generation)
 
-    def leased(self, answer: list[int]) -> ReadTask:
+    def note_lease(self, answer: list[int]) -> ReadTask:
         """Note a lease. The epoch goes back if another process has set the dataset back."""
         self.epoch, place, consumed, self.generation = answer
-        order = self.dataset.index.order(self.epoch)
-        first = order.start(place)
-        last = order.start(place + 1)
+        order = self.dataset.index.make_order(self.epoch)
+        first = order.find_start(place)
+        last = order.find_start(place + 1)
         task = ReadTask(self.epoch, first + consumed, last, first, last)
         self.leases.pop(task, None)  # one that is leased again goes to the end
         self.leases[task] = {"epoch": self.epoch, "place": place, "generation": self.generation}
@@ -57,7 +57,7 @@ class DynamicCursor(Cursor):
     def tasks(self, size: int | None) -> Iterator[ReadTask]:
         step = size or _DEFAULT_TASK_SIZE
         while answer := self.dataset.link.ask("shard_leases", self.request()):
-            task = self.leased(answer)
+            task = self.note_lease(answer)
             for start in range(task.start, task.end, step):
                 yield task._replace(start=start, end=min(task.end, start + step))
 
@@ -91,14 +91,14 @@ class DynamicCursor(Cursor):
 
     def state(self) -> dict[str, Any]:
         self.acknowledge(partly=True)
-        with self._together("state_dict"):
+        with self._pause_all_ranks("state_dict"):
             return super().state() | {"ledger": self.dataset.ask("snapshot")}
 
     def load(self, state: Mapping[str, Any]) -> None:
         super().load(state)
         self.leases = {}
         self.generation = None
-        with self._together("load_state_dict"):
+        with self._pause_all_ranks("load_state_dict"):
             if self._alone or self.dataset.link.rank == 0:
                 self.dataset.ask("restore", snapshot=state["ledger"])
 
@@ -106,23 +106,23 @@ class DynamicCursor(Cursor):
         self.load(super().state() | {"epoch": 0, "ledger": []})
 
     @contextmanager
-    def _together(self, call: str) -> Iterator[None]:
+    def _pause_all_ranks(self, call: str) -> Iterator[None]:
         """Keep all ranks of the role from acknowledging during the block, unless one has ended."""
-        self._meet(call)
+        self._wait_for_all_ranks(call)
         yield
-        self._meet(call)
+        self._wait_for_all_ranks(call)
 
-    def _meet(self, call: str) -> None:
+    def _wait_for_all_ranks(self, call: str) -> None:
         name = f"{call}() of {self.dataset.name}, which all ranks call unless alone=True"
         with suppress(BarrierBroken):
             if not self._alone:
-                self.dataset.link.ask("barrier", {"op": "arrive", "name": name}, _TOGETHER_S)
+                self.dataset.link.ask("barrier", {"op": "arrive", "name": name}, _BARRIER_TIMEOUT_S)
 
-    def next_epoch(self) -> None:
-        if self.generation is None and self.resumed is None and self.rank == 0:
+    def go_to_next_epoch(self) -> None:
+        if self.generation is None and self.resumed_epoch is None and self.rank == 0:
             log.warning(
                 "others have consumed all of epoch %d of %r; reset() begins anew",
                 self.epoch,
                 self.dataset.name,
             )
-        super().next_epoch()
+        super().go_to_next_epoch()

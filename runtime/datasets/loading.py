@@ -1,4 +1,4 @@
-"""`loader`: a `DataLoader` that gives each rank one batch for each step, and knows its position."""
+"""Provide `loader`, a `DataLoader` that gives each rank one batch a step and can be resumed."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from torch.utils.data import DataLoader, Sampler
 
 from runtime.base.checks import check_int
 from runtime.datasets import groups, trainer
-from runtime.datasets.batches import Batches, Collate, collate_as_torch, keep
+from runtime.datasets.batches import BatchDataset, Collate, collate_as_torch, keep_unchanged
 from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.offload import DataLoaderIter, is_dataloader_patched
 from runtime.datasets.progress import ReadProgress
-from runtime.datasets.stages import Marked
+from runtime.datasets.stages import MarkedItems
 from runtime.errors import MisuseError
 
 _DATASET_OPTIONS = ("shuffle", "seed", "drop_last", "rank", "world_size")
@@ -62,7 +62,7 @@ def loader(
     if any(drops_last for _, drops_last in batch_stages):
         raise MisuseError("with loader(), drop_last= goes to ShardedDataset(), not to .batch()")
     if collate_fn is None:
-        collate_fn = keep if batch_stages else collate_as_torch
+        collate_fn = keep_unchanged if batch_stages else collate_as_torch
 
     rank_sizes = [size for size, _ in batch_stages]
     if batch_size is not None:
@@ -82,19 +82,22 @@ def loader(
 
 
 class BatchSize:
-    """A batch size as the user has said it. The number of ranks may become known only later."""
+    """A batch size as the user has given it: for each rank, or for all ranks together."""
 
-    def __init__(self, of_rank: int, of_all: int | None = None) -> None:
-        self._of_rank = of_rank
-        self._of_all = of_all
+    def __init__(self, per_rank: int, global_size: int | None = None) -> None:
+        self._per_rank = per_rank
+        self._global_size = global_size
 
-    def for_all(self, cursor: Cursor) -> int:
-        """Return how many samples a step takes."""
-        return self._of_all or self._of_rank * cursor.world
+    def get_global_size(self, cursor: Cursor) -> int:
+        """Return how many samples a step takes. The number of ranks may become known only late."""
+        return self._global_size or self._per_rank * cursor.world
 
 
 class ShardedLoader(DataLoader[Any]):
-    """See `loader`. It is a `DataLoader` for the libraries that ask; an inner one does the work."""
+    """The loader that `loader` returns.
+
+    It is a `DataLoader` for the libraries that check that, but an inner one does the work.
+    """
 
     dataset: ShardedDataset
 
@@ -113,27 +116,27 @@ class ShardedLoader(DataLoader[Any]):
         vars(self)["sampler"] = _EpochSampler(self._progress, size)
 
     def __iter__(self) -> Any:
-        def read(cursor: Cursor) -> Marked:
+        def read(cursor: Cursor) -> MarkedItems:
             if self._inner is None:
-                trainer.warn_of_shifted_resume(cursor, self._size.for_all(cursor))
+                trainer.warn_of_shifted_resume(cursor, self._size.get_global_size(cursor))
                 self._inner = self._make_inner(cursor)
             for task, batch in self._inner:
                 yield (task, task.end), batch
 
         if self._skipped is not None:
-            self._progress.skip(self._skipped, self._size.for_all(self._progress.cursor))
+            self._progress.skip(self._skipped, self._size.get_global_size(self._progress.cursor))
         return self._progress.read_epoch(read, True, self.dataset._stages)
 
     def __len__(self) -> int:
         cursor = self._progress.cursor
         if not isinstance(cursor, OrderedCursor):
             raise TypeError("in dynamic mode nobody knows how many batches a rank gets")
-        firsts, _ = cursor.steps(0, self._size.for_all(cursor))
+        firsts, _ = cursor.list_steps(0, self._size.get_global_size(cursor))
         return len(firsts[self._skipped :])
 
     @property
     def epoch(self) -> int:
-        """The epoch of the loop that is under way, or else of the next."""
+        """Return the epoch of the loop that is under way, or else of the next."""
         return self._progress.get_epoch()
 
     def set_epoch(self, epoch: int) -> None:
@@ -145,7 +148,7 @@ class ShardedLoader(DataLoader[Any]):
         return self._progress.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from there, also in a loop that is under way."""
+        """Go on from a saved position, also in a loop that is under way."""
         self._progress.load(state)
 
     def skip(self, steps: int) -> ShardedLoader:
@@ -155,19 +158,20 @@ class ShardedLoader(DataLoader[Any]):
         return skipping
 
     def _make_inner(self, cursor: Cursor) -> Iterable[tuple[ReadTask, Any]]:
+        """Return what makes the batches: this process, a `DataLoader`, or helper processes."""
         seed = self._choose_seed(cursor)
-        batches = Batches(cursor.source, self.dataset._stages, self._collate, seed)
+        batches = BatchDataset(cursor.source, self.dataset._stages, self._collate, seed)
         # With a generator of its own, a resumed loop draws nothing from torch's, which the
         # checkpoint has restored.
         options = self._options | {
             "generator": self.generator or torch.Generator(),
             "worker_init_fn": self.worker_init_fn,
         }
-        tasks = _Tasks(cursor, self._size)
+        tasks = _TaskSampler(cursor, self._size)
         if not (self.num_workers or self.pin_memory or is_dataloader_patched()):
             # A `DataLoader` would add nothing but its time, which is that of several samples.
-            return _MadeHere(batches, tasks)
-        inner = DataLoader(batches, None, sampler=tasks, collate_fn=keep, **options)
+            return _InProcessBatches(batches, tasks)
+        inner = DataLoader(batches, None, sampler=tasks, collate_fn=keep_unchanged, **options)
         if not self.num_workers:
             return inner
         return DataLoaderIter(inner, self.num_workers, self.prefetch_factor or 2)
@@ -183,7 +187,7 @@ class ShardedLoader(DataLoader[Any]):
 
 
 def _refuse_rebuilt(sample: Any) -> Any:
-    """Stand as a `ShardedLoader`'s `collate_fn`, which only a loader made of its attributes would call."""
+    """Raise `MisuseError`. Only a loader rebuilt from our attributes calls this `collate_fn`."""
     raise MisuseError(
         "a library has made a DataLoader of its own from the parts of runtime.data.loader(), which "
         "would give other batches. Give it the dataset instead, with rank=0, world_size=1. "
@@ -191,7 +195,7 @@ def _refuse_rebuilt(sample: Any) -> Any:
     )
 
 
-class _Tasks:
+class _TaskSampler:
     """The sampler of the inner loader. It runs in the training process."""
 
     def __init__(self, cursor: Cursor, size: BatchSize) -> None:
@@ -199,13 +203,13 @@ class _Tasks:
         self._size = size
 
     def __iter__(self) -> Iterator[ReadTask]:
-        return self._cursor.tasks(self._size.for_all(self._cursor))
+        return self._cursor.tasks(self._size.get_global_size(self._cursor))
 
 
-class _MadeHere:
+class _InProcessBatches:
     """The batches of the tasks, made in the training process."""
 
-    def __init__(self, batches: Batches, tasks: _Tasks) -> None:
+    def __init__(self, batches: BatchDataset, tasks: _TaskSampler) -> None:
         self._batches = batches
         self._tasks = tasks
 
@@ -232,11 +236,11 @@ class _EpochSampler(Sampler[None]):
 
         # A validation starts at the beginning, though the sanity check has left it early.
         if not torch.is_grad_enabled() and not cursor.is_at_loaded_position:
-            self._progress.move(lambda cursor: cursor.go(check_int("epoch", epoch, 0)))
+            self._progress.move(lambda cursor: cursor.go_to_epoch(check_int("epoch", epoch, 0)))
             return
 
         # Training that stopped within an epoch, as with `limit_train_batches`, goes on there.
-        has_begun = cursor.where() != (0, 0)
-        is_within_epoch = has_begun and cursor.has_steps(self._size.for_all(cursor))
+        has_begun = cursor.get_position() != (0, 0)
+        is_within_epoch = has_begun and cursor.has_steps(self._size.get_global_size(cursor))
         if epoch >= cursor.epoch and not is_within_epoch:
             self._progress.set_epoch(epoch)

@@ -1,4 +1,4 @@
-"""`MapSource`: the samples of a map-style dataset, such as Hugging Face's, torch's or a list."""
+"""Read the samples of a map-style dataset, such as Hugging Face's, torch's or a list."""
 
 from __future__ import annotations
 

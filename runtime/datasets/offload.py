@@ -1,4 +1,4 @@
-"""`DataLoaderIter`: the batches of a torch `DataLoader`, made in helper processes."""
+"""Provide `DataLoaderIter`, which makes the batches of a `DataLoader` in helper processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes a source and a cursor of what a user names as a dataset."""
+"""Make a source and a cursor for what a user names as a dataset."""
 
 from __future__ import annotations
 

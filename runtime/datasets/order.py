@@ -1,4 +1,4 @@
-"""The order of an epoch: which sample stands at which *position*.
+"""Compute the order of an epoch: which sample stands at which *position*.
 
 It follows from seed and epoch alone. Checkpoints store positions, so these functions must give the
 same in every release. That rules out the generators of libraries.
@@ -17,7 +17,7 @@ from runtime.datasets.ring import stable_hash
 
 
 @lru_cache(8)
-def shuffled(count: int, seed: int | None, *key: int) -> Sequence[int]:
+def make_shuffled_order(count: int, seed: int | None, *key: int) -> Sequence[int]:
     """Return the numbers below `count` in a shuffled order; without a seed, as they are."""
     if seed is None:
         return range(count)
@@ -55,34 +55,41 @@ class EpochOrder:
 
     def __init__(self, total: int, shard_size: int, seed: int | None, epoch: int) -> None:
         self.epoch = epoch
-        self.shards = shuffled(-(-total // shard_size), seed, epoch)
+        shard_count = (total + shard_size - 1) // shard_size
+        self.shards = make_shuffled_order(shard_count, seed, epoch)
         self._seed = seed
         self._size = shard_size
-        self._lack = -total % shard_size
-        self._short = self.shards.index(len(self.shards) - 1)
-        """The place of the dataset's last shard, which is `_lack` samples short."""
+        self._missing_samples = -total % shard_size
+        self._short_place = self.shards.index(len(self.shards) - 1)
+        """The place of the dataset's last shard, which is `_missing_samples` samples short."""
 
-    def start(self, place: int) -> int:
+    def find_start(self, place: int) -> int:
         """Return the position at which a place begins; past the last one, the epoch's end."""
-        return min(place, len(self.shards)) * self._size - self._lack * (place > self._short)
+        position = min(place, len(self.shards)) * self._size
+        if place > self._short_place:
+            position -= self._missing_samples
+        return position
 
-    def place(self, position: int) -> int:
-        return (position + self._lack * (position >= self.start(self._short + 1))) // self._size
+    def find_place(self, position: int) -> int:
+        """Return the place of the shard that holds a position."""
+        if position >= self.find_start(self._short_place + 1):
+            position += self._missing_samples
+        return position // self._size
 
-    def runs(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
+    def split_into_runs(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
         """Cut positions at the ends of shards. Yield each place, and the range within it."""
         while start < end:
-            place = self.place(start)
-            base = self.start(place)
-            stop = min(end, self.start(place + 1))
+            place = self.find_place(start)
+            base = self.find_start(place)
+            stop = min(end, self.find_start(place + 1))
             yield place, start - base, stop - base
             start = stop
 
     def make_window(self, position: int, mix: int) -> Window:
         """Return the window of `mix` shards that a position lies in."""
-        first = self.place(position) // mix * mix
+        first = self.find_place(position) // mix * mix
         places = range(first, min(first + mix, len(self.shards)))
-        positions = range(self.start(places.start), self.start(places.stop))
+        positions = range(self.find_start(places.start), self.find_start(places.stop))
         if position not in positions:
             raise IndexError(f"position {position} lies outside of the epoch")
 
@@ -93,5 +100,5 @@ class EpochOrder:
 
     def _list_numbers(self, place: int) -> NDArray[np.int64]:
         first = self.shards[place] * self._size
-        count = self.start(place + 1) - self.start(place)
+        count = self.find_start(place + 1) - self.find_start(place)
         return np.arange(first, first + count, dtype=np.int64)

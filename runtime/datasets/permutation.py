@@ -1,4 +1,4 @@
-"""A shuffled order of any length that is computed piece by piece, and never held as a whole.
+"""Compute a shuffled order of any length block by block, without holding all of it.
 
 Checkpoints store positions in it, so it must be the same in every release. That rules out the
 generators of libraries.
@@ -47,6 +47,7 @@ class Permutation:
         return numbers
 
     def _compute_block(self, start: int) -> None:
+        """Compute the numbers at the block of positions that begins at `start`."""
         end = min(start + _BLOCK, self._length)
         numbers = self._encrypt(np.arange(start, end, dtype=np.uint64))
         too_large = np.flatnonzero(numbers >= self._length)
@@ -57,12 +58,16 @@ class Permutation:
         self._block_start = start
 
     def _encrypt(self, numbers: NDArray[np.uint64]) -> NDArray[np.uint64]:
+        """Permute numbers below the network's power of four."""
         shift = np.uint64(self._half_bits)
         mask = np.uint64((1 << self._half_bits) - 1)
         left = numbers >> shift
         right = numbers & mask
         for key in self._keys:
-            left, right = right, left ^ (_scramble(right + key) & mask)
+            # One Feistel round: the halves swap places, and the old right one scrambles the other.
+            scrambled_left = left ^ (_scramble(right + key) & mask)
+            left = right
+            right = scrambled_left
         return (left << shift) | right
 
 

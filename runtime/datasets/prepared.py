@@ -1,4 +1,4 @@
-"""What accelerate's `prepare` and `skip_first_batches` do with our datasets.
+"""Implement accelerate's `prepare` and `skip_first_batches` for our datasets.
 
 `accelerating.py` puts these functions in the place of accelerate's. They get the original first,
 and leave every other loader to it.
@@ -46,7 +46,7 @@ class PreparedLoader(ShardedLoader):
 
     @property
     def total_batch_size(self) -> int:
-        return self._size.for_all(self._progress.cursor)
+        return self._size.get_global_size(self._progress.cursor)
 
     @property
     def total_dataset_length(self) -> int:
@@ -167,17 +167,16 @@ def _convert(dataloader: Any, split_batches: bool) -> PreparedLoader:
     if dataloader.drop_last:
         dataset._progress.cursor.drop_last = True
     options = {name: getattr(dataloader, name) for name in _WORKER_OPTIONS}
-    batch_size = BatchSize(size, of_all=size if split_batches else None)
+    batch_size = BatchSize(size, global_size=size if split_batches else None)
     return PreparedLoader(dataset, batch_size, dataloader.collate_fn, options)
 
 
 def _join(dataset: ShardedDataset, group: ReaderGroup) -> None:
     """Share the dataset among accelerate's data-parallel ranks."""
     cursor = dataset._progress.cursor
-    if not isinstance(cursor, OrderedCursor) or (cursor.rank, cursor.world) == (
-        group.rank,
-        group.world,
-    ):
+    if not isinstance(cursor, OrderedCursor):
+        return
+    if cursor.rank == group.rank and cursor.world == group.world:
         return
     if not cursor.is_group_given:
         dataset._progress.regroup(group.rank, group.world)
@@ -203,11 +202,11 @@ def _make_evaluation_loader(dataloader: Any) -> DataLoader[Any]:
     map-style dataset, accelerate pads the last batch and takes the padding out of the metrics.
     """
     options = {name: getattr(dataloader, name) for name in _WORKER_OPTIONS}
-    samples = _Samples(dataloader.dataset)
+    samples = _EvaluationSamples(dataloader.dataset)
     return DataLoader(samples, dataloader.batch_size, collate_fn=dataloader.collate_fn, **options)
 
 
-class _Samples(Dataset[Any]):
+class _EvaluationSamples(Dataset[Any]):
     """All samples of a dataset that only maps, in the order of epoch 0."""
 
     def __init__(self, dataset: ShardedDataset) -> None:

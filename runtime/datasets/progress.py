@@ -1,4 +1,4 @@
-"""`ReadProgress`: the position that a dataset shares with all that is derived from it."""
+"""Keep the position that a dataset shares with all datasets and loaders derived from it."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from runtime.base.checks import check_int
 from runtime.datasets import callers, groups
 from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
 from runtime.datasets.file_source import FileSource
-from runtime.datasets.stages import Marked
+from runtime.datasets.stages import MarkedItems
 from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
 
-_MOST_WORKERS = 256
+_MAX_WORKERS = 256
 
 # The places in the shared memory. From `_FINISHED` on each worker has one, which holds the epoch
 # that it has finished, plus one.
@@ -45,13 +45,13 @@ class ReadProgress:
         self._reading = weakref.WeakSet[Any]()
         self._stages: object = None
         """The stages of the loop that reads."""
-        self._shared = torch.zeros(_FINISHED + _MOST_WORKERS, dtype=torch.int64, device="cpu")
+        self._shared = torch.zeros(_FINISHED + _MAX_WORKERS, dtype=torch.int64, device="cpu")
         self._shared.share_memory_()  # type: ignore[no-untyped-call]
         self._worker_state: Mapping[str, Any] | None = None
         self._is_epoch_followed = False
-        """Whether the program has read or set the epoch since a state was loaded."""
+        """True if the program has read or set the epoch since a state was loaded."""
         self._is_read_ahead = False
-        """Whether the loop is one of accelerate's, which are one batch ahead of the program."""
+        """True if the loop is one of accelerate's, which are one batch ahead of the program."""
         self._unchecked_number = next(_source_numbers) if _needs_agreement(cursor) else None
         self._publish()
 
@@ -63,12 +63,12 @@ class ReadProgress:
 
     @property
     def cursor(self) -> Cursor:
-        """The cursor, brought up to date."""
+        """Return the cursor, brought up to date with the process group and the loader's workers."""
         self._follow_torch_group()
         if self._shared[_USE] != _UNUSED and get_worker_info() is None:
             epoch_of_workers = int(self._shared[_EPOCH])
             if epoch_of_workers != self._cursor.epoch:
-                self._cursor.go(epoch_of_workers)
+                self._cursor.go_to_epoch(epoch_of_workers)
         if not self._reading:
             self._leave_spent_epoch()
         return self._cursor
@@ -85,21 +85,21 @@ class ReadProgress:
         current = self.get_epoch()
         if epoch == current:
             return
-        if epoch < current == self._cursor.resumed:
+        if epoch < current == self._cursor.resumed_epoch:
             log.warning(
                 "set_epoch(%d) leaves the restored position in epoch %d: "
                 "loop from dataset.epoch on",
                 epoch,
                 current,
             )
-        self.move(lambda cursor: cursor.go(epoch))
+        self.move(lambda cursor: cursor.go_to_epoch(epoch))
 
     def move(self, change: Callable[[Any], object] = lambda cursor: None) -> None:
         """End what reads ahead, give the leases back, and let `change` set the cursor."""
         for items in list(self._reading):
             items.close()
         self.cursor.release()
-        self._cursor.jumps += 1
+        self._cursor.jump_count += 1
         change(self._cursor)
         self._publish()
 
@@ -110,6 +110,7 @@ class ReadProgress:
         self._cursor.is_group_given = True
 
     def state(self) -> dict[str, Any]:
+        """Return the position for a checkpoint, or refuse where it would not be exact."""
         if get_worker_info() is not None:  # torchdata's StatefulDataLoader asks each worker
             return {"worker": self._worker_state or {}}
         if self._shared[_USE] != _UNUSED:
@@ -128,6 +129,7 @@ class ReadProgress:
         return self.cursor.state()
 
     def load(self, state: Mapping[str, Any]) -> None:
+        """Go to a position that `state` has returned."""
         if get_worker_info() is not None:
             self._worker_state = state["worker"] and {**state["worker"], "resumes": True}
             return
@@ -146,7 +148,7 @@ class ReadProgress:
         if not isinstance(cursor, OrderedCursor) or self._is_epoch_followed:
             return
         if cursor.is_at_loaded_position and not cursor.has_steps(size):
-            self.move(lambda cursor: cursor.next_epoch())
+            self.move(lambda cursor: cursor.go_to_next_epoch())
 
     def skip(self, steps: int, size: int) -> None:
         """Go to a step of the current epoch, unless a loaded position says where to go on."""
@@ -154,18 +156,18 @@ class ReadProgress:
             self.leave_loaded_end(size)
         cursor = self.cursor
         if not isinstance(cursor, OrderedCursor):
-            if steps and cursor.resumed is None:
+            if steps and cursor.resumed_epoch is None:
                 raise MisuseError(
                     "dynamic mode has no steps to skip: load its state_dict() instead"
                 )
             return
         self._is_epoch_followed = True
         # The loaded position is exact, even if the steps had another size when it was saved.
-        if not cursor.is_at_loaded_position or cursor.where() == (0, 0):
+        if not cursor.is_at_loaded_position or cursor.get_position() == (0, 0):
             self.move(lambda cursor: cursor.go_to_step(steps, size))
 
     def read_epoch(
-        self, read: Callable[[Cursor], Marked], in_step: bool, stages: object
+        self, read: Callable[[Cursor], MarkedItems], in_step: bool, stages: object
     ) -> Iterator[Any]:
         """Yield the rest of the epoch. If the cursor is set meanwhile, go on from there."""
         if self._reading and self._stages != stages:
@@ -181,7 +183,7 @@ class ReadProgress:
         while True:
             self.move()
             cursor = self._cursor
-            jumps = cursor.jumps
+            jumps = cursor.jump_count
             with closing(read(cursor)) as items:
                 self._reading.add(items)
                 for mark, item in items:
@@ -189,7 +191,7 @@ class ReadProgress:
                     cursor.in_step &= in_step
                     yield item
                     cursor.acknowledge()
-            if cursor.jumps != jumps:
+            if cursor.jump_count != jumps:
                 continue
             self._warn_of_empty_loop()
             if cursor.finish():
@@ -198,14 +200,14 @@ class ReadProgress:
 
     def read_in_worker(
         self,
-        read: Callable[[Iterator[ReadTask]], Marked],
+        read: Callable[[Iterator[ReadTask]], MarkedItems],
         size: int | None,
         worker: int,
         workers: int,
     ) -> Iterator[Any]:
         """Yield the share of a worker of a plain `DataLoader`. The workers take turns by step."""
         cursor = self._cursor
-        if not isinstance(cursor, OrderedCursor) or workers > _MOST_WORKERS:
+        if not isinstance(cursor, OrderedCursor) or workers > _MAX_WORKERS:
             raise MisuseError(
                 "the workers of a plain DataLoader cannot lease shards: "
                 "use runtime.data.loader(dataset, num_workers=...)"
@@ -285,12 +287,12 @@ class ReadProgress:
         """End the epoch for a loop that stopped at its last item, as `zip` does."""
         in_main_process = get_worker_info() is None
         if in_main_process and self._cursor.is_spent() and self._shared[_USE] == _UNUSED:
-            self._cursor.next_epoch()
+            self._cursor.go_to_next_epoch()
             self._publish()
 
     def _publish(self) -> None:
         """Mirror the cursor in the shared memory, and forget what workers have noted there."""
-        where = self._cursor.where() if isinstance(self._cursor, OrderedCursor) else (0, 0)
+        where = self._cursor.get_position() if isinstance(self._cursor, OrderedCursor) else (0, 0)
         shared = self._shared.numpy()
         shared[:_USE] = (self._cursor.epoch, *where)
         shared[_USE:] = 0

@@ -1,4 +1,4 @@
-"""`ShardedDataset` and `loader` as programs get them: with accelerate made aware of them."""
+"""Export `ShardedDataset` and `loader`, and make accelerate aware of them."""
 
 from runtime.datasets.accelerating import wrap_accelerate
 from runtime.datasets.dataset import ShardedDataset

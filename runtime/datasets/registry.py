@@ -1,4 +1,4 @@
-"""`DatasetRegistry`: makes files known as a dataset, and says which worker has which of them."""
+"""Provide `DatasetRegistry`, which registers files as a dataset and divides them among workers."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from runtime.datasets import storage
 from runtime.datasets.cache.parts import read_ends
 from runtime.datasets.finding import DatasetFiles, find_files
 from runtime.datasets.formats import check_options
-from runtime.datasets.index import Index, content_of, refuse_many
-from runtime.datasets.order import shuffled
-from runtime.datasets.ring import checked_weight
-from runtime.datasets.shares import Changes, id_of, share_of
+from runtime.datasets.index import Index, check_shard_count, digest_content
+from runtime.datasets.order import make_shuffled_order
+from runtime.datasets.ring import check_weight
+from runtime.datasets.shares import WeightChanges, compute_share, resolve_worker_id
 from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
 
-_MOST_COMPARED = 32
+_MAX_COMPARED = 32
 """Every rank reads the ends of so many files of equal size. More would slow each start from S3."""
-_urls: dict[str, str | None] = {}
+_urls_by_dataset: dict[str, str | None] = {}
 """By dataset, where this process has last registered it."""
-_said: dict[str, tuple[str, int]] = {}
+_last_facts: dict[str, tuple[str, int]] = {}
 """By dataset, the facts that this process has last given, and how often they have changed."""
 _reported: dict[str, tuple[str, list[str]]] = {}
 """By dataset, the facts and the warnings that this process has last reported."""
@@ -79,7 +79,7 @@ class RegisteredDataset:
 
 def look_up(dataset_id: str, registry: DatasetRegistry | None) -> RegisteredDataset:
     """Return a dataset's current version; by default where this process has registered it."""
-    registry = registry or DatasetRegistry(_urls.get(dataset_id))
+    registry = registry or DatasetRegistry(_urls_by_dataset.get(dataset_id))
     return registry._look_up(dataset_id)
 
 
@@ -130,53 +130,53 @@ class DatasetRegistry:
             )
         given = [path] if isinstance(path, str | os.PathLike) else path
         paths = [os.fspath(one) for one in given] or [""]
-        found = find_files(paths, format, split, needed=not total)
+        listed_files = find_files(paths, format, split, needed=not total)
         if dataset_id == "":
-            found.warnings.append("it is under an empty id: give it a name, such as 'train'")
+            listed_files.warnings.append("it is under an empty id: give it a name, such as 'train'")
         if seed is not None and not shuffle:
-            found.warnings.append(
+            listed_files.warnings.append(
                 f"seed={seed!r} has no effect, and the samples come in the order of the files. "
                 "Add shuffle=True, or leave the seed out"
             )
         index = Index(
             format=format,
-            files=list(found.files) or paths,
-            sizes=list(found.files.values()) or [1] * len(paths),
-            content=content_of(found.files),
+            files=list(listed_files.files) or paths,
+            sizes=list(listed_files.files.values()) or [1] * len(paths),
+            content=digest_content(listed_files.files),
             options=options,
             metadata=encode_metadata(metadata),
             shard_size=check_int("shard_size", shard_size, 1),
             seed=check_int("seed", seed or 0, 0) if shuffle else None,
             total=total,
         )
-        refuse_many(index.shards)
-        self._enter(dataset_id, index, found)
-        _urls[dataset_id] = self._url
+        check_shard_count(index.shards)
+        self._enter(dataset_id, index, listed_files)
+        _urls_by_dataset[dataset_id] = self._url
 
-    def _enter(self, name: str, index: Index, found: DatasetFiles) -> None:
+    def _enter(self, name: str, index: Index, listed_files: DatasetFiles) -> None:
         """Enter a dataset in the ledger, unless another rank does, and report what was found."""
         facts = _digest_facts(index)
         is_our_turn = self._await_turn(name, facts)
         # A job has one ledger, and so one rank whose turn it is. Other ledgers outlive a job, or
         # belong to a single rank.
         reports = is_our_turn if isinstance(self._link, JobLink) else self._link.rank == 0
-        reports = reports and _reported.get(name) != (facts, found.warnings)
+        reports = reports and _reported.get(name) != (facts, listed_files.warnings)
         entry: dict[str, Any] = {}
         try:
             if reports:
                 # They come before the scan, since they may explain why it fails.
-                for warning in found.warnings:
+                for warning in listed_files.warnings:
                     log.warning("dataset %r: %s", name, warning)
             if is_our_turn:
-                index = index if index.total else index.scanned()
+                index = index if index.total else index.scan()
                 entry = {"index": zlib.compress(_encode(index)), "shards": index.shards}
         finally:
             if is_our_turn:
                 self._ask("register", dataset=name, facts=facts, **entry)
         if reports:
-            _reported[name] = facts, found.warnings
+            _reported[name] = facts, listed_files.warnings
             samples = index.total or self._look_up(name).index.total
-            announce(f"dataset {name!r}: {found.summarize(samples)}")
+            announce(f"dataset {name!r}: {listed_files.summarize(samples)}")
 
     def _await_turn(self, name: str, facts: str) -> bool:
         """Wait while another process reads the files. Return whether this one has to read them."""
@@ -197,8 +197,8 @@ class DatasetRegistry:
         index = self._look_up(dataset_id).index
         epoch = check_int("epoch", epoch, 0)
         members = self._members(worker_rank, f"{dataset_id} {epoch}")
-        order = shuffled(len(index.files), index.seed, epoch)
-        numbers = share_of(worker_rank, members, order, index.weights())
+        order = make_shuffled_order(len(index.files), index.seed, epoch)
+        numbers = compute_share(worker_rank, members, order, index.list_weights())
         return [index.files[number] for number in numbers]
 
     def get_assignment(
@@ -209,9 +209,9 @@ class DatasetRegistry:
         epoch = check_int("epoch", epoch, 0)
         members = self._members(worker_rank, f"{dataset_id} {epoch}")
         assignments = []
-        for shard in share_of(worker_rank, members, index.order(epoch).shards):
+        for shard in compute_share(worker_rank, members, index.make_order(epoch).shards):
             samples = index.find_samples(shard)
-            paths = index.paths(shard)
+            paths = index.list_paths(shard)
             assignments.append(ShardAssignment(shard, paths, samples.start, samples.stop))
         return assignments
 
@@ -222,11 +222,13 @@ class DatasetRegistry:
                 f"worker_id={worker_id!r}: give a name, such as 'worker-1'. "
                 "A number is the rank of a member that is there already"
             )
-        self._ask("change", worker=worker_id, weight=checked_weight(weight))
+        self._ask("change", worker=worker_id, weight=check_weight(weight))
 
     def remove_worker(self, worker_id: int | str) -> None:
         """Give a member's shards to the others. Theirs stay."""
-        self._ask("change", worker=id_of(worker_id, self._members(worker_id, "")), weight=0)
+        self._ask(
+            "change", worker=resolve_worker_id(worker_id, self._members(worker_id, "")), weight=0
+        )
 
     def current_epoch(self, dataset_id: str) -> int:
         """Return the epoch in which new readers begin that name no epoch."""
@@ -250,23 +252,23 @@ class DatasetRegistry:
 
     def _round(self, name: str, facts: str) -> dict[str, Any]:
         """Return what tells ranks that disagree from ranks that go on to a new version."""
-        before, changes = _said.get(name, (facts, 0))
-        _said[name] = facts, changes + (before != facts)
+        before, changes = _last_facts.get(name, (facts, 0))
+        _last_facts[name] = facts, changes + (before != facts)
         link = get_link(self._url)
         if link.world_size == 1:
             return {}
-        return {"rank": link.rank, "round": f"{config.own_role()} {_said[name][1]}"}
+        return {"rank": link.rank, "round": f"{config.own_role()} {_last_facts[name][1]}"}
 
     def _look_up(self, name: str) -> RegisteredDataset:
-        found = self._ask("describe", dataset=name, has=self._indexes.get(name, ("",))[0])
-        if found["index"] is not None:
-            index = Index(**json.loads(zlib.decompress(found["index"])))
-            self._indexes[name] = found["facts"], index
+        listed_files = self._ask("describe", dataset=name, has=self._indexes.get(name, ("",))[0])
+        if listed_files["index"] is not None:
+            index = Index(**json.loads(zlib.decompress(listed_files["index"])))
+            self._indexes[name] = listed_files["facts"], index
         return RegisteredDataset(
-            name, self._link, found["version"], found["epoch"], self._indexes[name][1]
+            name, self._link, listed_files["version"], listed_files["epoch"], self._indexes[name][1]
         )
 
-    def _members(self, worker: int | str, epoch: str) -> Changes:
+    def _members(self, worker: int | str, epoch: str) -> WeightChanges:
         changes = [(name, weight) for name, weight in self._ask("changes")]
         ranks, absent = self._link.list_members(worker, epoch, bool(changes))
         return (*((name, 1) for name in ranks), *changes, *((name, 0) for name in absent))
@@ -293,8 +295,8 @@ def _digest_facts(index: Index) -> str:
     files_of_size = Counter(index.sizes)
     files = zip(index.files, index.sizes, strict=True)
     alike = [(path, size) for path, size in files if files_of_size[size] > 1]
-    for path, size in alike[:_MOST_COMPARED]:
-        with storage.opened(path, size) as file:
+    for path, size in alike[:_MAX_COMPARED]:
+        with storage.open_file(path, size) as file:
             digest.update(read_ends(file, size))
     return digest.hexdigest()
 

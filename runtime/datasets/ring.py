@@ -1,4 +1,4 @@
-"""The shard ring: who owns a key, the same in every process and without a server."""
+"""Assign keys to nodes by consistent hashing, alike in every process and without a server."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def stable_hash(key: str | bytes | int) -> int:
     return int.from_bytes(blake2b(data, digest_size=8).digest())
 
 
-def checked_weight(weight: float) -> float:
-    """Return a worker's weight, and refuse what is none."""
+def check_weight(weight: float) -> float:
+    """Return a worker's weight, or raise `MisuseError` if it is out of range."""
     if not isinstance(weight, int | float) or not 0 < weight <= 1000:
         raise MisuseError(f"weight={weight!r}: must be a number above 0, and at most 1000")
     return weight
@@ -49,12 +49,12 @@ class ConsistentHash:
 
     @property
     def nodes(self) -> list[str]:
-        """The names of the nodes, sorted."""
+        """Return the sorted names of the nodes."""
         return sorted(self._weights, key=str)
 
     def add_node(self, node: str, weight: float = 1.0) -> None:
         """Add a node, or change its weight."""
-        self._weights[node] = checked_weight(weight)
+        self._weights[node] = check_weight(weight)
         self._points = []
 
     def remove_node(self, node: str) -> None:

@@ -1,4 +1,4 @@
-"""`SampleReader`: reads the samples of registered files by their numbers, and no others."""
+"""Read single samples of registered files by their numbers, through the cache."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 _PREPARED_BYTES = 2 << 30
 """A local dataset up to this size is cached before the first read, a larger one as it is read."""
-_MOST_RETRIES = 3
+_MAX_RETRIES = 3
 
 
 class _PartSpan(NamedTuple):
@@ -61,9 +61,9 @@ class _OutdatedPart(Exception):
 class _FileLayout:
     """The parts of one version of a file: its blocks, or else the whole of it."""
 
-    def __init__(self, index: Index, number: int, store: Cache) -> None:
+    def __init__(self, index: Index, number: int, cache: Cache) -> None:
         self.file = index.find_file(number)
-        self.how = index.hows[number]
+        self.decoding = index.hows[number]
         self._numbers = range(index.firsts[number], index.firsts[number + 1])
         self._spans: dict[int, _PartSpan] = {}
 
@@ -71,14 +71,14 @@ class _FileLayout:
         is_as_scanned = list(self.file.stamp) == index.stamps[number]
         self._whole = WholeFile(self.file, download=self.file.is_remote and not is_as_scanned)
         self._bounds = index.blocks[number]
-        if index.format != "parquet" and (not is_as_scanned or self._is_whole_better(store)):
+        if index.format != "parquet" and (not is_as_scanned or self._is_whole_better(cache)):
             self._bounds = []
 
-    def _is_whole_better(self, store: Cache) -> bool:
+    def _is_whole_better(self, cache: Cache) -> bool:
         if self.file.is_remote:
             return False
         has_one_block = len(self._bounds) <= 2
-        return has_one_block or store.find(self._whole.key) is not None
+        return has_one_block or cache.find(self._whole.key) is not None
 
     def find_span(self, number: int) -> _PartSpan:
         """Return the span of the sample with this number in the dataset."""
@@ -99,15 +99,16 @@ class _FileLayout:
             number = span.numbers.stop
 
     def _make_span(self, block: int) -> _PartSpan:
+        """Return the span of a block, or that of the whole file if it is not read by blocks."""
         if not self._bounds:
             return _PartSpan(self._whole, self._numbers)
         first, start = self._bounds[block]
         stop, end = self._bounds[block + 1]
         part: FilePart
         if self.file.format == "parquet":
-            part = ParquetRows(self.file, self.how, range(first, stop))
+            part = ParquetRows(self.file, self.decoding, range(first, stop))
         else:
-            part = SampleBlock(self.file, self.how, range(start, end), stop - first)
+            part = SampleBlock(self.file, self.decoding, range(start, end), stop - first)
         return _PartSpan(part, self._numbers[first:stop])
 
 
@@ -120,7 +121,7 @@ class SampleReader:
     def __init__(self, index: Index) -> None:
         self._index = index
         self._is_remote = index.files[0].startswith("s3://")
-        self._store = Cache()
+        self._cache = Cache()
         self._layouts: dict[int, _FileLayout] = {}
         self._ready: list[_ReadyPart] = []
         """The parts that were read since `expect`, sorted by their samples."""
@@ -129,7 +130,7 @@ class SampleReader:
         self._earlier: dict[str, _ReadyPart] = {}
         """Parts from before `expect` by their keys. They serve again if their file is unchanged."""
         self._versions: dict[str, tuple[int | str, ...]] = {}
-        """By path, the version of each file that samples were read from last."""
+        """The version of each file that samples were last read from, by its path."""
         self._next_touch = 0.0
         self._wanted: Sequence[range] = ()
         self._prefetching = SerialExecutor("dataset-prefetch")
@@ -142,7 +143,7 @@ class SampleReader:
         """Cache a local dataset of moderate size now, so that no training step waits for it."""
         if self._is_remote or sum(self._index.sizes) > _PREPARED_BYTES:
             return
-        fetching.fill_cache(self._store, self._list_parts([range(self._index.total)]))
+        fetching.fill_cache(self._cache, self._list_parts([range(self._index.total)]))
 
     def expect(self, soon: Sequence[range], later: Sequence[range] = ()) -> None:
         """Let go of all but what these samples need, and begin to fetch them from S3."""
@@ -166,7 +167,7 @@ class SampleReader:
             except _OutdatedPart as outdated:
                 ready = outdated.ready
                 failures[ready.first] += 1
-                if failures[ready.first] > _MOST_RETRIES:
+                if failures[ready.first] > _MAX_RETRIES:
                     path = ready.loaded.path
                     problem = f"{path}, or its cache, changes while it is read"
                     raise DatasetError(problem, path) from None
@@ -233,7 +234,7 @@ class SampleReader:
         return map(self._make_layout, files)
 
     def _make_layout(self, file: int) -> _FileLayout:
-        return _FileLayout(self._index, file, self._store)
+        return _FileLayout(self._index, file, self._cache)
 
     def _load(self, numbers: Sequence[int]) -> None:
         """Make the parts of these samples ready."""
@@ -253,7 +254,7 @@ class SampleReader:
             else:
                 missing[span.part] = file, span.numbers
 
-        for part, loaded in fetching.load_parts(self._store, list(missing)):
+        for part, loaded in fetching.load_parts(self._cache, list(missing)):
             file, samples = missing[part]
             if loaded.entry.count != len(samples):
                 raise DatasetError(
@@ -285,10 +286,11 @@ class SampleReader:
 
     def _make_decoder(self, file: int, loaded: LoadedEntry) -> Callable[[bytes], Any]:
         # If the file was edited, the entry knows better than the index how to decode it.
-        how = self._index.hows[file] | loaded.entry.notes.get("how", {})
-        return formats.make_decoder(self._index.format, how)
+        decoding = self._index.hows[file] | loaded.entry.notes.get("how", {})
+        return formats.make_decoder(self._index.format, decoding)
 
     def _list_parts(self, wanted: Sequence[range]) -> list[FilePart]:
+        """Return the parts that hold these ranges of samples, each once."""
         parts = {}
         for numbers in wanted:
             first_file = self._index.locate(numbers[0])
@@ -298,19 +300,21 @@ class SampleReader:
         return list(parts.values())
 
     def _prefetch(self, wanted: Sequence[range]) -> None:
+        """Fetch the parts of these samples from S3, until other samples are expected."""
+
         def is_still_wanted() -> bool:
             # The interpreter's exit waits for this thread.
             return wanted is self._wanted and threading.main_thread().is_alive()
 
         def fetch(part: FilePart) -> None:
             with suppress(EntryBusy):
-                self._store.make(part.key, lambda writer: part.build(writer, _ignore), wait=False)
+                self._cache.make(part.key, lambda writer: part.build(writer, _ignore), wait=False)
 
         # The read that needs a part meets the same error again, and raises it to the user.
         with suppress(DatasetError, CacheUnwritable):
             parts = self._list_parts(wanted) if is_still_wanted() else []
             missing = (
-                part for part in parts if is_still_wanted() and not self._store.find(part.key)
+                part for part in parts if is_still_wanted() and not self._cache.find(part.key)
             )
             list(map_on_threads(fetch, missing, S3_THREADS))
 

@@ -1,4 +1,4 @@
-"""Divides shards or files among workers: balanced, with the fewest moves, and the same everywhere.
+"""Divide shards or files among workers: balanced, with the fewest moves, and the same everywhere.
 
 The workers are added one by one, and each takes its share from those that have most. So the answer
 for 101 workers differs from that for 100 only in what the last one has, and nobody has to remember
@@ -12,15 +12,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 
 from runtime.base.checks import check_int
-from runtime.datasets.order import shuffled
-from runtime.datasets.ring import checked_weight
+from runtime.datasets.order import make_shuffled_order
+from runtime.datasets.ring import check_weight
 from runtime.errors import MisuseError, join_names
 
-MOST_SHARDS = 1_000_000
-_TRIES = 16
+MAX_SHARDS = 1_000_000
+_MAX_PASSED_GIVERS = 16
 """A new worker stops taking once it has passed over about so many others, whose smallest item was
 too large for it."""
-Changes = tuple[tuple[str, float], ...]
+WeightChanges = tuple[tuple[str, float], ...]
 """Workers with their weights in the order of their coming; weight 0 removes one."""
 
 
@@ -33,11 +33,12 @@ class _Division:
         self._load: dict[str, int] = {}
         self._weight: dict[str, float] = {}
         self._number: dict[str, int] = {}
-        """Breaks ties, so that names do not count."""
+        """The order in which the workers came. It breaks ties, so that names do not count."""
         self._givers: list[tuple[float, int, str]] = []
         """A heap of those that have more than one item, the fullest first."""
 
     def change(self, worker: str, weight: float) -> None:
+        """Add a worker, change its weight, or with weight 0 remove it."""
         if self._weight.get(worker, 0) == weight:
             return
         if worker in self.shares:
@@ -46,13 +47,14 @@ class _Division:
             self._add(worker, weight)
 
     def _add(self, new: str, weight: float) -> None:
+        """Add a worker, which takes the smallest items of the fullest others while that helps."""
         own = [] if self.shares else list(range(len(self._sizes)))
         self._number.setdefault(new, len(self._number))
         self.shares[new] = own
         self._weight[new] = weight
         self._load[new] = sum(self._sizes) if own else 0
         passed = [new]
-        while self._givers and len(passed) < _TRIES:
+        while self._givers and len(passed) < _MAX_PASSED_GIVERS:
             negated_fullness, _, giver = heapq.heappop(self._givers)
             size = self._sizes[self.shares[giver][-1]]
             if (self._load[new] + size) / weight >= -negated_fullness:
@@ -67,6 +69,7 @@ class _Division:
             self._offer(worker)
 
     def _remove(self, gone: str) -> None:
+        """Remove a worker, and give each of its items to the emptiest of the others."""
         left = self.shares.pop(gone)
         del self._weight[gone]
         takers = sorted(
@@ -83,6 +86,7 @@ class _Division:
             self._offer(worker)
 
     def _offer(self, worker: str) -> None:
+        """Put a worker on the heap of givers, if it can spare an item."""
         if len(self.shares[worker]) > 1:
             giver = (-self._measure_fullness(worker), -self._number[worker], worker)
             heapq.heappush(self._givers, giver)
@@ -92,7 +96,7 @@ class _Division:
 
 
 @lru_cache(4)
-def _divide(sizes: tuple[int, ...] | int, changes: Changes) -> Mapping[str, list[int]]:
+def _divide(sizes: tuple[int, ...] | int, changes: WeightChanges) -> Mapping[str, list[int]]:
     """Return each worker's items. `sizes` has the largest first, or counts equal items."""
     division = _Division([1] * sizes if isinstance(sizes, int) else sizes)
     for change in changes:
@@ -100,7 +104,7 @@ def _divide(sizes: tuple[int, ...] | int, changes: Changes) -> Mapping[str, list
     return division.shares
 
 
-def id_of(worker: int | str, changes: Changes) -> str:
+def resolve_worker_id(worker: int | str, changes: WeightChanges) -> str:
     """Return a worker's id. A number is a rank: workers count in the order of their coming."""
     known = list(dict(changes))
     if worker in known:
@@ -111,14 +115,17 @@ def id_of(worker: int | str, changes: Changes) -> str:
     return known[worker]
 
 
-def share_of(
-    worker: int | str, changes: Changes, order: Sequence[int], sizes: Sequence[int] | None = None
+def compute_share(
+    worker: int | str,
+    changes: WeightChanges,
+    order: Sequence[int],
+    sizes: Sequence[int] | None = None,
 ) -> list[int]:
     """Return the items of `order` that fall to a worker, in that order; none if it was removed.
 
     `sizes` has the size of each item. Without it, all are equal.
     """
-    worker = id_of(worker, changes)
+    worker = resolve_worker_id(worker, changes)
     if sizes is None:
         return [order[place] for place in _divide(len(order), changes).get(worker, ())]
     ranked = sorted(order, key=lambda item: -sizes[item])
@@ -143,25 +150,25 @@ class ShardManager:
     ) -> None:
         self.dataset_id = dataset_id
         self.total_shards = check_int("total_shards", total_shards, 0)
-        if self.total_shards > MOST_SHARDS:
-            raise MisuseError(f"total_shards={total_shards}: at most {MOST_SHARDS:,} are allowed")
+        if self.total_shards > MAX_SHARDS:
+            raise MisuseError(f"total_shards={total_shards}: at most {MAX_SHARDS:,} are allowed")
         if isinstance(workers, int | str):
             raise MisuseError(f"workers={workers!r}: give a list of ids, or range(n)")
         self._seed = check_int("seed", seed or 0, 0) if shuffle else None
-        self._changes: Changes = tuple((worker, 1) for worker in workers)
+        self._changes: WeightChanges = tuple((worker, 1) for worker in workers)
 
     def add_worker(self, worker_id: str, weight: float = 1) -> None:
         """Add a worker. It takes its share from the others, and nothing else moves."""
-        self._changes += ((worker_id, checked_weight(weight)),)
+        self._changes += ((worker_id, check_weight(weight)),)
 
     def remove_worker(self, worker_id: str) -> None:
         """Give a worker's shards to the others; nothing else moves."""
-        self._changes += ((id_of(worker_id, self._changes), 0),)
+        self._changes += ((resolve_worker_id(worker_id, self._changes), 0),)
 
     def assign_shards(self, epoch: int, worker: int | str) -> list[int]:
         """Return the shards of a worker, given by id or rank.
 
         At equal weights, shares differ by one shard at most.
         """
-        order = shuffled(self.total_shards, self._seed, check_int("epoch", epoch, 0))
-        return share_of(worker, self._changes, order)
+        order = make_shuffled_order(self.total_shards, self._seed, check_int("epoch", epoch, 0))
+        return compute_share(worker, self._changes, order)

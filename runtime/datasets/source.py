@@ -1,4 +1,4 @@
-"""`SampleSource`: the samples that a loader reads, in the order of an epoch.
+"""Define `SampleSource`, the samples that a loader reads, in the order of an epoch.
 
 A *position* is a sample's place in that order. Cursors deal the positions out to ranks and
 steps, and know nothing else of the samples.
@@ -20,7 +20,7 @@ class SampleSource(ABC):
     """
 
     name: str
-    """What messages call this source."""
+    """The name of this source in messages."""
 
     @abstractmethod
     def __len__(self) -> int:

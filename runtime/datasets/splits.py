@@ -1,4 +1,4 @@
-"""Tells the split of a file from its name, by the layouts of the Hugging Face hub.
+"""Tell the split of a file from its name, by the layouts of the Hugging Face hub.
 
 The words and patterns are those of `datasets.data_files`. Unlike there, case does not count, a file
 is never in two splits, and `training_data/test.jsonl` is no training data.
@@ -44,7 +44,7 @@ def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str,
     All names are relative to one folder. `beside` are the folder's other files.
     """
 
-    def by_dataset_dict(name: str) -> DatasetSplit | None:
+    def read_dataset_dict(name: str) -> DatasetSplit | None:
         config, folder = posixpath.split(dirname(name))
         if folder and join(config, "dataset_dict.json") in beside:
             return DatasetSplit(folder, config)
@@ -53,12 +53,12 @@ def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str,
     def count_splits(layout: _Layout) -> int:
         return len({split.name for split in map(layout, names) if split})
 
-    layouts: list[_Layout] = [_by_hub_shard, _by_folder, _by_file]
+    layouts: list[_Layout] = [_read_hub_shard_name, _read_folder_name, _read_file_name]
     # A word that all files have in common, as that of `training_data/`, tells least.
     layouts.sort(key=lambda layout: count_splits(layout) < 2)
-    layouts.insert(0, by_dataset_dict)
-    if count_splits(_by_any_shard) > 1:
-        layouts.append(_by_any_shard)
+    layouts.insert(0, read_dataset_dict)
+    if count_splits(_read_any_shard_name) > 1:
+        layouts.append(_read_any_shard_name)
 
     splits = {}
     for name in names:
@@ -69,21 +69,21 @@ def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str,
     return splits
 
 
-def _by_any_shard(name: str) -> DatasetSplit | None:
+def _read_any_shard_name(name: str) -> DatasetSplit | None:
     """Read the split from a name such as `math-00000-of-00004.parquet`."""
     shard = _SHARD.fullmatch(basename(name))
     return DatasetSplit(shard[1], dirname(name)) if shard else None
 
 
-def _by_hub_shard(name: str) -> DatasetSplit | None:
+def _read_hub_shard_name(name: str) -> DatasetSplit | None:
     """Do the same, but only where it is surely a split: `part-00000-of-00004.jsonl` has none."""
-    split = _by_any_shard(name)
+    split = _read_any_shard_name(name)
     if split and (split.config == "data" or _find_word(split.name)):
         return split
     return None
 
 
-def _by_folder(name: str) -> DatasetSplit | None:
+def _read_folder_name(name: str) -> DatasetSplit | None:
     """Read the split from the innermost folder that names one, as in `en/train/0.jsonl`."""
     folders = name.split("/")[:-1]
     for depth in reversed(range(len(folders))):
@@ -93,7 +93,7 @@ def _by_folder(name: str) -> DatasetSplit | None:
     return None
 
 
-def _by_file(name: str) -> DatasetSplit | None:
+def _read_file_name(name: str) -> DatasetSplit | None:
     """Read the split from a name such as `gsm8k_test.jsonl`."""
     split = _find_word(basename(name))
     return DatasetSplit(split, dirname(name)) if split else None

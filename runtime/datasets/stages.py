@@ -1,4 +1,4 @@
-"""Runs `map`, `filter`, `batch` and `prefetch` on the samples of a source.
+"""Run `map`, `filter`, `batch` and `prefetch` on the samples of a source.
 
 Each item carries its *mark*: the task that it comes from, and the position after it.
 """
@@ -16,12 +16,15 @@ from runtime.base import gpu
 from runtime.datasets.cursors import ReadTask
 from runtime.datasets.source import SampleSource
 
-Marked = Generator[tuple[tuple[ReadTask, int], Any], None, None]
+MarkedItems = Generator[tuple[tuple[ReadTask, int], Any], None, None]
+"""A generator of items, each with its mark."""
 Stage = tuple[str, Any]
 """The name of a method of `ShardedDataset`, and its argument."""
 
 
-def read_items(source: SampleSource, tasks: Iterable[ReadTask], stages: Sequence[Stage]) -> Marked:
+def read_items(
+    source: SampleSource, tasks: Iterable[ReadTask], stages: Sequence[Stage]
+) -> MarkedItems:
     """Yield what the last stage makes of the samples of `tasks`."""
     if not stages:
         for task in tasks:
@@ -42,21 +45,22 @@ def read_items(source: SampleSource, tasks: Iterable[ReadTask], stages: Sequence
             yield from _prefetch(items, argument)
 
 
-def _batch(items: Marked, size: int, drop_last: bool) -> Marked:
+def _batch(items: MarkedItems, size: int, drop_last: bool) -> MarkedItems:
     smallest = size if drop_last else 1
     while len(taken := list(islice(items, size))) >= smallest:
         last_mark = taken[-1][0]
         yield last_mark, [item for _, item in taken]
 
 
-def _prefetch(items: Iterator[Any], count: int) -> Marked:
+def _prefetch(items: Iterator[Any], count: int) -> MarkedItems:
+    """Yield `items`, while a thread keeps up to `count` of them ready."""
     ready = SimpleQueue[Any]()
-    room = threading.Semaphore(count)
+    free_slots = threading.Semaphore(count)
     stopped = threading.Event()
 
     def fill() -> None:
         try:
-            while room.acquire() and not stopped.is_set():
+            while free_slots.acquire() and not stopped.is_set():
                 ready.put(next(items))
         except BaseException as error:  # noqa: BLE001 - the consumer raises it
             ready.put(error)
@@ -66,12 +70,12 @@ def _prefetch(items: Iterator[Any], count: int) -> Marked:
     thread.start()
     try:
         while not isinstance(result := ready.get(), BaseException):
-            room.release()
+            free_slots.release()
             yield result
         if not isinstance(result, StopIteration):
             raise result
     finally:
         stopped.set()
-        room.release()
+        free_slots.release()
         if thread is not threading.current_thread() and threading.main_thread().is_alive():
             thread.join()  # it must take no lease from now on

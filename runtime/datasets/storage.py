@@ -1,4 +1,4 @@
-"""Lists and opens files, on disk or on S3."""
+"""List and open files, on disk or on S3."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Listing(NamedTuple):
 
 def list_files(path: str) -> list[Listing]:
     """List a file, a folder or a pattern. A brace pattern gives a listing for each member."""
-    with _explaining(path):
+    with _explain_errors(path):
         # A name that has braces in it means itself, if it exists.
         literal = _list_bucket(path) if _is_url(path) else _list_disk(path)
         if literal.sizes:
@@ -45,9 +45,9 @@ def list_files(path: str) -> list[Listing]:
         if not _is_url(path):
             return [_list_disk(member) for member in members]
         keys = None
-        shared = _before_wildcards(path.partition("{")[0])
+        shared = _cut_at_wildcards(path.partition("{")[0])
         if len(members) > _FEW_REQUESTS and re.match(r"\w+:/+[^/]+/", shared):
-            bucket, prefix = _split(shared)
+            bucket, prefix = _split_url(shared)
             keys = bucket.list_sizes(prefix)
         return [_list_bucket(member, keys) for member in members]
 
@@ -56,11 +56,12 @@ def _is_url(path: str) -> bool:
     return re.match(r"\w+:/", path) is not None
 
 
-def _before_wildcards(pattern: str) -> str:
+def _cut_at_wildcards(pattern: str) -> str:
     return re.split(r"[*?\[]", pattern)[0]
 
 
 def _list_disk(given: str) -> Listing:
+    """List a local file, folder or pattern."""
     path = given if os.path.exists(given) else os.path.expandvars(os.path.expanduser(given))
     is_folder = os.path.isdir(path)
     if is_folder:
@@ -71,13 +72,13 @@ def _list_disk(given: str) -> Listing:
         root = os.path.dirname(path)
         names = [path]
     else:
-        root = os.path.dirname(_before_wildcards(path))
+        root = os.path.dirname(_cut_at_wildcards(path))
         names = glob.glob(path, recursive=True)
-    sizes = {os.path.abspath(name): _size_of(name) for name in names if not os.path.isdir(name)}
+    sizes = {os.path.abspath(name): _read_size(name) for name in names if not os.path.isdir(name)}
     return Listing(given, os.path.abspath(root), sizes, is_folder)
 
 
-def _size_of(path: str) -> int:
+def _read_size(path: str) -> int:
     try:
         return os.path.getsize(path)
     except FileNotFoundError:
@@ -91,8 +92,8 @@ def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
         raise DatasetError(
             f"{url}: write the path of local or mounted files, or s3://bucket/prefix", url
         )
-    bucket, key = _split(url)
-    fixed = _before_wildcards(key)
+    bucket, key = _split_url(url)
+    fixed = _cut_at_wildcards(key)
     if keys is None:
         keys = bucket.list_sizes(fixed)
 
@@ -113,6 +114,7 @@ def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
 
 
 def _matches(parts: list[str], pattern: list[str]) -> bool:
+    """Tell whether the segments of a key match those of a pattern, in which ** matches many."""
     if not parts or not pattern:
         return parts == pattern
     if pattern[0] == "**":
@@ -120,24 +122,24 @@ def _matches(parts: list[str], pattern: list[str]) -> bool:
     return fnmatchcase(parts[0], pattern[0]) and _matches(parts[1:], pattern[1:])
 
 
-def _split(url: str) -> tuple[S3Store, str]:
+def _split_url(url: str) -> tuple[S3Store, str]:
+    """Return the bucket and the key that a URL names."""
     name, _, key = url.partition(":")[2].lstrip("/").partition("/")
-    return _bucket(
-        resolve_address(f"s3://{name}", "s3", config.read_config().storage, None, None)
-    ), key
+    address = resolve_address(f"s3://{name}", "s3", config.read_config().storage, None, None)
+    return _open_bucket(address), key
 
 
 @cache
-def _bucket(address: StoreAddress) -> S3Store:
+def _open_bucket(address: StoreAddress) -> S3Store:
     return S3Store(address)
 
 
-class _Object(io.RawIOBase):
+class _S3File(io.RawIOBase):
     """An object on S3, as a file. Each read is one request."""
 
     def __init__(self, url: str) -> None:
-        self._bucket, self._key = _split(url)
-        self._at = 0
+        self._bucket, self._key = _split_url(url)
+        self._position = 0
         self._size = self._bucket.stat(self._key).size
 
     def readable(self) -> bool:
@@ -147,28 +149,36 @@ class _Object(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = 0) -> int:
-        self._at = offset + (0, self._at, self._size)[whence]
-        return self._at
+        self._position = offset + (0, self._position, self._size)[whence]
+        return self._position
 
     def readinto(self, buffer: Any) -> int:
-        data = self._bucket.read(self._key, self._at, len(buffer)) if self._at < self._size else b""
+        data = (
+            self._bucket.read(self._key, self._position, len(buffer))
+            if self._position < self._size
+            else b""
+        )
         buffer[: len(data)] = data
-        self._at += len(data)
+        self._position += len(data)
         return len(data)
 
 
-class _Buffered(io.BufferedReader):
+class _BufferedS3File(io.BufferedReader):
+    """A buffered object on S3 whose every read goes through the buffer."""
+
     def read1(self, size: int = -1) -> bytes:
         """Read through the buffer. Otherwise text would take one request for each 8 KiB."""
         return self.read(size)
 
 
 @contextmanager
-def opened(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
+def open_file(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
     """Open a file, if it still has that size. S3 is asked for `ahead` bytes at least."""
     with (
-        _explaining(path),
-        _Buffered(_Object(path), ahead) if path.startswith("s3://") else open(path, "rb") as file,
+        _explain_errors(path),
+        _BufferedS3File(_S3File(path), ahead)
+        if path.startswith("s3://")
+        else open(path, "rb") as file,
     ):
         if file.seek(0, os.SEEK_END) != size:
             raise DatasetError(
@@ -182,7 +192,7 @@ def read_stamp(path: str) -> tuple[int | str, ...]:
     """Return a file's size, followed by values that change whenever it is written."""
     try:
         if path.startswith("s3://"):
-            bucket, key = _split(path)
+            bucket, key = _split_url(path)
             return bucket.read_stamp(key)
         status = os.stat(path)
     except OSError as error:
@@ -191,7 +201,7 @@ def read_stamp(path: str) -> tuple[int | str, ...]:
 
 
 @contextmanager
-def _explaining(path: str) -> Iterator[None]:
+def _explain_errors(path: str) -> Iterator[None]:
     """Turn an `OSError` of the block into a `DatasetError`."""
     try:
         yield

@@ -1,4 +1,4 @@
-"""Notices if transformers' Trainer resumes at another place in the data than it had reached.
+"""Notice if transformers' Trainer resumes at another place in the data than it had reached.
 
 Trainer stores no position of ours, and computes where to go on from its step. That is wrong once
 the batch size, the number of ranks or the dataset's length has changed. But it also stores how many
@@ -27,11 +27,11 @@ def warn_of_shifted_resume(cursor: Cursor, size: int) -> None:
     trainer = _find_trainer(cursor)
     if trainer is None or not trainer.state.epoch or trainer.args.ignore_data_skip:
         return
-    firsts, _ = cursor.steps(0, size)
+    firsts, _ = cursor.list_steps(0, size)
     if not firsts:
         return
 
-    position, _ = cursor.where()
+    position, _ = cursor.get_position()
     resumed_at = cursor.epoch + position / size / len(firsts)
     # Trainer counts batches, and the last may be short. So the fraction moves by up to an optimizer
     # step if the same samples of such a step are divided into other batches.

@@ -1,4 +1,4 @@
-"""The layout of a cache entry, which finds each of a run of samples by its number.
+"""Write and read cache entries, each of which finds the samples of a part by their numbers.
 
     copy      the samples' bytes; empty if they are read from the dataset's own file
     table     a row for each sample: its offset, its size and a checksum
@@ -23,7 +23,7 @@ from xxhash import xxh3_64_intdigest
 VERSION = 1
 
 ReadAt = Callable[[int, int], bytes]
-"""Takes a size and an offset, as `os.pread` does."""
+"""A function that reads bytes by size and offset, as `os.pread` does."""
 
 _MARK = struct.Struct("<Q")
 _ROW = struct.Struct("<QII")

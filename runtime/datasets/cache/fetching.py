@@ -1,4 +1,4 @@
-"""Gets the cache entries of parts: finds them, makes them, or waits for the process that does."""
+"""Get the cache entries of parts: find them, make them, or wait for the process that does."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from runtime.base.serial import map_on_threads
 from runtime.datasets import storage
 from runtime.datasets.cache import folders
 from runtime.datasets.cache.entries import CacheEntry, DamagedEntry, read_entry
-from runtime.datasets.cache.folders import Build, Cache, CacheUnwritable, EntryBusy
+from runtime.datasets.cache.folders import BuildEntry, Cache, CacheUnwritable, EntryBusy
 from runtime.datasets.cache.parts import FilePart
 from runtime.datasets.cache.progress_bar import ProgressBar
 from runtime.errors import DatasetError
 
 S3_THREADS = 8
 
-_MOST_OPEN_FILES = min(128, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
+_MAX_OPEN_FILES = min(128, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
 
 
 class _OpenFile:
@@ -36,7 +36,7 @@ class _OpenFile:
             os.close(self.descriptor)
 
 
-_open = lru_cache(_MOST_OPEN_FILES)(_OpenFile)
+_open = lru_cache(_MAX_OPEN_FILES)(_OpenFile)
 """The files that were read last stay open. A new `owner` opens anew what has that path by then."""
 
 
@@ -73,6 +73,7 @@ class LoadedEntry:
             folders.remove(self._place)
 
     def _read_entry(self, size: int, offset: int) -> bytes:
+        """Read bytes of the entry. Raise `DamagedEntry` if its file is gone."""
         if isinstance(self._place, bytes):
             return self._place[offset : offset + size]
         try:
@@ -145,6 +146,7 @@ def _show_progress(parts: Sequence[FilePart]) -> ProgressBar:
 
 
 def _find(cache: Cache, part: FilePart) -> LoadedEntry | None:
+    """Return the cached entry of a part, or None. Remove an entry that is damaged."""
     path = cache.find(part.key)
     if path is None:
         return None
@@ -161,11 +163,12 @@ def _store(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> str
     return path
 
 
-def _bind(part: FilePart, bar: ProgressBar) -> Build:
+def _bind(part: FilePart, bar: ProgressBar) -> BuildEntry:
     return partial(part.build, report=partial(bar.report, part))
 
 
 def _make(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> LoadedEntry:
+    """Build the entry of a part in the cache, or in memory if no folder takes it."""
     try:
         return LoadedEntry(part, _store(cache, part, bar, wait=wait))
     except CacheUnwritable as error:

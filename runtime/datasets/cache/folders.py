@@ -1,4 +1,4 @@
-"""The folder that keeps cache entries: its place, its locks, and its room.
+"""Manage the folders that keep cache entries: their place, their locks and their space.
 
 An entry appears whole, by a rename, and never changes. Anybody may delete it at any time, and it
 is then made again. Locks only save double work, so a file system without them does no harm.
@@ -27,7 +27,7 @@ from runtime.datasets.cache.entries import EntryWriter
 
 log = logging.getLogger(__name__)
 
-Build = Callable[[EntryWriter], None]
+BuildEntry = Callable[[EntryWriter], None]
 
 ADVICE = "set RUNTIME_DATASET_CACHE_DIR to a folder with room"
 IN_USE_S = 120.0
@@ -44,7 +44,7 @@ _OUR_FILE = re.compile(r"[0-9a-f]{32}\.(entry|lock|.+\.part)")
 
 
 class CacheUnwritable(Exception):
-    """A folder takes no entry. It is no `OSError`, which would be blamed on the dataset's file."""
+    """A folder cannot take an entry. An `OSError` would be blamed on the dataset's file."""
 
 
 class EntryBusy(Exception):
@@ -76,7 +76,7 @@ class Cache:
                 return path
         return None
 
-    def make(self, key: str, build: Build, *, wait: bool) -> str:
+    def make(self, key: str, build: BuildEntry, *, wait: bool) -> str:
         """Make an entry, unless another process has meanwhile, and return its path.
 
         Raises `CacheUnwritable`, and `EntryBusy` unless it may `wait`.
@@ -93,8 +93,8 @@ class Cache:
             raise
 
 
-def build_in_memory(build: Build, limit: int | None) -> bytes:
-    """Return an entry that no folder takes. Raises `CacheUnwritable` if its copy exceeds `limit`."""
+def build_in_memory(build: BuildEntry, limit: int | None) -> bytes:
+    """Build an entry in memory. Raise `CacheUnwritable` if its copy exceeds `limit` bytes."""
     file = _LimitedBuffer(limit)
     writer = EntryWriter(file, io.BytesIO())
     build(writer)
@@ -104,6 +104,8 @@ def build_in_memory(build: Build, limit: int | None) -> bytes:
 
 
 class _LimitedBuffer(io.BytesIO):
+    """A buffer in memory that raises `CacheUnwritable` once it holds more than `limit` bytes."""
+
     def __init__(self, limit: int | None) -> None:
         self.limit = limit
 
@@ -119,7 +121,7 @@ def _warn_once(message: str) -> None:
 
 
 class _CacheFolder:
-    """One folder of entries. `is_public`: it lies where other users can put files, too."""
+    """One folder of entries. `is_public` says that other users can put files there, too."""
 
     def __init__(self, path: str, limit: int, is_public: bool) -> None:
         self.path = path
@@ -133,13 +135,14 @@ class _CacheFolder:
             return path
         return None
 
-    def make(self, key: str, build: Build, *, wait: bool) -> str:
+    def make(self, key: str, build: BuildEntry, *, wait: bool) -> str:
+        """Build an entry under its lock, unless it exists by then, and return its path."""
         path = f"{self.path}/{key}.entry"
-        with self.blaming():
+        with self.blame_folder():
             os.makedirs(self.path, mode=0o700, exist_ok=True)
             if not self._is_trusted():
                 raise OSError(errno.EPERM, "it belongs to another user")
-        self.make_room(0)
+        self.reserve_space(0)
 
         with self._lock(key, wait=wait) as is_locked:
             if self.find(key):
@@ -150,18 +153,18 @@ class _CacheFolder:
             unfinished = f"{self.path}/{key}.{maker}.part"
             try:
                 self._write(unfinished, build)
-                with self.blaming():
+                with self.blame_folder():
                     os.replace(unfinished, path)
             finally:
                 remove(unfinished)
         return path
 
-    def make_room(self, size: int) -> None:
-        """Prepare for a write of `size` bytes. Raises `CacheUnwritable` rather than fill the disk."""
+    def reserve_space(self, size: int) -> None:
+        """Prepare for a write of `size` bytes. Raise `CacheUnwritable` if the disk would fill."""
         self._bytes_until_sweep -= size
         if self._bytes_until_sweep > 0:
             return
-        with self.blaming():
+        with self.blame_folder():
             self._evict()
             disk = shutil.disk_usage(self.path)
             # Checkpoints and logs may need the same disk.
@@ -171,7 +174,7 @@ class _CacheFolder:
         self._bytes_until_sweep = min(_SWEEP_BYTES, spare_bytes // 8)
 
     @contextmanager
-    def blaming(self) -> Iterator[None]:
+    def blame_folder(self) -> Iterator[None]:
         """Turn an `OSError` of the block into `CacheUnwritable`."""
         try:
             yield
@@ -187,7 +190,7 @@ class _CacheFolder:
         """Hold the lock of an entry. Yield False if the file system has no locks."""
         path = f"{self.path}/{key}.lock"
         while True:
-            with self.blaming():
+            with self.blame_folder():
                 descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
             try:
                 is_locked = _take_lock(descriptor, wait=wait)
@@ -204,8 +207,8 @@ class _CacheFolder:
                     fcntl.flock(descriptor, fcntl.LOCK_UN)
                 os.close(descriptor)
 
-    def _write(self, path: str, build: Build) -> None:
-        with self.blaming():
+    def _write(self, path: str, build: BuildEntry) -> None:
+        with self.blame_folder():
             raw = _GuardedFile(self, os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
         with io.BufferedRandom(raw, _BUFFER_BYTES) as file, self._open_scratch() as scratch:
             writer = EntryWriter(file, scratch)
@@ -213,7 +216,7 @@ class _CacheFolder:
             writer.finish()
 
     def _open_scratch(self) -> IO[bytes]:
-        with self.blaming(), tempfile.TemporaryFile(dir=self.path) as nameless:
+        with self.blame_folder(), tempfile.TemporaryFile(dir=self.path) as nameless:
             return io.BufferedRandom(_GuardedFile(self, os.dup(nameless.fileno())))
 
     def _evict(self) -> None:
@@ -249,13 +252,13 @@ class _GuardedFile(io.FileIO):
         self._folder = folder
 
     def write(self, data: Any) -> int:
-        self._folder.make_room(len(data))
-        with self._folder.blaming():
+        self._folder.reserve_space(len(data))
+        with self._folder.blame_folder():
             return super().write(data)
 
     def close(self) -> None:
         # NFS reports an exceeded quota only now.
-        with self._folder.blaming():
+        with self._folder.blame_folder():
             super().close()
 
 

@@ -1,4 +1,4 @@
-"""The parts of a dataset's files that become cache entries, and how each is made.
+"""Divide a dataset's files into parts, and build the cache entry of each part.
 
 A file is scanned as a whole once. If it has byte ranges, the index also gets the bounds of its
 blocks, so that another host, or a reader of S3, can index one block without the rest.
@@ -21,13 +21,13 @@ from typing import IO, Any
 from runtime.datasets import formats, storage
 from runtime.datasets.cache import entries
 from runtime.datasets.cache.entries import EntryWriter
-from runtime.datasets.formats import packing, parquet
+from runtime.datasets.formats import parquet, tables
 from runtime.errors import DatasetError
 
 BLOCK_BYTES = 8 << 20
 
-Report = Callable[[int], None]
-"""Takes the number of a part's bytes that have been read so far."""
+ReportProgress = Callable[[int], None]
+"""A function that takes the number of a part's bytes that have been read so far."""
 
 _DIGESTED_BYTES = 4096
 _SAMPLES_PER_REPORT = 256
@@ -59,7 +59,7 @@ class FileVersion:
         return self.path.startswith("s3://")
 
     def open(self, ahead: int = 8192) -> AbstractContextManager[IO[bytes]]:
-        return storage.opened(self.path, self.size, ahead)
+        return storage.open_file(self.path, self.size, ahead)
 
     def has_changed(self) -> bool:
         return storage.read_stamp(self.path) != self.stamp
@@ -93,7 +93,8 @@ class FilePart(ABC):
         facts = entries.VERSION, formats.VERSION, vars(self.file), self._identity
         return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:32]
 
-    def build(self, writer: EntryWriter, report: Report) -> None:
+    def build(self, writer: EntryWriter, report: ReportProgress) -> None:
+        """Write the part's entry. Raise `DatasetError` if the file changes meanwhile."""
         self.file.wait_for_next_tick()
         self._write(writer, report)
         if self.file.has_changed():
@@ -101,14 +102,14 @@ class FilePart(ABC):
         report(self.size)
 
     @abstractmethod
-    def _write(self, writer: EntryWriter, report: Report) -> None:
+    def _write(self, writer: EntryWriter, report: ReportProgress) -> None:
         """Give the writer the marks of the samples, or the samples themselves."""
 
 
 class WholeFile(FilePart):
     """A file that is indexed, or converted if it has no byte ranges.
 
-    Its entry notes `how` it is decoded, the bounds of its `blocks`, and the digest of its `ends`.
+    Its entry notes `decoding` it is decoded, the bounds of its `blocks`, and the digest of its `ends`.
     With `download`, the entry holds a copy in any case.
     """
 
@@ -118,12 +119,15 @@ class WholeFile(FilePart):
         super().__init__(file, file.size, "whole", download)
         self._download = download
 
-    def _write(self, writer: EntryWriter, report: Report) -> None:
-        how = dict(self.file.options)
+    def _write(self, writer: EntryWriter, report: ReportProgress) -> None:
+        """Scan the whole file, and note the bounds of its blocks along the way."""
+        decoding = dict(self.file.options)
         blocks: list[list[int]] = []
 
         with self.file.open(ahead=2 * BLOCK_BYTES) as stream:
-            marks = formats.scan(self.file.format, stream, self.file.path, how, writer.create_copy)
+            marks = formats.scan(
+                self.file.format, stream, self.file.path, decoding, writer.create_copy
+            )
             for count, mark in enumerate(marks):
                 writer.add_mark(mark)
                 if not blocks or mark - blocks[-1][1] >= BLOCK_BYTES:
@@ -133,7 +137,11 @@ class WholeFile(FilePart):
             if blocks[-1][0] != count:
                 blocks.append([count, mark])
             ends = hashlib.sha256(read_ends(stream, self.file.size)).hexdigest()
-            writer.notes = {"how": how, "blocks": [] if writer.has_copy else blocks, "ends": ends}
+            writer.notes = {
+                "how": decoding,
+                "blocks": [] if writer.has_copy else blocks,
+                "ends": ends,
+            }
 
             if self._download and not writer.has_copy:
                 stream.seek(0)
@@ -141,15 +149,18 @@ class WholeFile(FilePart):
 
 
 class SampleBlock(FilePart):
-    """`count` samples between two marks of a file. From S3, the entry holds their bytes, too."""
+    """A run of `count` samples between two marks of a file. From S3 its bytes are cached too."""
 
-    def __init__(self, file: FileVersion, how: dict[str, Any], marks: range, count: int) -> None:
-        super().__init__(file, len(marks), "block", how, marks.start, marks.stop, count)
-        self._how = how
+    def __init__(
+        self, file: FileVersion, decoding: dict[str, Any], marks: range, count: int
+    ) -> None:
+        super().__init__(file, len(marks), "block", decoding, marks.start, marks.stop, count)
+        self._decoding = decoding
         self._start = marks.start
         self._count = count
 
-    def _write(self, writer: EntryWriter, report: Report) -> None:
+    def _write(self, writer: EntryWriter, report: ReportProgress) -> None:
+        """Scan this block again, and check that it has as many samples as the index says."""
         with self.file.open(ahead=self.size) as stream:
             stream.seek(self._start)
             data = stream.read(self.size)
@@ -162,7 +173,9 @@ class SampleBlock(FilePart):
         path = self.file.path
         damaged = DatasetError(f"{path} is damaged after byte {self._start}", path)
         try:
-            marks = list(formats.rescan(self.file.format, io.BytesIO(data), path, self._how, 0))
+            marks = list(
+                formats.rescan(self.file.format, io.BytesIO(data), path, self._decoding, 0)
+            )
         except DatasetError:
             raise damaged from None
         if len(marks) != self._count:
@@ -175,28 +188,22 @@ class SampleBlock(FilePart):
 class ParquetRows(FilePart):
     """Whole row groups of a parquet file. The entry holds each row by itself."""
 
-    def __init__(self, file: FileVersion, how: dict[str, Any], rows: range) -> None:
-        size = file.size * len(rows) // how["ends"][-1]
-        super().__init__(file, size, "rows", how["columns"], how.get("hidden"), str(rows))
-        self._how = how
+    def __init__(self, file: FileVersion, decoding: dict[str, Any], rows: range) -> None:
+        size = file.size * len(rows) // decoding["ends"][-1]
+        super().__init__(file, size, "rows", decoding["columns"], decoding.get("hidden"), str(rows))
+        self._decoding = decoding
         self._rows = rows
 
-    def _write(self, writer: EntryWriter, report: Report) -> None:
+    def _write(self, writer: EntryWriter, report: ReportProgress) -> None:
         with self.file.open() as stream:
             writer.add_samples(self._pack_rows(stream, report))
 
-    def _pack_rows(self, stream: IO[bytes], report: Report) -> Iterator[bytes]:
+    def _pack_rows(self, stream: IO[bytes], report: ReportProgress) -> Iterator[bytes]:
         path = self.file.path
-        pack = packing.make_packer()
-
-        rows = parquet.read_rows(stream, path, self._how, self._rows.start, self._rows.stop)
-        for count, row in enumerate(rows, 1):
-            try:
-                yield pack(row)
-            except TypeError as error:
-                number = self._rows.start + count
-                problem = f"{error}; choose the other columns with columns="
-                raise DatasetError(f"{path}, row {number}: {problem}", path, number) from None
+        rows = parquet.read_rows(stream, path, self._decoding, self._rows.start, self._rows.stop)
+        records = tables.pack_rows(path, rows, first_row=self._rows.start + 1)
+        for count, record in enumerate(records, 1):
+            yield record
             if count % _SAMPLES_PER_REPORT == 0:
                 report(self.size * count // len(self._rows))
 

@@ -1,4 +1,4 @@
-"""A progress bar for the one-time work on a dataset's files."""
+"""Show a progress bar for the one-time work on a dataset's files."""
 
 from __future__ import annotations
 
@@ -46,6 +46,7 @@ class ProgressBar:
             self._show(is_last=False)
 
     def _show(self, *, is_last: bool) -> None:
+        """Draw the bar, and decide when to draw it next."""
         now = time.monotonic()
         line = tqdm.format_meter(
             self._done,

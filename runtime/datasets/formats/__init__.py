@@ -1,4 +1,4 @@
-"""Finds the samples in data files, and decodes them.
+"""Find the samples in data files, and decode them.
 
 `scan` checks a file once and yields its *marks*: the byte offset before the first sample, and the
 one after each sample. A file whose samples have no byte ranges of their own, such as a compressed
@@ -15,7 +15,7 @@ from io import BytesIO
 from typing import IO, Any, NamedTuple
 
 from runtime.datasets.formats import arrow, compression, csv, json, tables, text, tfrecord
-from runtime.datasets.formats.scanning import Decoder, FileScan, How
+from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
 from runtime.errors import DatasetError, MisuseError, suggest_name
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 VERSION = 2
 """Raise this when marks, copies or notes change, so that cached scans are made anew."""
 
-_MOST_WARNINGS = 5
+_MAX_WARNINGS = 5
 
 
 class Format(NamedTuple):
@@ -35,7 +35,7 @@ class Format(NamedTuple):
 
     scan: Callable[[FileScan], Iterator[int]] | None
     rescan: Callable[[FileScan, int], Iterator[int]] | None
-    make_decoder: Callable[[How], Decoder]
+    make_decoder: Callable[[Decoding], Decoder]
     options: tuple[str, ...] = ()
 
 
@@ -113,64 +113,70 @@ _OPTIONS: dict[str, tuple[Callable[[Any], bool], str]] = {
 
 
 def scan(
-    format: str, file: IO[bytes], path: str, how: How, create_copy: Callable[[], IO[bytes]]
+    format: str,
+    file: IO[bytes],
+    path: str,
+    decoding: Decoding,
+    create_copy: Callable[[], IO[bytes]],
 ) -> Iterator[int]:
     """Check a file and yield its marks. Raise `DatasetError` with file, row and cause.
 
-    `how` begins as the options of `register`. When the scan has ended, it also holds what the
+    `decoding` begins as the options of `register`. When the scan has ended, it also holds what the
     decoder needs. If the file must be converted, `create_copy` is called once, before the first
     mark, for an empty file to write and read. The marks are then offsets in that copy.
     """
-    current = FileScan(file, path, how, create_copy)
-    current.refuse_other_content(format)
-    codec = compression.detect(current.read_head())
+    file_scan = FileScan(file, path, decoding, create_copy)
+    file_scan.refuse_other_content(format)
+    codec = compression.detect(file_scan.read_head())
     if codec and format != "arrow":
-        compression.unpack(current, codec)
+        compression.unpack(file_scan, codec)
 
     find_marks = _FORMATS[format].scan
     assert find_marks is not None
-    yield from find_marks(current)
+    yield from find_marks(file_scan)
 
 
-def rescan(format: str, file: IO[bytes], path: str, how: How, start: int) -> Iterator[int]:
+def rescan(
+    format: str, file: IO[bytes], path: str, decoding: Decoding, start: int
+) -> Iterator[int]:
     """Yield the marks after the mark `start` again, for a file whose scan made no copy.
 
-    `how` is what that scan has left. Nothing before `start` is read, and `file` may end at a mark.
+    `decoding` is what that scan has left. Nothing before `start` is read, and `file` may end at a mark.
     """
     find_marks = _FORMATS[format].rescan
     assert find_marks is not None
     try:
-        yield from find_marks(FileScan(file, path, how | {"warnings": []}, BytesIO), start)
+        yield from find_marks(FileScan(file, path, decoding | {"warnings": []}, BytesIO), start)
     except DatasetError as error:
         # Its row is counted from `start`, and would mislead.
         problem = f"is damaged after byte {start}, or has changed since it was registered"
         raise DatasetError(f"{path} {problem}", path) from error
 
 
-def make_decoder(format: str, how: How) -> Decoder:
+def make_decoder(format: str, decoding: Decoding) -> Decoder:
     """Return the function that makes a sample of its bytes. That raises `ValueError` for damage."""
-    return _FORMATS[format].make_decoder(how)
+    return _FORMATS[format].make_decoder(decoding)
 
 
-def reconcile(paths: Sequence[str], hows: Sequence[How]) -> None:
+def reconcile(paths: Sequence[str], decodings: Sequence[Decoding]) -> None:
     """Check that scanned files make one dataset, and log the warnings of their scans."""
-    tables.hide_uneven_index(hows)
-    _refuse_different_columns(paths, hows)
+    tables.hide_uneven_index(decodings)
+    _refuse_different_columns(paths, decodings)
 
-    warnings = [warning for how in hows for warning in how.get("warnings", ())]
-    for warning in warnings[:_MOST_WARNINGS]:
+    warnings = [warning for decoding in decodings for warning in decoding.get("warnings", ())]
+    for warning in warnings[:_MAX_WARNINGS]:
         log.warning("%s", warning)
-    if len(warnings) > _MOST_WARNINGS:
+    if len(warnings) > _MAX_WARNINGS:
         log.warning(
-            "the files of this dataset have %d more warnings", len(warnings[_MOST_WARNINGS:])
+            "the files of this dataset have %d more warnings", len(warnings[_MAX_WARNINGS:])
         )
 
 
-def _refuse_different_columns(paths: Sequence[str], hows: Sequence[How]) -> None:
+def _refuse_different_columns(paths: Sequence[str], decodings: Sequence[Decoding]) -> None:
     path_by_columns: dict[frozenset[str], str] = {}
-    for path, how in zip(paths, hows, strict=True):
-        if how.get("columns"):
-            columns = frozenset(how["columns"]) - {"", *how.get("hidden", ())}
+    for path, decoding in zip(paths, decodings, strict=True):
+        if decoding.get("columns"):
+            columns = frozenset(decoding["columns"]) - {"", *decoding.get("hidden", ())}
             path_by_columns.setdefault(columns, path)
     if len(path_by_columns) > 1:
         (columns, path), (other_columns, other_path), *_ = path_by_columns.items()

@@ -1,4 +1,4 @@
-"""Reads Arrow's IPC formats: the stream that `save_to_disk` writes, and the file (Feather 2)."""
+"""Read Arrow's IPC formats: the stream that `save_to_disk` writes, and the file (Feather 2)."""
 
 from __future__ import annotations
 
@@ -12,35 +12,35 @@ from runtime.datasets.formats.scanning import FileScan, import_package
 _FILE_BEGINNING = b"ARROW1"
 
 
-def scan(current: FileScan) -> Iterator[int]:
+def scan(file_scan: FileScan) -> Iterator[int]:
     """Convert the file to a copy, and yield the marks of its rows."""
     ipc = import_package("pyarrow.ipc")
-    size = current.file.seek(0, os.SEEK_END)
-    compression.refuse(current)
+    size = file_scan.file.seek(0, os.SEEK_END)
+    compression.refuse(file_scan)
 
-    with tables.reporting_damage(current, "it as Arrow (it may be cut off)"):
-        if current.read_head().startswith(_FILE_BEGINNING):
-            reader = ipc.open_file(current.file)
+    with tables.report_damage(file_scan, "it as Arrow (it may be cut off)"):
+        if file_scan.read_head().startswith(_FILE_BEGINNING):
+            reader = ipc.open_file(file_scan.file)
             batches = map(reader.get_batch, range(reader.num_record_batches))
             checked = _validate(batches)
         else:
-            reader = ipc.open_stream(current.file)
-            checked = _validate(_read_stream(current, reader, size))
-        tables.choose_columns(current, reader.schema.names)
-    yield from tables.write_copy(current, tables.read_rows(current, checked))
+            reader = ipc.open_stream(file_scan.file)
+            checked = _validate(_read_stream(file_scan, reader, size))
+        tables.choose_columns(file_scan, reader.schema.names)
+    yield from tables.write_copy(file_scan, tables.read_rows(file_scan, checked))
 
 
-def _read_stream(current: FileScan, reader: Any, size: int) -> Iterator[Any]:
+def _read_stream(file_scan: FileScan, reader: Any, size: int) -> Iterator[Any]:
     """Yield the record batches, and check the stream's end, which pyarrow does not."""
-    end_of_batches = current.file.tell()
+    end_of_batches = file_scan.file.tell()
     for batch in reader:
-        end_of_batches = current.file.tell()
+        end_of_batches = file_scan.file.tell()
         yield batch
 
     if end_of_batches == size:
         # The format allows this, and a writer that was killed leaves it.
-        current.warn("end", "has no end mark, so rows may be missing; was it written to the end?")
-    elif current.file.tell() < size:
+        file_scan.warn("end", "has no end mark, so rows may be missing; was it written to the end?")
+    elif file_scan.file.tell() < size:
         raise ValueError("there is more after the end of the stream; keep one stream in each file")
 
 

@@ -1,4 +1,4 @@
-"""Unpacks compressed files into their copies. The codec is told by the content, not by the name."""
+"""Unpack compressed files into their copies. The codec is told by the content, not by the name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _BEGINNINGS = {
     "bzip2": rb"BZh[1-9](1AY&SY|\x17rE8P)",
     "xz": rb"\xfd7zXZ",
 }
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _ZSTD_INPUT_BYTES = 4096
 """zstandard cannot limit its output, and this much input gives 128 MiB at most."""
 _ZSTD_WINDOW_BYTES = 1 << 31
@@ -42,8 +42,8 @@ def refuse(scan: FileScan) -> None:
 def unpack(scan: FileScan, codec: str) -> None:
     """Unpack all members or frames of the file, and let the scan go on in the copy."""
     copy = scan.open_copy()
-    for piece in _read_pieces(scan, codec):
-        copy.write(piece)
+    for chunk in _read_chunks(scan, codec):
+        copy.write(chunk)
     scan.file = copy
 
     head = scan.read_head(512)
@@ -53,27 +53,28 @@ def unpack(scan: FileScan, codec: str) -> None:
         raise scan.error("is compressed twice: unpack it once")
 
 
-def _read_pieces(scan: FileScan, codec: str) -> Iterator[bytes]:
+def _read_chunks(scan: FileScan, codec: str) -> Iterator[bytes]:
+    """Yield the unpacked bytes of a file. Raise `DatasetError` with the row if it is damaged."""
     # bz2 and lzma are imported late, since some builds of Python lack them.
     damage: type[Exception]
     if codec == "gzip":
-        pieces = _read_gzip(scan.file)
+        chunks = _read_gzip(scan.file)
         damage = zlib.error
     elif codec == "zstd":
-        pieces = _read_zstd(scan.file)
+        chunks = _read_zstd(scan.file)
         damage = import_package("zstandard").ZstdError
     elif codec == "xz":
-        pieces = _read_streams(scan.file, import_module("lzma").LZMADecompressor)
+        chunks = _read_streams(scan.file, import_module("lzma").LZMADecompressor)
         damage = import_module("lzma").LZMAError
     else:
-        pieces = _read_streams(scan.file, import_module("bz2").BZ2Decompressor)
+        chunks = _read_streams(scan.file, import_module("bz2").BZ2Decompressor)
         damage = OSError
 
     row = 1
     try:
-        for piece in pieces:
-            row += piece.count(b"\n")
-            yield piece
+        for chunk in chunks:
+            row += chunk.count(b"\n")
+            yield chunk
     except EOFError:
         raise scan.error(f"the {codec} data is cut off here; copy the file again", row) from None
     except (damage, gzip.BadGzipFile) as error:
@@ -84,24 +85,24 @@ def _read_pieces(scan: FileScan, codec: str) -> Iterator[bytes]:
 
 def _read_gzip(file: IO[bytes]) -> Iterator[bytes]:
     with gzip.open(file) as unpacked:
-        while piece := unpacked.read1(_PIECE_BYTES):
-            yield piece
+        while chunk := unpacked.read1(_CHUNK_BYTES):
+            yield chunk
 
 
 def _read_streams(file: IO[bytes], make_decompressor: Callable[[], Any]) -> Iterator[bytes]:
     """Unpack stream by stream, since `bz2.open` and `lzma.open` end silently at a damaged one."""
-    packed = file.read(_PIECE_BYTES)
+    packed = file.read(_CHUNK_BYTES)
     while packed:
         stream = make_decompressor()
-        yield stream.decompress(packed, _PIECE_BYTES)
+        yield stream.decompress(packed, _CHUNK_BYTES)
         while not stream.eof:
-            packed = file.read(_PIECE_BYTES) if stream.needs_input else b""
+            packed = file.read(_CHUNK_BYTES) if stream.needs_input else b""
             if stream.needs_input and not packed:
                 raise EOFError
-            yield stream.decompress(packed, _PIECE_BYTES)
+            yield stream.decompress(packed, _CHUNK_BYTES)
         # xz allows zeros between streams.
         packed = stream.unused_data.lstrip(b"\0")
-        while not packed and (more := file.read(_PIECE_BYTES)):
+        while not packed and (more := file.read(_CHUNK_BYTES)):
             packed = more.lstrip(b"\0")
 
 

@@ -1,4 +1,4 @@
-"""Reads csv and tsv as people and spreadsheets save them. Python's `csv` splits the rows."""
+"""Read csv and tsv as people and spreadsheets save them. Python's `csv` splits the rows."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from functools import cached_property
 from itertools import islice
 
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, LineReader
-from runtime.datasets.formats.scanning import Decoder, FileScan, How
+from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
 from runtime.errors import DatasetError
 
 _HEAD_LINES = 200
-_MOST_TITLES = 20
+_MAX_TITLES = 20
 _NUMBER = r"-?\d+([.,]\d+)?"
 _NO_NAMES_ADVICE = "register with columns=[...]"
 
@@ -30,16 +30,16 @@ class _QuoteError(Exception):
         self.row = row
 
 
-def scan(current: FileScan) -> Iterator[int]:
+def scan(file_scan: FileScan) -> Iterator[int]:
     """Yield the marks of the rows, and note delimiter, quoting and columns."""
-    quoting = current.how.get("quoting")
-    table = _Table(current, quoting=quoting is not False)
+    quoting = file_scan.decoding.get("quoting")
+    table = _Table(file_scan, quoting=quoting is not False)
     may_fall_back = quoting is None and table.delimiter == "\t"
     try:
         # While the file may have to be read again, no mark can be given out.
         yield from array("q", table.scan()) if may_fall_back else table.scan()
     except _QuoteError as error:
-        refusal = current.error(
+        refusal = file_scan.error(
             f'has a quote that is not closed, or text after it ({error}); within quotes write "". '
             "If quotes mean nothing in this file, register it with quoting=False",
             error.row,
@@ -50,36 +50,38 @@ def scan(current: FileScan) -> Iterator[int]:
             "has a quote that csv does not allow, so all quotes of this file are read as text. "
             "quoting=False confirms that"
         )
-        current.forget_warnings()
-        current.warn("quoting", doubt, error.row)
-        table = _Table(current, quoting=False)
+        file_scan.forget_warnings()
+        file_scan.warn("quoting", doubt, error.row)
+        table = _Table(file_scan, quoting=False)
         try:
             yield from table.scan()
         except DatasetError:
             raise refusal from None
-    current.how.update(delimiter=table.delimiter, quoting=table.quoting, columns=table.columns)
+    file_scan.decoding.update(
+        delimiter=table.delimiter, quoting=table.quoting, columns=table.columns
+    )
 
 
-def rescan(current: FileScan, start: int) -> Iterator[int]:
+def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
     """Yield the marks after the mark `start`."""
-    lines = LineReader(current, start)
+    lines = LineReader(file_scan, start)
     try:
-        for _ in _split_rows(lines, current.how["delimiter"], current.how["quoting"]):
+        for _ in _split_rows(lines, file_scan.decoding["delimiter"], file_scan.decoding["quoting"]):
             yield lines.end
     except csv.Error as error:
         raise lines.error(str(error)) from None
 
 
-def make_decoder(how: How) -> Decoder:
+def make_decoder(decoding: Decoding) -> Decoder:
     """Return the decoder of a row. Of the columns without a name, only the first is kept."""
-    encoding = how["encoding"]
-    columns = how["columns"]
+    encoding = decoding["encoding"]
+    columns = decoding["columns"]
     kept = [(number, name) for number, name in enumerate(columns) if name or number == 0]
 
     def decode(data: bytes) -> dict[str, str]:
         lines = io.StringIO(data.decode(encoding), newline="")
         try:
-            (row,) = _split_rows(lines, how["delimiter"], how["quoting"])
+            (row,) = _split_rows(lines, decoding["delimiter"], decoding["quoting"])
         except csv.Error as error:
             raise ValueError(str(error)) from None
         return {name: row[number] for number, name in kept if number < len(row)}
@@ -128,27 +130,27 @@ def _detect_delimiter(head: list[str], candidates: str, quoting: bool) -> tuple[
 class _Table:
     """One reading of a file, with or without quoting."""
 
-    def __init__(self, current: FileScan, *, quoting: bool) -> None:
-        self._scan = current
+    def __init__(self, file_scan: FileScan, *, quoting: bool) -> None:
+        self._scan = file_scan
         self.quoting = quoting
-        self.columns: list[str] = list(current.how.get("columns") or ())
+        self.columns: list[str] = list(file_scan.decoding.get("columns") or ())
         self._has_given_columns = bool(self.columns)
 
         # Excel reads a first line such as "sep=;" as the delimiter.
-        head = list(islice(LineReader(current), _HEAD_LINES))
+        head = list(islice(LineReader(file_scan), _HEAD_LINES))
         announced = re.fullmatch(r'"?sep=(.)"?[\r\n]*', "".join(head[:1]), re.IGNORECASE)
         self._skipped_lines = 1 if announced else 0
         self._head = head[self._skipped_lines :]
 
-        if current.how.get("delimiter"):
-            candidates = current.how["delimiter"]
+        if file_scan.decoding.get("delimiter"):
+            candidates = file_scan.decoding["delimiter"]
         elif announced:
             candidates = announced[1]
         else:
-            candidates = "\t" if current.has_ending(".tsv") else ",;\t|"
+            candidates = "\t" if file_scan.has_ending(".tsv") else ",;\t|"
         self.delimiter, self._width = _detect_delimiter(self._head, candidates, quoting)
 
-        self._lines = LineReader(current)
+        self._lines = LineReader(file_scan)
         self._row_lines: list[str] = []  # The lines of the row that is being read,
         self._first_row = 1  # and the number of the first of them.
         self._previous_row = 0
@@ -188,7 +190,7 @@ class _Table:
             doubt = "has a carriage return, which ends a row here; if it is text, put it in quotes"
             self._scan.warn("line ends", doubt, self._lines.row)
 
-        if len(self._row_lines) < 2 or "quoting" in self._scan.how:
+        if len(self._row_lines) < 2 or "quoting" in self._scan.decoding:
             return
         if self._lines_look_like_rows():
             doubt = (
@@ -217,7 +219,7 @@ class _Table:
 
     @cached_property
     def _cells_of_head(self) -> set[tuple[int, str]]:
-        """The cells of the first rows that are not empty, each with the number of its column."""
+        """Return the filled cells of the first rows, each with the number of its column."""
         rows = _split_head(self._head, self.delimiter, self.quoting)
         return {(number, cell) for row in rows for number, cell in enumerate(row) if cell}
 
@@ -227,6 +229,7 @@ class _Table:
         return not ends_with_cr and self._row_lines[-1].endswith("\r")
 
     def _check_cells(self, row: list[str], unnamed: list[int], *, is_first: bool) -> None:
+        """Refuse a row that repeats the names of the columns, or whose cells do not fit them."""
         columns = self.columns
         if row == columns and (len(row) > 1 or (is_first and self._has_given_columns)):
             advice = ", or leave columns= out" if self._has_given_columns else ""
@@ -252,7 +255,7 @@ class _Table:
 
     def _read_names(self, rows: Iterator[list[str]]) -> list[str]:
         """Skip the titles, and return the names of the columns."""
-        for titles, row in enumerate(islice(rows, _MOST_TITLES + 1)):
+        for titles, row in enumerate(islice(rows, _MAX_TITLES + 1)):
             names = [cell.strip(BLANK) for cell in row]
             is_alone = self._width > 1 and not any(names[1:])
             is_comment = names[0].startswith("#") and len(names) != self._width

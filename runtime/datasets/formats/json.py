@@ -1,64 +1,63 @@
-"""Reads JSON: a value in each line, an array of rows, or a document that wraps its rows."""
+"""Read JSON: a value in each line, an array of rows, or a document that wraps its rows."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
-from importlib.util import find_spec
 from typing import Any
+
+import msgspec
 
 from runtime.datasets.formats.json_stream import JsonStream
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW
-from runtime.datasets.formats.scanning import Decoder, FileScan, How, import_package
+from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
 from runtime.errors import join_names
 
 ORIENTS = ("columns", "index", "split")
 """The layouts of `DataFrame.to_json` in which a row is not one item of an array."""
 
-_HAS_MSGSPEC = find_spec("msgspec") is not None
 _BETWEEN_SAMPLES = BLANK + ","
 _KEYS_OF_MESSAGES = {"role", "from"}
 _ONE_VALUE_ADVICE = "If each whole value is a sample, register with lines=True"
 
 
-def scan(current: FileScan) -> Iterator[int]:
+def scan(file_scan: FileScan) -> Iterator[int]:
     """Yield the marks of the samples, in whichever layout the file has."""
-    how = current.how
-    first = JsonStream(current).peek()
-    if not first or how.get("lines"):
-        yield from _scan_values(current)
-    elif "field" in how:
-        yield from _scan_field(current, how["field"])
-    elif "orient" in how and first != "{":
-        raise current.error("is no JSON object, so its rows need no orient: leave orient= out")
-    elif first == "[" and _is_array_of_rows(current):
-        stream = JsonStream(current)
+    decoding = file_scan.decoding
+    first = JsonStream(file_scan).peek()
+    if not first or decoding.get("lines"):
+        yield from _scan_values(file_scan)
+    elif "field" in decoding:
+        yield from _scan_field(file_scan, decoding["field"])
+    elif "orient" in decoding and first != "{":
+        raise file_scan.error("is no JSON object, so its rows need no orient: leave orient= out")
+    elif first == "[" and _is_array_of_rows(file_scan):
+        stream = JsonStream(file_scan)
         yield from _scan_items(stream)
         _expect_end(stream, _ONE_VALUE_ADVICE)
     elif first == "{":
-        yield from _scan_objects(current)
+        yield from _scan_objects(file_scan)
     else:
-        how["has_list_samples"] = first == "["
-        yield from _scan_values(current)
+        decoding["has_list_samples"] = first == "["
+        yield from _scan_values(file_scan)
 
 
-def rescan(current: FileScan, start: int) -> Iterator[int]:
+def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
     """Yield the marks after the mark `start`, in jsonl or within an array."""
-    stream = JsonStream(current, start)
+    stream = JsonStream(file_scan, start)
     for _ in stream.read_remaining_values():
         yield stream.tell()
 
 
-def make_decoder(how: How) -> Decoder:
+def make_decoder(decoding: Decoding) -> Decoder:
     """Return the decoder of a value, which drops the blanks and the comma before it."""
-    encoding = how["encoding"]
+    encoding = decoding["encoding"]
 
     def decode(data: bytes) -> Any:
         return json.loads(data.decode(encoding).strip(_BETWEEN_SAMPLES))
 
-    if encoding != "utf-8" or not _HAS_MSGSPEC:
+    if encoding != "utf-8":
         return decode
-    msgspec = import_package("msgspec")
     parse = msgspec.json.Decoder().decode
 
     def decode_quickly(data: bytes) -> Any:
@@ -72,17 +71,17 @@ def make_decoder(how: How) -> Decoder:
     return decode_quickly
 
 
-def find_misjudged_arrays(hows: Sequence[How]) -> list[int]:
+def find_misjudged_arrays(decodings: Sequence[Decoding]) -> list[int]:
     """Return the files whose only line was taken for rows, though other files have lists as
     samples. They are probably short parts of the same jsonl."""
-    if not any(how.get("has_list_samples") for how in hows):
+    if not any(decoding.get("has_list_samples") for decoding in decodings):
         return []
-    return [number for number, how in enumerate(hows) if how.get("is_guessed_array")]
+    return [number for number, decoding in enumerate(decodings) if decoding.get("is_guessed_array")]
 
 
-def _scan_values(current: FileScan) -> Iterator[int]:
+def _scan_values(file_scan: FileScan) -> Iterator[int]:
     """Take each value at the top for a sample, as in jsonl. A value may have several lines."""
-    stream = JsonStream(current)
+    stream = JsonStream(file_scan)
     yield stream.tell()
     stream.has_passed_line_end = True
     while stream.peek():
@@ -105,12 +104,12 @@ def _expect_end(stream: JsonStream, advice: str) -> None:
         raise stream.error(f"has text after the end of the JSON document. {advice}")
 
 
-def _is_array_of_rows(current: FileScan) -> bool:
-    """Tell an array of rows from jsonl whose samples are lists."""
-    if current.how.get("lines") is False:
+def _is_array_of_rows(file_scan: FileScan) -> bool:
+    """Tell whether the file is an array of rows, rather than jsonl whose samples are lists."""
+    if file_scan.decoding.get("lines") is False:
         return True
 
-    stream = JsonStream(current)
+    stream = JsonStream(file_scan)
     stream.peek()
     stream.has_passed_line_end = False
     has_only_records = True
@@ -123,24 +122,25 @@ def _is_array_of_rows(current: FileScan) -> bool:
         return True
     if stream.peek():
         return False
-    if current.has_ending(".json"):
+    if file_scan.has_ending(".json"):
         return True
 
     # The file is one line, and its name promises jsonl. Numbers or the messages of a conversation
     # are probably one sample, and other objects are probably rows.
     if has_only_records:
-        current.how["is_guessed_array"] = True
+        file_scan.decoding["is_guessed_array"] = True
         doubt = "its items are taken for the samples. lines=False confirms that; with lines=True"
         doubt += " the array is one sample"
     else:
         doubt = "it is taken for one sample. lines=True confirms that; with lines=False its items"
         doubt += " are the samples"
-    current.warn("document", f"is one JSON array, and {doubt}")
+    file_scan.warn("document", f"is one JSON array, and {doubt}")
     return has_only_records
 
 
-def _scan_field(current: FileScan, field: str) -> Iterator[int]:
-    stream = JsonStream(current)
+def _scan_field(file_scan: FileScan, field: str) -> Iterator[int]:
+    """Yield the marks of the items of the array that the document has under the key `field`."""
+    stream = JsonStream(file_scan)
     if stream.peek() != "{":
         raise stream.error(f"is no JSON object, so it has no field {field!r}: leave field= out")
 
@@ -158,7 +158,7 @@ def _scan_field(current: FileScan, field: str) -> Iterator[int]:
             is_found = True
             yield from _scan_items(stream)
     if not is_found:
-        raise current.error(f"has no field {field!r}, but {join_names(list(map(repr, keys)), 8)}")
+        raise file_scan.error(f"has no field {field!r}, but {join_names(list(map(repr, keys)), 8)}")
     _expect_end(stream, "field= is for a file with one document; for jsonl, leave it out")
 
 
@@ -169,32 +169,32 @@ def _skip(stream: JsonStream) -> None:
         raise stream.error("has JSON that is nested too deeply") from None
 
 
-def _scan_objects(current: FileScan) -> Iterator[int]:
+def _scan_objects(file_scan: FileScan) -> Iterator[int]:
     """Scan a file that begins with an object: jsonl, a DataFrame, or a single sample."""
-    _refuse_large_wrapper(current)
-    stream = JsonStream(current)
+    _refuse_large_wrapper(file_scan)
+    stream = JsonStream(file_scan)
     stream.peek()
     document = stream.read_value()
-    orient = current.how.get("orient")
-    if orient or current.how.get("lines") is False:
+    orient = file_scan.decoding.get("orient")
+    if orient or file_scan.decoding.get("lines") is False:
         _expect_end(stream, _ONE_VALUE_ADVICE)
     if stream.peek():
-        yield from _scan_values(current)
+        yield from _scan_values(file_scan)
         return
 
     orient = orient or _detect_orient(document)
     if orient:
-        rows = _extract_rows(current, document, orient)
-        current.how["encoding"] = "utf-8"
-        yield from current.write_copy(json.dumps(row).encode() for row in rows)
+        rows = _extract_rows(file_scan, document, orient)
+        file_scan.decoding["encoding"] = "utf-8"
+        yield from file_scan.write_copy(json.dumps(row).encode() for row in rows)
     else:
-        _warn_of_document(current, document)
-        yield from _scan_values(current)
+        _warn_of_document(file_scan, document)
+        yield from _scan_values(file_scan)
 
 
-def _refuse_large_wrapper(current: FileScan) -> None:
+def _refuse_large_wrapper(file_scan: FileScan) -> None:
     """Name the key of the rows if they make the first object too large, without holding them."""
-    stream = JsonStream(current)
+    stream = JsonStream(file_scan)
     for key in stream.read_keys():
         if stream.peek() != "[":
             stream.read_value()
@@ -235,7 +235,8 @@ def _is_by_column(document: dict[str, Any]) -> bool:
     return all(isinstance(column, list) and len(column) == len(columns[0]) for column in columns)
 
 
-def _extract_rows(current: FileScan, document: dict[str, Any], orient: str) -> Iterator[Any]:
+def _extract_rows(file_scan: FileScan, document: dict[str, Any], orient: str) -> Iterator[Any]:
+    """Return the rows of a document that `DataFrame.to_json` has written with this `orient`."""
     if orient == "index" and all(isinstance(row, dict) for row in document.values()):
         return iter(document.values())
     if orient == "split" and _is_split(document):
@@ -245,18 +246,19 @@ def _extract_rows(current: FileScan, document: dict[str, Any], orient: str) -> I
         first: Any = next(iter(document.values()), [])
         labels = first if isinstance(first, dict) else range(len(first))
         return ({name: column[label] for name, column in document.items()} for label in labels)
-    raise current.error(f"is not laid out as DataFrame.to_json(orient={orient!r}) writes it")
+    raise file_scan.error(f"is not laid out as DataFrame.to_json(orient={orient!r}) writes it")
 
 
-def _warn_of_document(current: FileScan, document: dict[str, Any]) -> None:
+def _warn_of_document(file_scan: FileScan, document: dict[str, Any]) -> None:
+    """Warn that a whole file is taken for one sample, and say how to get its rows instead."""
     arrays = [key for key, value in document.items() if isinstance(value, list)]
     if arrays:
         longest = max(arrays, key=lambda key: len(document[key]))
         advice = f"If the rows are under {longest!r}, register with field={longest!r}"
     else:
         advice = "If its values are the rows, register with orient='index'"
-    if current.how.get("lines") is False:
-        raise current.error(f"is one JSON object, and lines=False asks for its rows. {advice}")
+    if file_scan.decoding.get("lines") is False:
+        raise file_scan.error(f"is one JSON object, and lines=False asks for its rows. {advice}")
 
     doubt = f"the whole file is one JSON object, and is taken for one sample. {advice}"
-    current.warn("document", f"{doubt}. lines=True confirms that it is one sample")
+    file_scan.warn("document", f"{doubt}. lines=True confirms that it is one sample")

@@ -1,4 +1,4 @@
-"""Walks through JSON of any size, and holds one value at a time.
+"""Walk through JSON of any size, and hold one value at a time.
 
 Python's `json` parses each value, so a sample equals what `json.load` gives. This module only
 steps over the brackets, commas and colons around the values. The streaming libraries that could
@@ -30,7 +30,7 @@ class JsonStream:
     def __init__(self, scan: FileScan, start: int | None = None) -> None:
         self._scan = scan
         self._file, self._offset = open_text(scan, start)
-        self._encoding: str = scan.how["encoding"]
+        self._encoding: str = scan.decoding["encoding"]
         self._has_ended = False
 
         self._buffer = ""

@@ -1,4 +1,4 @@
-"""Reads text in any encoding and with any line ends, and keeps count of rows and bytes."""
+"""Read text in any encoding and with any line ends, and keep count of rows and bytes."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ _HEAD_BYTES = 1 << 16
 
 
 class _BorrowedText(io.TextIOWrapper):
+    """A text view of a binary file that stays open when the view is closed."""
+
     def close(self) -> None:
         """Leave the file open."""
 
@@ -33,9 +35,9 @@ def open_text(scan: FileScan, start: int | None) -> tuple[io.TextIOWrapper, int]
     Wrong bytes become surrogates, so they fail when their row is encoded again to measure it.
     """
     if start is None:
-        scan.how["encoding"], start = _detect_encoding(scan)
+        scan.decoding["encoding"], start = _detect_encoding(scan)
     scan.file.seek(start)
-    return _BorrowedText(scan.file, scan.how["encoding"], "surrogateescape", newline=""), start
+    return _BorrowedText(scan.file, scan.decoding["encoding"], "surrogateescape", newline=""), start
 
 
 def _detect_encoding(scan: FileScan) -> tuple[str, int]:
@@ -46,7 +48,7 @@ def _detect_encoding(scan: FileScan) -> tuple[str, int]:
         if head.startswith(byte_order_mark):
             return encoding, len(byte_order_mark)
 
-    given = codecs.lookup(scan.how.get("encoding") or "utf-8").name
+    given = codecs.lookup(scan.decoding.get("encoding") or "utf-8").name
     if given.startswith("utf"):
         return json.detect_encoding(head), 0
     return given, 0
@@ -62,11 +64,11 @@ def _detect_cr_ends(scan: FileScan) -> bool:
 
 def make_encoding_error(scan: FileScan, row: int) -> DatasetError:
     """Return the error for a row that is not in the file's encoding."""
-    if scan.how["encoding"].startswith(("utf-16", "utf-32")):
+    if scan.decoding["encoding"].startswith(("utf-16", "utf-32")):
         advice = "if it is text at all, save it as UTF-8"
     else:
         advice = "save it as UTF-8, or register it with encoding=, such as 'cp1252'"
-    return scan.error(f"is not {scan.how['encoding']}; {advice}", row)
+    return scan.error(f"is not {scan.decoding['encoding']}; {advice}", row)
 
 
 class LineReader:
@@ -78,14 +80,14 @@ class LineReader:
 
     def __init__(self, scan: FileScan, start: int | None = None) -> None:
         if start is None:
-            scan.how["ends_with_cr"] = scan.how.get("split_at_cr", _detect_cr_ends(scan))
-        self.ends_with_cr: bool = scan.how["ends_with_cr"]
+            scan.decoding["ends_with_cr"] = scan.decoding.get("split_at_cr", _detect_cr_ends(scan))
+        self.ends_with_cr: bool = scan.decoding["ends_with_cr"]
         self._scan = scan
         self._text, self.end = open_text(scan, start)
         self.row = 0
 
     def __iter__(self) -> Iterator[str]:
-        encoding = self._scan.how["encoding"]
+        encoding = self._scan.decoding["encoding"]
         next_row = self.row + 1
         try:
             while line := self._text.readline(LONGEST_ROW):

@@ -1,4 +1,4 @@
-"""Stores the rows of tables as MessagePack, with extensions for the other values of pyarrow.
+"""Store the rows of tables as MessagePack, with extensions for the other values of pyarrow.
 
 Pickle would be shorter, but whoever can write to a shared cache could then run code.
 """

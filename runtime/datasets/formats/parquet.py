@@ -1,4 +1,4 @@
-"""Reads parquet files with pyarrow, in small batches, and checks the checksums of their pages.
+"""Read parquet files with pyarrow, in small batches, and check the checksums of their pages.
 
 Parquet has no scan: its footer counts the rows, and row groups are converted when they are needed.
 """
@@ -13,40 +13,42 @@ from itertools import accumulate, islice
 from typing import IO, Any
 
 from runtime.datasets.formats import compression, tables
-from runtime.datasets.formats.scanning import FileScan, How, import_package
+from runtime.datasets.formats.scanning import Decoding, FileScan, import_package
 
 log = logging.getLogger(__name__)
 
 _READ_BYTES = 1 << 20
-_MOST_BATCH_ROWS = 1024
+_MAX_BATCH_ROWS = 1024
 """The sizes in the footer are those after dictionary encoding, so rows may be far larger."""
 
 
-def count_rows(file: IO[bytes], path: str, how: How) -> int:
+def count_rows(file: IO[bytes], path: str, decoding: Decoding) -> int:
     """Return the number of rows, and note the columns and the `ends` of the row groups.
 
     This reads only the footer.
     """
-    current = FileScan(file, path, how, BytesIO)
-    current.refuse_other_content("parquet")
-    compression.refuse(current)
-    counts = _count_by_group(_open(current))
-    how["ends"] = list(accumulate(counts))
+    file_scan = FileScan(file, path, decoding, BytesIO)
+    file_scan.refuse_other_content("parquet")
+    compression.refuse(file_scan)
+    counts = _count_by_group(_open(file_scan))
+    decoding["ends"] = list(accumulate(counts))
     return sum(counts)
 
 
-def read_rows(file: IO[bytes], path: str, how: How, start: int, end: int) -> Iterator[Any]:
+def read_rows(
+    file: IO[bytes], path: str, decoding: Decoding, start: int, end: int
+) -> Iterator[Any]:
     """Yield a range of rows. Their row groups are read from the beginning."""
-    current = FileScan(file, path, how | {"warnings": []}, BytesIO)
-    parquet_file = _open(current)
+    file_scan = FileScan(file, path, decoding | {"warnings": []}, BytesIO)
+    parquet_file = _open(file_scan)
     group_start = 0
     for group, count in enumerate(_count_by_group(parquet_file)):
         if group_start < end and start < group_start + count:
-            batches = _read_group(current, parquet_file, group, skip=max(0, start - group_start))
+            batches = _read_group(file_scan, parquet_file, group, skip=max(0, start - group_start))
             first = max(start, group_start)
-            yield from islice(tables.read_rows(current, batches, first + 1), end - first)
+            yield from islice(tables.read_rows(file_scan, batches, first + 1), end - first)
         group_start += count
-    for warning in current.how["warnings"]:
+    for warning in file_scan.decoding["warnings"]:
         _warn_once(warning)
 
 
@@ -55,13 +57,16 @@ def _warn_once(warning: str) -> None:
     log.warning("%s", warning)
 
 
-def _open(current: FileScan) -> Any:
+def _open(file_scan: FileScan) -> Any:
     parquet = import_package("pyarrow.parquet")
-    with tables.reporting_damage(current, "it as parquet"):
+    with tables.report_damage(file_scan, "it as parquet"):
         parquet_file = parquet.ParquetFile(
-            current.file, buffer_size=_READ_BYTES, pre_buffer=False, page_checksum_verification=True
+            file_scan.file,
+            buffer_size=_READ_BYTES,
+            pre_buffer=False,
+            page_checksum_verification=True,
         )
-        tables.choose_columns(current, parquet_file.schema_arrow.names)
+        tables.choose_columns(file_scan, parquet_file.schema_arrow.names)
     return parquet_file
 
 
@@ -71,14 +76,14 @@ def _count_by_group(parquet_file: Any) -> list[int]:
     return [parquet_file.metadata.row_group(group).num_rows for group in groups]
 
 
-def _read_group(current: FileScan, parquet_file: Any, group: int, skip: int = 0) -> Iterator[Any]:
+def _read_group(file_scan: FileScan, parquet_file: Any, group: int, skip: int = 0) -> Iterator[Any]:
     """Yield the record batches of a row group, without its first `skip` rows."""
     facts = parquet_file.metadata.row_group(group)
     fitting_rows = tables.BATCH_BYTES * facts.num_rows // max(1, facts.total_byte_size)
     batches = parquet_file.iter_batches(
-        batch_size=min(max(1, fitting_rows), _MOST_BATCH_ROWS),
+        batch_size=min(max(1, fitting_rows), _MAX_BATCH_ROWS),
         row_groups=[group],
-        columns=current.how["columns"],
+        columns=file_scan.decoding["columns"],
         use_threads=False,
     )
     count = 0

@@ -1,4 +1,4 @@
-"""Holds what the scans of all formats share: the open file, its copy, errors and warnings."""
+"""Provide what the scans of all formats share: the open file, its copy, errors and warnings."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import IO, Any
 
 from runtime.errors import ConfigError, DatasetError
 
-How = dict[str, Any]
-"""How one file is read: the options of `register`, and the notes of its scan. It fits in JSON."""
+Decoding = dict[str, Any]
+"""The JSON data needed to decode one file: the options of `register` and the notes of its scan."""
 
 Decoder = Callable[[bytes], Any]
 
@@ -26,11 +26,11 @@ class FileScan:
     """One pass over one file."""
 
     def __init__(
-        self, file: IO[bytes], path: str, how: How, create_copy: Callable[[], IO[bytes]]
+        self, file: IO[bytes], path: str, decoding: Decoding, create_copy: Callable[[], IO[bytes]]
     ) -> None:
         self.file = file
         self.path = path
-        self.how = how
+        self.decoding = decoding
         self._create_copy = create_copy
         self._copy: IO[bytes] | None = None
         self._warned: set[str] = set()
@@ -83,12 +83,12 @@ class FileScan:
         """Note a warning, unless the file has one of this kind already."""
         if kind not in self._warned:
             self._warned.add(kind)
-            self.how.setdefault("warnings", []).append(str(self.error(doubt, row)))
+            self.decoding.setdefault("warnings", []).append(str(self.error(doubt, row)))
 
     def forget_warnings(self) -> None:
         """Drop the warnings of a reading that was given up."""
         self._warned.clear()
-        self.how.pop("warnings", None)
+        self.decoding.pop("warnings", None)
 
 
 def is_system_error(error: Exception) -> bool:

@@ -1,4 +1,4 @@
-"""Turns the record batches of parquet and Arrow files into rows, and those into a copy."""
+"""Turn the record batches of parquet and Arrow files into rows, and those into a copy."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 from runtime.datasets.formats import packing
 from runtime.datasets.formats.scanning import (
     Decoder,
+    Decoding,
     FileScan,
-    How,
     import_package,
     is_system_error,
 )
-from runtime.errors import RuntimeFault
+from runtime.errors import DatasetError, RuntimeFault
 
 BATCH_BYTES = 2 << 20
 """About this much of a table becomes Python objects at a time, which can take ten times more."""
@@ -25,7 +25,7 @@ _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
 
 def choose_columns(scan: FileScan, names: list[str]) -> None:
     """Note the columns to read, given the names of all that the file has."""
-    columns = list(dict.fromkeys(scan.how.get("columns") or names))
+    columns = list(dict.fromkeys(scan.decoding.get("columns") or names))
     for column in columns:
         if column not in names:
             outer = str(column).partition(".")[0]
@@ -33,23 +33,24 @@ def choose_columns(scan: FileScan, names: list[str]) -> None:
             raise scan.error(f"has no column {column!r}, but {names}{advice}")
         if names.count(column) > 1:
             raise scan.error(f"has two columns named {column!r}; choose others with columns=")
-    scan.how["columns"] = columns
+    scan.decoding["columns"] = columns
 
 
-def hide_uneven_index(hows: Sequence[How]) -> None:
+def hide_uneven_index(decodings: Sequence[Decoding]) -> None:
     """Leave out the index that pandas has stored in only some files, as it does after a filter."""
-    tables = [how for how in hows if how.get("columns")]
+    tables = [decoding for decoding in decodings if decoding.get("columns")]
     indexes = [
-        {name for name in how["columns"] if _PANDAS_INDEX.fullmatch(str(name))} for how in tables
+        {name for name in decoding["columns"] if _PANDAS_INDEX.fullmatch(str(name))}
+        for decoding in tables
     ]
     shared = set.intersection(*indexes) if indexes else set()
-    for how, index in zip(tables, indexes, strict=True):
+    for decoding, index in zip(tables, indexes, strict=True):
         if index != shared:
-            how["hidden"] = sorted(index - shared)
+            decoding["hidden"] = sorted(index - shared)
 
 
 @contextmanager
-def reporting_damage(scan: FileScan, what: str, row: int | None = None) -> Iterator[None]:
+def report_damage(scan: FileScan, what: str, row: int | None = None) -> Iterator[None]:
     """Turn the errors of pyarrow into a `DatasetError` that says `what` cannot be read."""
     arrow_error = import_package("pyarrow").ArrowException
     try:
@@ -65,7 +66,7 @@ def reporting_damage(scan: FileScan, what: str, row: int | None = None) -> Itera
 def read_rows(scan: FileScan, batches: Iterator[Any], row: int = 1) -> Iterator[dict[str, Any]]:
     """Yield the rows of record batches, with pyarrow's values. `row` is the first one's number."""
     while True:
-        with reporting_damage(scan, "the rows from here on", row):
+        with report_damage(scan, "the rows from here on", row):
             batch = next(batches, None)
         if batch is None:
             return
@@ -78,9 +79,10 @@ def read_rows(scan: FileScan, batches: Iterator[Any], row: int = 1) -> Iterator[
 
 
 def _convert_batch(scan: FileScan, batch: Any, first_row: int) -> list[dict[str, Any]]:
+    """Return the rows of a record batch as dicts, without the hidden columns."""
     rows: list[dict[str, Any]] = [{} for _ in range(len(batch))]
-    for name in scan.how["columns"]:
-        if name in scan.how.get("hidden", ()):
+    for name in scan.decoding["columns"]:
+        if name in scan.decoding.get("hidden", ()):
             continue
         values = _convert_column(scan, name, batch.column(name), first_row)
         for row, value in zip(rows, values, strict=True):
@@ -89,13 +91,14 @@ def _convert_batch(scan: FileScan, batch: Any, first_row: int) -> list[dict[str,
 
 
 def _convert_column(scan: FileScan, name: str, column: Any, first_row: int) -> list[Any]:
+    """Return the values of a column as Python objects."""
     values: list[Any] = []
     try:
         values = column.to_pylist()
     except (import_package("pyarrow").ArrowException, ValueError, OverflowError, KeyError):
         # Go value by value, to mend what can be mended, and else to name the row.
         for index in range(len(column)):
-            with reporting_damage(scan, f"the value of {name!r}", first_row + index):
+            with report_damage(scan, f"the value of {name!r}", first_row + index):
                 values.append(_drop_nanoseconds(column[index]))
         doubt = f"{name!r} has nanoseconds, which are cut to microseconds; pandas would keep them"
         scan.warn(f"nanoseconds of {name}", doubt)
@@ -130,21 +133,23 @@ def _drop_nanoseconds(scalar: Any) -> Any:
 
 def write_copy(scan: FileScan, rows: Iterable[dict[str, Any]]) -> Iterator[int]:
     """Write each row to the copy as a record of its own, and yield the marks."""
-    return scan.write_copy(_pack_rows(scan, rows))
+    return scan.write_copy(pack_rows(scan.path, rows))
 
 
-def _pack_rows(scan: FileScan, rows: Iterable[dict[str, Any]]) -> Iterator[bytes]:
+def pack_rows(path: str, rows: Iterable[dict[str, Any]], first_row: int = 1) -> Iterator[bytes]:
+    """Pack each row as a record. An error names `path` and the row, counted from `first_row`."""
     pack = packing.make_packer()
-    for number, row in enumerate(rows, 1):
+    for number, row in enumerate(rows, first_row):
         try:
             yield pack(row)
         except TypeError as error:
-            raise scan.error(f"{error}; choose the other columns with columns=", number) from None
+            problem = f"{error}; choose the other columns with columns="
+            raise DatasetError(f"{path}, row {number}: {problem}", path, number) from None
 
 
-def make_decoder(how: How) -> Decoder:
+def make_decoder(decoding: Decoding) -> Decoder:
     """Return the decoder of a record in the copy."""
-    hidden = how.get("hidden")
+    hidden = decoding.get("hidden")
     if not hidden:
         return packing.unpack
 

@@ -1,4 +1,4 @@
-"""Reads plain text: each line that is not empty is a sample."""
+"""Read plain text: each line that is not empty is a sample."""
 
 from __future__ import annotations
 
@@ -7,21 +7,22 @@ from collections.abc import Iterator
 from itertools import islice
 
 from runtime.datasets.formats.lines import BLANK, LineReader
-from runtime.datasets.formats.scanning import Decoder, FileScan, How
+from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
 
 
-def scan(current: FileScan) -> Iterator[int]:
+def scan(file_scan: FileScan) -> Iterator[int]:
     """Yield the marks of the lines."""
-    return _mark_lines(current, LineReader(current))
+    return _mark_lines(file_scan, LineReader(file_scan))
 
 
-def rescan(current: FileScan, start: int) -> Iterator[int]:
+def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
     """Yield the marks after the mark `start`."""
-    return islice(_mark_lines(current, LineReader(current, start)), 1, None)
+    return islice(_mark_lines(file_scan, LineReader(file_scan, start)), 1, None)
 
 
-def _mark_lines(current: FileScan, lines: LineReader) -> Iterator[int]:
-    is_guessed = "split_at_cr" not in current.how
+def _mark_lines(file_scan: FileScan, lines: LineReader) -> Iterator[int]:
+    """Yield the marks around the lines that are not empty, and warn of doubtful line ends."""
+    is_guessed = "split_at_cr" not in file_scan.decoding
 
     # A mark is held back until the next row begins, since a row may go on after a stray CR.
     mark = lines.end
@@ -36,21 +37,21 @@ def _mark_lines(current: FileScan, lines: LineReader) -> Iterator[int]:
                 "has a carriage return within the line, which stays in the sample. "
                 "split_at_cr=True ends a line there, and split_at_cr=False confirms this reading"
             )
-            current.warn("line ends", doubt, lines.row)
+            file_scan.warn("line ends", doubt, lines.row)
         if is_guessed and lines.ends_with_cr and line[-1] == "\n":
             doubt = (
                 "ends with a line feed, but most lines end with a carriage return, and both end a "
                 "sample. With split_at_cr=False only line feeds do"
             )
-            current.warn("line ends", doubt, lines.row)
+            file_scan.warn("line ends", doubt, lines.row)
         mark = lines.end
         marked_row = lines.row
     yield mark
 
 
-def make_decoder(how: How) -> Decoder:
+def make_decoder(decoding: Decoding) -> Decoder:
     """Return the decoder of a line, which drops its end and the empty lines before it."""
-    encoding = how["encoding"]
+    encoding = decoding["encoding"]
 
     def decode(data: bytes) -> str:
         line = data.decode(encoding).strip("\r\n")

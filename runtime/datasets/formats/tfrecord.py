@@ -1,26 +1,26 @@
-"""Reads TFRecord files: each record is its length, a checksum, its bytes, and their checksum."""
+"""Read TFRecord files: each record is its length, a checksum, its bytes, and their checksum."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from runtime.datasets.formats.scanning import Decoder, FileScan, How, import_package
+from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan, import_package
 
 _LENGTH_BYTES = 8
 _CHECKSUM_BYTES = 4
 _HEADER_BYTES = _LENGTH_BYTES + _CHECKSUM_BYTES
 
 
-def scan(current: FileScan) -> Iterator[int]:
+def scan(file_scan: FileScan) -> Iterator[int]:
     """Check each record, and yield the marks."""
     yield 0
-    yield from rescan(current, 0)
+    yield from rescan(file_scan, 0)
 
 
-def rescan(current: FileScan, start: int) -> Iterator[int]:
+def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
     """Yield the marks after the mark `start`."""
     unwrap = _make_unwrapper()
-    file = current.file
+    file = file_scan.file
     file.seek(start)
     row = 1
     while header := file.read(_HEADER_BYTES):
@@ -29,12 +29,12 @@ def rescan(current: FileScan, start: int) -> Iterator[int]:
             unwrap(file.read(length + _CHECKSUM_BYTES))
         except ValueError:
             problem = "the record is damaged or cut off, or this is no TFRecord file"
-            raise current.error(problem, row) from None
+            raise file_scan.error(problem, row) from None
         yield file.tell()
         row += 1
 
 
-def make_decoder(how: How) -> Decoder:
+def make_decoder(decoding: Decoding) -> Decoder:
     """Return the decoder of a record, which checks its bytes again."""
     unwrap = _make_unwrapper()
     return lambda record: unwrap(record[_HEADER_BYTES:])

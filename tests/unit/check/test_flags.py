@@ -2,13 +2,13 @@
 
 import argparse
 
-from runtime.check.flags import add_flags, launch_options
+from runtime.check.flags import add_flags, read_launch_options
 
 
 def parse(words, env):
     parser = argparse.ArgumentParser()
     add_flags(parser)
-    return launch_options(parser.parse_args(words), env)
+    return read_launch_options(parser.parse_args(words), env)
 
 
 def test_flags_and_variables_mean_what_they_mean_for_launch():

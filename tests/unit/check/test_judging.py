@@ -6,7 +6,7 @@ import pytest
 
 from runtime.check import workers
 from runtime.check.judging import has_failed, judge
-from runtime.check.judging_jobs import bus_bandwidth
+from runtime.check.judging_jobs import compute_bus_bandwidth
 from runtime.check.records import (
     Check,
     CheckStep,
@@ -244,7 +244,7 @@ def test_a_step_that_was_interrupted_has_not_failed():
 
 @pytest.mark.parametrize(("ranks", "expected"), [(1, 0), (2, 100), (8, 175)])
 def test_bus_bandwidth_is_that_of_nccl_tests(ranks, expected):
-    assert bus_bandwidth(10**9, 0.01, ranks) == pytest.approx(expected)
+    assert compute_bus_bandwidth(10**9, 0.01, ranks) == pytest.approx(expected)
 
 
 def test_a_result_is_found_behind_other_output():

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime import ConsistentHash, DatasetRegistry, MisuseError, ShardManager
-from runtime.datasets.order import EpochOrder, shuffled
-from runtime.datasets.shares import share_of
+from runtime.datasets.order import EpochOrder, make_shuffled_order
+from runtime.datasets.shares import compute_share
 
 
 def owners(manager, workers, epoch=0):
@@ -58,7 +58,7 @@ def test_weights():
 @given(st.lists(st.integers(1, 1000), min_size=1, max_size=40), st.integers(1, 24))
 def test_files_are_balanced_to_one_file(sizes, count):
     shares = [
-        share_of(rank, tuple((str(n), 1) for n in range(count)), range(len(sizes)), sizes)
+        compute_share(rank, tuple((str(n), 1) for n in range(count)), range(len(sizes)), sizes)
         for rank in range(count)
     ]
     loads = [sum(sizes[file] for file in share) for share in shares]
@@ -73,13 +73,13 @@ def test_positions_cover_the_samples(total, size, epoch):
     found = [
         order.shards[place] * size + at
         for position in range(total)
-        for place, at, _ in order.runs(position, position + 1)
+        for place, at, _ in order.split_into_runs(position, position + 1)
     ]
     assert sorted(found) == list(range(total))
 
 
 def test_the_order_is_the_same_in_every_release():
-    assert shuffled(8, 1, 0) == [2, 4, 0, 1, 5, 3, 7, 6] != shuffled(8, 1, 1)
+    assert make_shuffled_order(8, 1, 0) == [2, 4, 0, 1, 5, 3, 7, 6] != make_shuffled_order(8, 1, 1)
 
 
 def test_the_ring():

@@ -31,7 +31,7 @@ def read_all(*files, **options):
 
 
 def test_any_range_of_rows_is_read(monkeypatch):
-    monkeypatch.setattr(parquet, "_MOST_BATCH_ROWS", 2)
+    monkeypatch.setattr(parquet, "_MAX_BATCH_ROWS", 2)
     file = BytesIO(write({"n": range(8)}, row_group_size=3))
     for start in range(8):
         for end in range(start, 9):

@@ -53,8 +53,8 @@ class Rank:
             self.cursor.finish()
             return []
         task = self.ahead.popleft()
-        self.cursor.mark, order = (task, task.end), self.run.index.order(task.epoch)
-        runs = order.runs(task.start, task.end)
+        self.cursor.mark, order = (task, task.end), self.run.index.make_order(task.epoch)
+        runs = order.split_into_runs(task.start, task.end)
         return [
             (task.epoch, order.shards[place] * self.run.index.shard_size + n)
             for place, *ends in runs
@@ -162,7 +162,7 @@ def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path
             ledger.handle(decode_request(ledger, message), CallId(peer, 0), 0)[0].value
         )
         monkeypatch.setattr(registry, "get_link", lambda _: link)
-        monkeypatch.setattr(registry, "_said", memories[peer], raising=False)
+        monkeypatch.setattr(registry, "_last_facts", memories[peer], raising=False)
         registry.DatasetRegistry().register("d", tmp_path, "text", shuffle=True, seed=seed)
         return registry.DatasetRegistry().statistics("d").version
 

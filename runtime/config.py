@@ -1,8 +1,8 @@
-"""Settings: frozen records, filled from a file and the environment.
+"""Read the runtime's settings from a file and from the environment.
 
-Precedence, low to high: default, file, environment, argument. The file is `--config`, else
-`RUNTIME_CONFIG`, else `./runtime.toml` if there is one; the variables are `RUNTIME_<SECTION>_<KEY>`.
-An unknown key, or a value that is not allowed, is a `ConfigError` that names file and key.
+A variable `RUNTIME_<SECTION>_<KEY>` overrides the file, which overrides the default. The file is
+`--config`, else `RUNTIME_CONFIG`, else `./runtime.toml` if there is one. An unknown key or a wrong
+value is a `ConfigError` that names the file and the key.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from runtime.base import ranks
+from runtime.base.checks import parse_choice, parse_int
 from runtime.base.logs import LogSpec
-from runtime.base.textfile import parse_toml, read_text
+from runtime.base.textfile import read_text
+from runtime.base.toml import parse_toml
 from runtime.errors import ConfigError, suggest_name
 
 DEFAULT_FILE = "runtime.toml"
@@ -24,26 +26,27 @@ GROUP_LIMIT_VARIABLE = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
 
 @dataclass(frozen=True)
 class CoordinatorConfig:
-    """How the control plane tells the living from the dead. Milliseconds."""
+    """The section `[coordinator]`: the heartbeats, by which a silent host is found lost."""
 
     heartbeat_interval_ms: int = 1000
     heartbeat_timeout_ms: int = 30_000
     address: str = "127.0.0.1:50051"
-    """Of a standing coordinator."""
+    """Where a standing coordinator listens."""
 
 
 @dataclass(frozen=True)
 class CheckpointConfig:
-    """Defaults of a `CheckpointManager`: keep the newest n, compress or not. `interval_steps` has no effect."""
+    """The section `[checkpoint]`: the defaults of a `CheckpointManager`."""
 
     interval_steps: int = 1000
+    """Accepted for older files. It has no effect."""
     keep_last_n: int = 5
     compression: str = "none"
 
 
 @dataclass(frozen=True)
 class StorageConfig:
-    """Where checkpoints go unless the program says so. `timeout_s`: how long S3 may be silent in one request."""
+    """The section `[storage]`: where checkpoints go unless the program names a place."""
 
     backend: str = "local"
     path: str = ""
@@ -51,22 +54,23 @@ class StorageConfig:
     region: str = ""
     endpoint_url: str = ""
     timeout_s: int = 60
+    """How long S3 may be silent during one request."""
 
 
 @dataclass(frozen=True)
 class DatasetConfig:
-    """How datasets are cut into shards, fetched from S3, and cached."""
+    """The section `[dataset]`: how datasets are cut into shards, fetched from S3, and cached."""
 
     default_shard_size: int = 10_000
     prefetch_shards: int = 2
     cache_dir: str = ""
-    """Where indexes and converted files are kept. Empty: in the user's cache folder."""
+    """Where indexes and converted files are kept. If empty, in the user's cache folder."""
     cache_limit_gib: int = 50
 
 
 @dataclass(frozen=True)
 class ProcessGroupConfig:
-    """How long the ranks of a process group have to meet and to connect."""
+    """The section `[process_group]`: how long ranks may take to meet and to connect."""
 
     start_timeout_s: int = 600
 
@@ -85,24 +89,32 @@ class Config:
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Config:
-        """What the file says, over the defaults, below the environment. Raises `ConfigError`."""
+        """Read the settings from a file. Variables still override it. Raise `ConfigError`."""
         name = os.fspath(path)
-        return load_config(_read(name), name, os.environ)
+        return load_config(_read_file(name), name, os.environ)
 
     def louder(self, steps: int) -> Config:
-        """The same with the general log level `steps` lower (of `-v`), or higher if negative (of `-q`)."""
-        level = min(50, max(10, self.log.level - 10 * steps))
+        """Return these settings with a log that is more verbose by `steps` levels.
+
+        Each `-v` is one step, and each `-q` a negative one.
+        """
+        level = self.log.level - _LEVEL_STEP * steps
+        level = max(_LEVELS["debug"], min(level, _LEVELS["critical"]))
         return replace(self, log=replace(self.log, level=level))
 
 
 def read_config(path: str | None = None, env: Mapping[str, str] | None = None) -> Config:
-    """The settings of this process: of the file `path`, else that of `RUNTIME_CONFIG`, else of
-    `./runtime.toml` if there is one. Raises `ConfigError`."""
-    env = os.environ if env is None else env
-    name = path or env.get("RUNTIME_CONFIG") or ""
-    if not name and not os.path.exists(DEFAULT_FILE):
+    """Read the settings of this process. Raise `ConfigError` if any is wrong.
+
+    The file is `path`, else `RUNTIME_CONFIG`, else `./runtime.toml` if there is one.
+    """
+    if env is None:
+        env = os.environ
+    path = path or env.get("RUNTIME_CONFIG")
+    if not path and not os.path.exists(DEFAULT_FILE):
         return load_config("", "", env)
-    return load_config(_read(name or DEFAULT_FILE), name or DEFAULT_FILE, env)
+    path = path or DEFAULT_FILE
+    return load_config(_read_file(path), path, env)
 
 
 own_rank = ranks.get_rank
@@ -110,7 +122,7 @@ own_world_size = ranks.get_world_size
 own_role = ranks.get_role
 
 
-def _read(name: str) -> str:
+def _read_file(name: str) -> str:
     try:
         return read_text(name)
     except OSError as error:
@@ -133,7 +145,10 @@ _SECTIONS: dict[str, dict[str, type | tuple[str, ...]]] = {
     "process_group": {"start_timeout_s": int},
     "storage": {
         "backend": ("local", "s3"),
-        **dict.fromkeys(("path", "bucket", "region", "endpoint_url"), str),
+        "path": str,
+        "bucket": str,
+        "region": str,
+        "endpoint_url": str,
         "timeout_s": int,
     },
 }
@@ -141,19 +156,25 @@ _SECTIONS: dict[str, dict[str, type | tuple[str, ...]]] = {
 
 
 def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
-    """Settings from a file's text and an environment. Raises one `ConfigError` for all mistakes."""
-    tables = parse_toml(document, source) if document else {}
-    problems: list[str] = []
-    values = _values(tables, source, env, problems)
+    """Build the settings from a file's text and an environment.
+
+    `source` names the file in messages. Raise one `ConfigError` that lists all mistakes.
+    """
+    reader = _SettingsReader()
+    if document:
+        reader.read_file(parse_toml(document, source), source)
+    reader.read_variables(env)
+
+    values = reader.values
     config = Config(
-        CoordinatorConfig(**values["coordinator"]),
-        CheckpointConfig(**values["checkpoint"]),
-        source=source,
+        coordinator=CoordinatorConfig(**values["coordinator"]),
+        checkpoint=CheckpointConfig(**values["checkpoint"]),
         dataset=DatasetConfig(**values["dataset"]),
         storage=StorageConfig(**values["storage"]),
         process_group=ProcessGroupConfig(**values["process_group"]),
+        source=source,
     )
-    problems += _contradictions(config)
+    problems = reader.problems + _find_contradictions(config)
     try:
         config = replace(config, log=parse_log_spec(env.get("RUNTIME_LOG", "")))
     except ConfigError as error:
@@ -163,88 +184,103 @@ def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
     return config
 
 
-def _values(
-    tables: Mapping[str, Any], source: str, env: Mapping[str, str], problems: list[str]
-) -> dict[str, dict[str, Any]]:
-    """By section and key, what the file and then the variables say. Mistakes go to `problems`."""
-    values: dict[str, dict[str, Any]] = {section: {} for section in _SECTIONS}
+class _SettingsReader:
+    """The values read so far, by section and key, and the mistakes that were found."""
 
-    def take(section: str, key: str, value: Any, where: str, *, variable: bool = False) -> None:
+    def __init__(self) -> None:
+        self.values: dict[str, dict[str, Any]] = {section: {} for section in _SECTIONS}
+        self.problems: list[str] = []
+
+    def read_file(self, tables: Mapping[str, Any], source: str) -> None:
+        """Take the values of a parsed TOML file."""
+        for section, table in tables.items():
+            if section not in _SECTIONS:
+                suggestion = suggest_name(section, _SECTIONS)
+                allowed = ", ".join(f"[{name}]" for name in _SECTIONS)
+                self.problems.append(
+                    f"{source}: {section}: unknown section{suggestion}; allowed are {allowed}"
+                )
+            elif not isinstance(table, dict):
+                self.problems.append(f"{source}: {section}: must be a section, [{section}]")
+            else:
+                for key, value in table.items():
+                    self._set(section, key, value, f"{source}: [{section}] {key}")
+
+    def read_variables(self, env: Mapping[str, str]) -> None:
+        """Take the values of the `RUNTIME_<SECTION>_<KEY>` variables that are not empty."""
+        for section, keys in _SECTIONS.items():
+            for key in keys:
+                variable = f"RUNTIME_{section}_{key}".upper()
+                text = env.get(variable, "").strip()
+                if text:
+                    self._set(section, key, text, variable, is_variable=True)
+
+    def _set(
+        self, section: str, key: str, value: Any, where: str, *, is_variable: bool = False
+    ) -> None:
+        """Check and keep one value, or record a mistake that begins with `where`."""
         keys = _SECTIONS[section]
-        allowed, meant = keys.get(key), value
-        if allowed is int and variable and value.isdecimal():
-            meant = int(value)
-        elif isinstance(allowed, tuple) and isinstance(value, str):
-            meant = value.lower()
         if key not in keys:
-            problems.append(
-                f"{where}: unknown key{suggest_name(key, keys)}; allowed are {', '.join(keys)}"
-            )
-        elif allowed is str and not isinstance(meant, str):
-            problems.append(f"{where} = {value!r}: must be a text in quotes")
-        elif isinstance(allowed, tuple) and meant not in allowed:
-            problems.append(f"{where} = {value!r}: must be one of {', '.join(allowed)}")
-        elif allowed is int and (type(meant) is not int or meant < 1):
-            problems.append(f"{where} = {value!r}: must be a whole number of at least 1")
-        else:
-            values[section][key] = meant
-
-    for section, table in tables.items():
-        if section not in _SECTIONS:
-            allowed = ", ".join(f"[{name}]" for name in _SECTIONS)
-            problems.append(
-                f"{source}: {section}: unknown section{suggest_name(section, _SECTIONS)}; "
-                f"allowed are {allowed}"
-            )
-        elif not isinstance(table, dict):
-            problems.append(f"{source}: {section}: must be a section, [{section}]")
-        else:
-            for key, value in table.items():
-                take(section, key, value, f"{source}: [{section}] {key}")
-    for section, keys in _SECTIONS.items():
-        for key in keys:
-            name = f"RUNTIME_{section}_{key}".upper()
-            if text := env.get(name, "").strip():
-                take(section, key, text, name, variable=True)
-    return values
+            suggestion = suggest_name(key, keys)
+            self.problems.append(f"{where}: unknown key{suggestion}; allowed are {', '.join(keys)}")
+            return
+        try:
+            self.values[section][key] = _convert(value, keys[key], is_variable)
+        except ValueError as error:
+            self.problems.append(f"{where} = {value!r}: {error}")
 
 
-def _contradictions(config: Config) -> list[str]:
-    times = config.coordinator
-    if times.heartbeat_timeout_ms >= 2 * times.heartbeat_interval_ms:
+def _convert(value: Any, allowed: type | tuple[str, ...], is_variable: bool) -> Any:
+    """Return `value` as its key holds it. Raise `ValueError` with what is allowed."""
+    if isinstance(allowed, tuple):
+        return parse_choice(value, allowed)
+    if allowed is str:
+        if not isinstance(value, str):
+            raise ValueError("must be a text in quotes")
+        return value
+    # A variable is always text. In a file, a number in quotes is a mistake.
+    return parse_int(value if is_variable else repr(value), minimum=1)
+
+
+def _find_contradictions(config: Config) -> list[str]:
+    """List the mistakes that lie in a combination of settings."""
+    interval_ms = config.coordinator.heartbeat_interval_ms
+    timeout_ms = config.coordinator.heartbeat_timeout_ms
+    if timeout_ms >= 2 * interval_ms:
         return []
     return [
-        f"{config.source or 'settings'}: [coordinator] heartbeat_timeout_ms = "
-        f"{times.heartbeat_timeout_ms}: must be at least twice heartbeat_interval_ms "
-        f"({times.heartbeat_interval_ms}), else one late heartbeat is a death"
+        f"{config.source or 'settings'}: [coordinator] heartbeat_timeout_ms = {timeout_ms}: "
+        f"must be at least twice heartbeat_interval_ms ({interval_ms}), "
+        "else one late heartbeat is a death"
     ]
 
 
-# RUNTIME_LOG
-
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "warn": 30, "error": 40, "critical": 50}
+_LEVEL_STEP = 10
 
 
 def parse_log_spec(text: str) -> LogSpec:
-    """Read "info,runtime.control=debug": a level for all, and levels by module. "" is warning.
+    """Read `RUNTIME_LOG`, such as "info,runtime.control=debug": one level for all, and exceptions.
 
-    A module may leave the package's name out: "control" is "runtime.control". Raises `ConfigError`.
+    The default level is warning. "control" is short for "runtime.control". Raise `ConfigError`.
     """
-    level = LogSpec().level
-    modules: dict[str, int] = {}
-    for part in (part.strip() for part in text.split(",")):
+    general_level = LogSpec().level
+    level_by_logger: dict[str, int] = {}
+    for part in map(str.strip, text.split(",")):
         if not part:
             continue
-        name, equals, word = part.rpartition("=")
-        found = _LEVELS.get(word.strip().lower())
-        name = name.strip()
-        if found is None or (equals and not name):
+        logger_name, equals_sign, level_name = part.rpartition("=")
+        logger_name = logger_name.strip()
+        level = _LEVELS.get(level_name.strip().lower())
+        if level is None or (equals_sign and not logger_name):
             allowed = ", ".join(name for name in _LEVELS if name != "warn")
             raise ConfigError(
                 f"RUNTIME_LOG={text!r}: {part!r} is not LEVEL or MODULE=LEVEL; levels are {allowed}"
             )
-        if not equals:
-            level = found
+        if not equals_sign:
+            general_level = level
+        elif logger_name.partition(".")[0] == "runtime":
+            level_by_logger[logger_name] = level
         else:
-            modules[name if name.partition(".")[0] == "runtime" else f"runtime.{name}"] = found
-    return LogSpec(level, tuple(modules.items()))
+            level_by_logger[f"runtime.{logger_name}"] = level
+    return LogSpec(general_level, tuple(level_by_logger.items()))

@@ -1,27 +1,30 @@
-"""Every error of ours, as one tree: whose fault it is and what can be done next.
+"""Define every error that this package raises on purpose, as one tree.
 
-    RuntimeFault                     anything that this package raises on purpose; `.reason` in words
-    ├─ MisuseError (ValueError)      the caller is wrong: bad argument, unknown role, wrong thread
-    │  ├─ ArgumentError (TypeError)  arguments do not fit the signature of what was called
-    │  └─ VersionConflict            a conditional `kv.put` met another version
-    ├─ NotExposedError (AttributeError)  the peer has no such method; lists what it has
-    ├─ RemoteError                   the handler over there raised
-    ├─ PeerLostError (ConnectionError)   the process that was called is gone
-    ├─ CallGroupError (ExceptionGroup)   calls to several members of a group failed
-    ├─ WorkerFailureError            one or more workers of a group failed
-    ├─ BarrierBroken                 a barrier cannot be completed any more
-    ├─ Timeout (TimeoutError)        waited as long as was asked
-    ├─ Closed, Full, Empty, LeaseLost    ends of queues and streams
-    ├─ ResourceInsufficientError     more was asked for than there is
-    ├─ RendezvousError, QuorumLost   control plane
-    ├─ CheckpointError               saving or loading failed
-    │  └─ CheckpointCorrupt          bytes are there but not those that were written
-    ├─ WireError (ValueError)        bytes of a peer that are not our protocol
-    └─ ConfigError (ValueError)      a file, a flag or a variable says something that is not allowed
+    RuntimeFault                         the base; `.reason` says what happened
+    ├─ MisuseError (ValueError)          the caller is wrong: bad argument, unknown role or thread
+    │  ├─ ArgumentError (TypeError)      the arguments do not fit the signature of what was called
+    │  └─ VersionConflict                a conditional `kv.put` met another version
+    ├─ NotExposedError (AttributeError)  the called process has no such method
+    ├─ RemoteError                       the called method raised
+    ├─ PeerLostError (ConnectionError)   the called process is gone
+    ├─ CallGroupError (ExceptionGroup)   calls to several members of a role failed
+    ├─ WorkerFailureError                one or more workers of a group or job failed
+    ├─ BarrierBroken                     a barrier can no longer be completed
+    ├─ Timeout (TimeoutError)            a wait lasted as long as the caller allowed
+    ├─ Closed, Full, Empty, LeaseLost    the states of queues and streams
+    ├─ ResourceInsufficientError         more was asked for than is free
+    ├─ RendezvousError, QuorumLost       the control plane could not form, or has broken up
+    ├─ CheckpointError                   saving or loading failed
+    │  └─ CheckpointCorrupt              the stored bytes are not those that were written
+    ├─ DatasetError (ValueError)         a dataset cannot be read
+    ├─ DataflowError                     an operator or a service of a pipeline failed
+    ├─ WireError (ValueError)            a peer sent something that is not our protocol
+    └─ ConfigError (ValueError)          a file, a flag or a variable has a wrong value
 
-Errors cross process borders, so each one is rebuilt from its `args` and its `__dict__`
-(`BaseException.__reduce__`): constructors must accept what they put into `args`.
-How a `RemoteError` is made from the wire is `wire.codec`'s business.
+Code tells errors apart by their class and attributes, never by their text.
+
+Errors travel between processes. Each is rebuilt from its `args` and its `__dict__`, so a
+constructor must accept what it puts into `args`. `wire/remote.py` builds `RemoteError`s.
 """
 
 from __future__ import annotations
@@ -31,10 +34,11 @@ from typing import Any, NamedTuple
 
 
 class RuntimeFault(Exception):
-    """Base of all errors of this package. `reason` says in words what happened."""
+    """The base of all errors of this package. `.reason` says in words what happened."""
 
     @property
     def reason(self) -> str:
+        """Return the error's message."""
         return str(self.args[0]) if self.args else type(self).__name__
 
     def __str__(self) -> str:
@@ -42,23 +46,28 @@ class RuntimeFault(Exception):
 
 
 class MisuseError(RuntimeFault, ValueError):
-    """The caller is wrong. The text names what was found and what would be right."""
+    """The caller has made a mistake. The message says what was wrong and what would be right."""
 
 
 class ArgumentError(MisuseError, TypeError):
-    """Arguments do not fit the signature of what was called, or cannot be sent."""
+    """The arguments do not fit the signature of the called method, or cannot be sent."""
 
 
 class VersionConflict(MisuseError):
-    """`kv.put(if_version=...)` met another version. `.key`, `.expected`, `.found`."""
+    """`kv.put(if_version=...)` has met another version.
+
+    `.key` has the version `.found`, and the caller `.expected` another.
+    """
 
     def __init__(self, reason: str, key: str = "", expected: int = 0, found: int = 0) -> None:
         super().__init__(reason)
-        self.key, self.expected, self.found = key, expected, found
+        self.key = key
+        self.expected = expected
+        self.found = found
 
 
 class NotExposedError(RuntimeFault, AttributeError):
-    """The peer exposes no method of that name. `.exposed` lists those it does expose."""
+    """The called process exposes no method of that name. `.exposed` lists those that it has."""
 
     def __init__(self, reason: str, exposed: Sequence[str] = ()) -> None:
         super().__init__(reason)
@@ -66,11 +75,13 @@ class NotExposedError(RuntimeFault, AttributeError):
 
 
 class RemoteError(RuntimeFault):
-    """A handler raised. Also an instance of the original class where that could be rebuilt.
+    """The called method has raised an error.
 
-    Attributes: `type_name` (qualified name of the original class), `message` (its text),
-    `remote_traceback` (text), `peer` (process id string), `role`, `rank`. Where the original error has an
-    attribute of such a name, or a `reason`, that one is seen; `str()` tells all of them always.
+    This is also an instance of the original class, if that could be rebuilt here. `.type_name` is
+    the qualified name of that class, `.message` its text, and `.remote_traceback` its traceback as
+    text. `.peer`, `.role` and `.rank` name the process that raised. If the original error has an
+    attribute of one of these names, or a `reason`, the original's value is kept. `str()` always
+    shows all of them.
     """
 
     def __init__(
@@ -83,25 +94,33 @@ class RemoteError(RuntimeFault):
         rank: int = -1,
     ) -> None:
         super().__init__(type_name, message, remote_traceback, peer, role, rank)
-        self.type_name, self.message, self.remote_traceback = type_name, message, remote_traceback
-        self.peer, self.role, self.rank = peer, role, rank
+        self.type_name = type_name
+        self.message = message
+        self.remote_traceback = remote_traceback
+        self.peer = peer
+        self.role = role
+        self.rank = rank
 
     @property
     def reason(self) -> str:
-        return f"{self.type_name}: {self.message}" if self.message else self.type_name
+        """Return the class and the text of the original error."""
+        if not self.message:
+            return self.type_name
+        return f"{self.type_name}: {self.message}"
 
     def __str__(self) -> str:
-        where = f" in {self.role}-{self.rank}" if self.role else f" in {self.peer}"
-        text = f"{self.reason} (raised{where})"
-        return (
-            f"{text}\n\nRemote traceback:\n{self.remote_traceback}"
-            if self.remote_traceback
-            else text
-        )
+        origin = f"{self.role}-{self.rank}" if self.role else self.peer
+        text = f"{self.reason} (raised in {origin})"
+        if not self.remote_traceback:
+            return text
+        return f"{text}\n\nRemote traceback:\n{self.remote_traceback}"
 
 
 class PeerLostError(RuntimeFault, ConnectionError):
-    """The called process is gone. `.cause` says why ("SIGKILL", "exit 1", "host unreachable")."""
+    """The called process is gone.
+
+    `.cause` says why, as in "SIGKILL", "exit 1" or "host unreachable".
+    """
 
     def __init__(
         self,
@@ -113,11 +132,15 @@ class PeerLostError(RuntimeFault, ConnectionError):
         cause: str = "",
     ) -> None:
         super().__init__(reason)
-        self.peer, self.role, self.rank, self.host, self.cause = peer, role, rank, host, cause
+        self.peer = peer
+        self.role = role
+        self.rank = rank
+        self.host = host
+        self.cause = cause
 
 
 class Failure(NamedTuple):
-    """One failed worker: who, where, why, and the last lines that it logged."""
+    """The record of one failed worker: who and where it was, why it failed, and its last output."""
 
     role: str
     rank: int
@@ -128,7 +151,10 @@ class Failure(NamedTuple):
 
 
 class WorkerFailureError(RuntimeFault):
-    """Workers of a group failed. `.failures` names each; `.partial` holds results by rank."""
+    """Workers of a group or a job have failed.
+
+    `.failures` has a `Failure` for each. `.partial` holds the results of the others, by rank.
+    """
 
     def __init__(
         self,
@@ -142,8 +168,11 @@ class WorkerFailureError(RuntimeFault):
 
 
 class CallGroupError(RuntimeFault, ExceptionGroup[Exception]):
-    """Members of a group failed in one call. `.exceptions` as in every group (so `except*` works);
-    `.failures` names each failed member, `.partial` holds the results of the others by index."""
+    """A call to several members of a role has failed in some of them.
+
+    It is an exception group, so `except*` works. `.failures` has a `Failure` for each failed
+    member. `.partial` holds the results of the others, by index.
+    """
 
     failures: list[Failure]
     partial: dict[int, Any]
@@ -165,27 +194,34 @@ class CallGroupError(RuntimeFault, ExceptionGroup[Exception]):
         partial: dict[int, Any] | None = None,
     ) -> None:
         super().__init__(reason, exceptions)
-        self.failures, self.partial = list(failures), dict(partial or {})
+        self.failures = list(failures)
+        self.partial = dict(partial or {})
 
     def derive(self, excs: Sequence[Exception]) -> CallGroupError:  # type: ignore[override]
+        """Return a group of only `excs`, with their failures. `except*` calls this."""
         kept = [failure for failure in self.failures if failure.error in excs]
         return CallGroupError(self.reason, excs, kept, self.partial)
 
 
 class BarrierBroken(RuntimeFault):
-    """`.name` of the barrier, `.missing` actor names that cannot arrive any more."""
+    """The barrier `.name` is broken, since the actors in `.missing` can no longer arrive."""
 
     def __init__(self, reason: str, name: str = "", missing: Sequence[str] = ()) -> None:
         super().__init__(reason)
-        self.name, self.missing = name, list(missing)
+        self.name = name
+        self.missing = list(missing)
 
 
 class Timeout(RuntimeFault, TimeoutError):
-    """Waited `.waited_s` seconds; the text says what for. `.taken`: items a `put` got in."""
+    """A wait has ended after `.waited_s` seconds without its result.
+
+    The message says what was awaited. After a `put`, `.taken` counts the items that got in.
+    """
 
     def __init__(self, reason: str, waited_s: float = 0.0, taken: int = 0) -> None:
         super().__init__(reason)
-        self.waited_s, self.taken = waited_s, taken
+        self.waited_s = waited_s
+        self.taken = taken
 
 
 class Closed(RuntimeFault):
@@ -193,7 +229,7 @@ class Closed(RuntimeFault):
 
 
 class Full(RuntimeFault):
-    """`put_nowait` found no room. `.taken` items went in."""
+    """`put_nowait` has found no room in the queue. `.taken` counts the items that got in."""
 
     def __init__(self, reason: str, taken: int = 0) -> None:
         super().__init__(reason)
@@ -201,19 +237,19 @@ class Full(RuntimeFault):
 
 
 class Empty(RuntimeFault):
-    """`get_nowait` on a closed and drained queue."""
+    """`get_nowait` was called on a queue that is closed and has no items left."""
 
 
 class LeaseLost(RuntimeFault):
-    """The lease had expired or was handed to another holder."""
+    """The lease has expired, or was given to another holder."""
 
 
 class ResourceInsufficientError(RuntimeFault):
-    """What was asked, what is free and who holds the rest stand in the text."""
+    """More GPUs were asked for than are free. The message says who holds the others."""
 
 
 class RendezvousError(RuntimeFault):
-    """A rendezvous did not come together. `.missing` names who was awaited."""
+    """Not everybody came to a rendezvous. `.missing` names those that were awaited."""
 
     def __init__(self, reason: str, missing: Sequence[str] = ()) -> None:
         super().__init__(reason)
@@ -225,40 +261,50 @@ class QuorumLost(RuntimeFault):
 
 
 class CheckpointError(RuntimeFault):
-    """Saving, loading or deleting a checkpoint failed. `.step`, `.piece` where known."""
+    """Saving, loading or deleting a checkpoint has failed.
+
+    `.step` and `.piece` name the step and the file, where they are known.
+    """
 
     def __init__(self, reason: str, step: int | None = None, piece: str = "") -> None:
         super().__init__(reason)
-        self.step, self.piece = step, piece
+        self.step = step
+        self.piece = piece
 
 
 class CheckpointCorrupt(CheckpointError):
-    """The bytes that were found are not those that were written."""
+    """The stored bytes of a checkpoint are not those that were written."""
 
 
 class DatasetError(RuntimeFault, ValueError):
-    """A dataset cannot be read. `.path`, `.row` where known."""
+    """A dataset cannot be read. `.path` and `.row` give the place, where it is known."""
 
     def __init__(self, reason: str, path: str = "", row: int | None = None) -> None:
         super().__init__(reason)
-        self.path, self.row = path, row
+        self.path = path
+        self.row = row
 
 
 class DataflowError(RuntimeFault):
-    """An operator or service of a pipeline has failed: `.operator`, `.replica`, and the `.packet` if there was one."""
+    """An operator or a service of a pipeline has failed.
+
+    `.operator` and `.replica` name it. `.packet` is the packet that it worked on, if any.
+    """
 
     def __init__(
         self, reason: str, operator: str = "", replica: int = 0, packet: object = None
     ) -> None:
         super().__init__(reason)
-        self.operator, self.replica, self.packet = operator, replica, packet
+        self.operator = operator
+        self.replica = replica
+        self.packet = packet
 
 
 class WireError(RuntimeFault, ValueError):
-    """Bytes of a peer that are not our protocol. The connection they came by ends; no other does.
+    """A peer has sent something that is not our protocol.
 
-    `.reason` is one of a few fixed phrases ("truncated", "version"), fit to be counted; `.detail` says
-    what was found this time.
+    Bytes that cannot be read end their connection, and no other. For those, `.reason` is one of a
+    few fixed phrases, such as "truncated" or "version", and `.detail` says what was found.
     """
 
     def __init__(self, reason: str, detail: str = "") -> None:
@@ -270,25 +316,33 @@ class WireError(RuntimeFault, ValueError):
 
 
 class ConfigError(RuntimeFault, ValueError):
-    """A setting is wrong: the text names file, line or key, what was found and what is allowed."""
+    """A setting is wrong. The message names its place, its value and what is allowed."""
 
 
 def suggest_name(name: str, known: Iterable[str], *, quoted: bool = False) -> str:
-    """ " (did you mean x?)" for a message, where `known` has something close to `name`; else "".
+    """Return " (did you mean x?)" if a `known` name is close to the misspelt `name`, else "".
 
-    `quoted`: in quotes, as names of Python are shown.
+    With `quoted`, the suggestion stands in quotes.
     """
-    import difflib  # only for messages: it would cost every start a millisecond
+    import difflib  # Only messages need it, and it would cost every start a millisecond.
 
-    # The dashes of options are like each other, which says nothing.
-    names = {other.lstrip("-"): other for other in known}
-    bare = name.lstrip("-")
-    close = [other for other in names if len(bare) > 2 and other.startswith(bare)]
-    close = close or difflib.get_close_matches(bare, names, n=1, cutoff=0.6)
-    if not close:
+    # All options begin with dashes, which must not count as a likeness.
+    known_by_bare_name = {other.lstrip("-"): other for other in known}
+    bare_name = name.lstrip("-")
+
+    # An abbreviation is a better guess than a similar spelling.
+    matches = []
+    if len(bare_name) > 2:
+        matches = [other for other in known_by_bare_name if other.startswith(bare_name)]
+    if not matches:
+        matches = difflib.get_close_matches(bare_name, known_by_bare_name, n=1, cutoff=0.6)
+    if not matches:
         return ""
-    found = names[close[0]]
-    return f" (did you mean {repr(found) if quoted else found}?)"
+
+    suggestion = known_by_bare_name[matches[0]]
+    if quoted:
+        suggestion = repr(suggestion)
+    return f" (did you mean {suggestion}?)"
 
 
 def join_names(names: list[str], limit: int = 20) -> str:

@@ -1,20 +1,20 @@
-"""What a job is: roles, what each of them runs, what it needs, what happens when it dies.
+"""Describe a job: its roles, what each role runs and needs, and what happens when a worker dies.
 
-`JobSpec` is a plain value: built by `JobBuilder`, read from a `job.toml`, or made by the launcher
-from a command line; it is validated once, where it is made, and never changed. Every mistake found
-stands in one `ConfigError`, a line each. `job_toml` reads and writes files; how the job is put on
-hosts is `plan.plan`'s business.
+A `JobSpec` is a frozen value. It comes from a `JobBuilder`, from a `job.toml` (`job_toml.py`), or
+from the launcher's command line, and it is validated once, where it is made. `plan/` places it on
+hosts.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
 from importlib import import_module
 from typing import Any, Literal
 
+from runtime.base import toml
 from runtime.errors import ConfigError, suggest_name
 
 Kind = Literal["elastic", "simple"]
@@ -23,21 +23,21 @@ Policy = Literal["gang", "one", "never"]
 
 @dataclass(frozen=True)
 class Entry:
-    """What a worker runs.
+    """The code that a worker runs.
 
-    `form`: "object" (`target` is "pkg.mod:obj", a function or a class), "script" (a path), "module"
-    (as `python -m`) or "program" (any executable, `--no-python`). `args` are the program's own
-    arguments (never those of an object).
+    `form` says what `target` is. For "object" it is a function or a class, as "pkg.mod:obj". For
+    "script" it is a path, for "module" a name as for `python -m`, and for "program" any executable.
+    `args` is the command line of a script, a module or a program.
     """
 
     form: Literal["object", "script", "module", "program"]
     target: str
     args: tuple[str, ...] = ()
     code: bytes = field(default=b"", repr=False)
-    """Of an object that travels by value: its pickle. `target` is only its name then."""
+    """The pickle of an object that travels by value. `target` is then only its name."""
 
     def __str__(self) -> str:
-        import shlex  # only messages and files need it
+        import shlex  # Only messages and files need it.
 
         module = ("-m",) if self.form == "module" else ()
         return shlex.join((*module, self.target, *self.args))
@@ -45,7 +45,11 @@ class Entry:
 
 @dataclass(frozen=True)
 class Resource:
-    """What one instance needs. cpu: cores; memory, disk: MiB; accelerator: devices (fractions allowed)."""
+    """What one worker needs.
+
+    `accelerator` counts GPUs, and may be a fraction. `cpu` counts cores. `memory` and `disk` are in
+    MiB.
+    """
 
     cpu: float = 0
     memory: float = 0
@@ -53,34 +57,52 @@ class Resource:
     accelerator: float = 0
     extra: Mapping[str, float] = field(default_factory=dict)
     implied: bool = field(default=False, compare=False, repr=False)
-    """`accelerator` follows from a collocation alone, so the job is not refused for it."""
+    """True if `accelerator` only follows from a collocation. The job is not refused for it."""
     no_device: bool = field(default=False, compare=False, repr=False)
-    """The job has said `accelerator = 0`: the role sees no GPU. One that says nothing sees all."""
+    """True if the job says `accelerator = 0`, which hides all GPUs. By default all are visible."""
+
+    def _to_table(self) -> dict[str, Any]:
+        """Return the amounts that a `job.toml` states for this resource."""
+        table = {}
+        for key in ("cpu", "memory", "disk", "accelerator", "extra"):
+            amount = getattr(self, key)
+            if amount:
+                table[key] = amount
+        if self.implied:
+            # Written down, the share would become a demand for which the job can be refused.
+            del table["accelerator"]
+        if self.no_device:
+            table["accelerator"] = 0
+        return table
 
 
 @dataclass(frozen=True)
 class Restart:
-    """What happens when an instance fails. gang: all of the role anew; one: that one; never: the job ends.
+    """What happens when a worker of a role fails.
 
-    `max`: how often per role (gang) or per instance (one).
+    The `policy` "gang" restarts all workers of the role, "one" restarts that worker, and "never"
+    ends the job. `max` limits the restarts: of the role for "gang", and of each worker for "one".
     """
 
     policy: Policy = "one"
     max: int = 3
     only_killed: bool = field(default=False, compare=False)
-    """The job says nothing of restarts: a worker that raised, or exited with an error code, is not restarted."""
+    """True if the job says nothing of restarts. Then a worker is restarted if it was killed, but
+    not if it raised or exited with an error code."""
 
 
 @dataclass(frozen=True)
 class RoleSpec:
-    """One role of a job."""
+    """One role of a job: a number of workers that run the same entry."""
 
     name: str
     kind: Kind
     entry: Entry
     total: int = 1
     per_group: int = 1
+    """The number of neighbouring ranks that must share a host."""
     driver: bool = True
+    """True if the job lasts until this role has returned."""
     env: Mapping[str, str] = field(default_factory=dict)
     resource: Resource = field(default_factory=Resource)
     restart: Restart = field(default_factory=lambda: Restart(only_killed=True))
@@ -88,28 +110,31 @@ class RoleSpec:
     comm_pre_check: bool = True
     group: str | None = None
     nnodes: tuple[int, int] | None = None
-    """Fewest and most nodes of an elastic role (`--nnodes MIN:MAX`); None: as many as it needs."""
+    """The fewest and most nodes of an elastic role. None means as many as it needs."""
     nproc_per_node: int | None = None
-    """Instances on one node; None: as the plan finds room."""
+    """The number of workers on each node. None lets the plan decide."""
     python: str | None = None
     workdir: str | None = None
     preload: tuple[str, ...] | None = None
-    """Modules that the fork server imports once; None: found out from the entry's imports."""
+    """The modules that the fork server imports. None derives them from the entry's imports."""
     start_method: Literal["fork", "spawn"] = "fork"
     init_process_group: bool = False
-    """Scripts and modules only: set up the process group before they run (`--init-process-group`)."""
+    """True if the process group is set up before a script or a module runs."""
     auto_visible_device: bool = True
     rank_based_gpu_selection: bool = False
-    """A simple role's workers take the GPU of their local rank, as an elastic role's do."""
+    """True if a simple role's workers select the GPU of their local rank, as elastic ones do."""
     sub_stage: tuple[str | int, ...] = ()
-    """For the role's own code to read."""
+    """Labels that only the role's own code reads."""
     node_group_failover: tuple[str, float] | None = None
-    """A label, which is only recorded, and how many seconds the role waits for a host to replace a lost one."""
+    """A label without effect, and the seconds that the role waits for a lost host's replacement."""
 
     @property
     def sets_up_process_group(self) -> bool:
-        """Whether the worker calls `init_process_group` before the entry: elastic roles only, objects
-        unless they said no, scripts (as under torchrun) only when asked to, programs never."""
+        """Tell whether a worker calls `init_process_group` before it runs the entry.
+
+        Only elastic roles do. For a function or a class it is the default. A script or a module
+        must ask for it, since under torchrun it makes the group itself.
+        """
         if self.kind != "elastic" or self.entry.form == "program":
             return False
         if self.entry.form == "object":
@@ -118,13 +143,37 @@ class RoleSpec:
 
     @property
     def checks_node(self) -> bool:
-        """Whether the worker runs the bounded node check first: object entries of elastic roles."""
+        """Tell whether a worker tests its node first, as those of elastic functions and classes do."""
         return self.kind == "elastic" and self.entry.form == "object" and self.comm_pre_check
+
+
+def role_to_table(role: RoleSpec) -> dict[str, Any]:
+    """Return the keys that a `job.toml` needs for `role`, without those at their default."""
+    table: dict[str, Any] = {"entry": str(role.entry), "kind": role.kind, "total": role.total}
+    defaults = RoleSpec(role.name, role.kind, role.entry)
+    for key in (role_field.name for role_field in fields(role)):
+        value = getattr(role, key)
+        if key not in table and value != getattr(defaults, key):
+            table[key] = value
+
+    # Three keys have a notation of their own.
+    if role.restart.only_killed:
+        table.pop("restart", None)
+    else:
+        table["restart"] = {"policy": role.restart.policy, "max": role.restart.max}
+    if role.nnodes:
+        fewest, most = role.nnodes
+        table["nnodes"] = f"{fewest}:{most}"
+    table.pop("resource", None)
+    amounts = role.resource._to_table()
+    if amounts:
+        table["resource"] = amounts
+    return table
 
 
 @dataclass(frozen=True)
 class JobSpec:
-    """A whole job. Two specs that say the same are equal."""
+    """The description of a whole job. Two specs with the same content are equal."""
 
     name: str
     roles: Mapping[str, RoleSpec]
@@ -134,18 +183,31 @@ class JobSpec:
     node_num: int | None = None
     device_per_node: int | None = None
     device_type: Literal["CPU", "GPU"] | None = None
-    """What the workers compute on; None: each finds out where it runs."""
+    """What the workers compute on. None lets each worker find out."""
     dl_type: Literal["PRE", "SFT", "RL", "MULTIMODAL"] = "SFT"
     stream_type: Literal["task", "data"] | None = None
 
     def to_toml(self) -> str:
-        """The job as a `job.toml`; `job_from_toml` makes an equal job of it.
+        """Write the job as a `job.toml`, from which `job_from_toml` makes an equal job.
 
-        Raises `ConfigError` when `config` holds what TOML has no notation for.
+        Raise `ConfigError` if TOML has no notation for a value of `config`, or for an entry.
         """
-        from runtime.job_toml import job_to_toml  # that module reads and writes these records
+        head: dict[str, Any] = {"name": self.name}
+        for key in ("node_num", "device_per_node", "device_type", "dl_type", "stream_type"):
+            value = getattr(self, key)
+            if value is not None:
+                head[key] = value
+        if self.collocations:
+            head["collocation"] = [sorted(names) for names in self.collocations]
 
-        return job_to_toml(self)
+        lines = toml.format_pairs(head)
+        lines += ["", "[config]", *toml.format_pairs(_config_to_table(self.config))]
+        lines += ["", "[global_env]", *toml.format_pairs(self.global_env)]
+        for role in self.roles.values():
+            _check_entry_can_be_written(role)
+            lines += ["", f"[roles.{toml.format_key(role.name)}]"]
+            lines += toml.format_pairs(role_to_table(role))
+        return "\n".join(lines) + "\n"
 
     def submit(
         self,
@@ -155,29 +217,51 @@ class JobSpec:
         detach: bool = False,
         **options: Any,
     ) -> Any:
-        """Run the job and give its exit code; unless `blocking`, give its `Run` at once. The job ends with this program.
+        """Run the job and return its exit code. The job ends at the latest with this program.
 
-        `detach`: it goes on by itself instead, and its `Run` is given when all workers run. `hosts`, `options`, and what is
-        raised: see `runtime.start`.
+        With `blocking=False`, return its `Run` at once. With `detach`, the job outlives this
+        program, and its `Run` is returned when all workers run. `runtime.start` describes `hosts`,
+        `options` and the errors.
         """
-        handle = import_module("runtime.api.run")  # the top layer: this record knows none of it
-        return handle.submit(
-            self, name, blocking and not detach, hosts=hosts, detach=detach, **options
-        )
+        # This is the one import that goes up the layers, so it is made at run time.
+        run_module = import_module("runtime.api.run")
+        waits = blocking and not detach
+        return run_module.submit(self, name, waits, hosts=hosts, detach=detach, **options)
 
     @property
     def driver_role(self) -> str:
-        """The role of programs that have started the job or attach to it."""
+        """Return the role of the programs that have started the job or attach to it."""
         return "_driver" if "driver" in self.roles else "driver"
 
 
+def _config_to_table(config: Any) -> Mapping[Any, Any]:
+    """Return the items of a config, which is a mapping, a dataclass or a namespace."""
+    if isinstance(config, Mapping):
+        return config
+    if is_dataclass(type(config)):
+        return asdict(config)
+    return dict(vars(config))
+
+
+def _check_entry_can_be_written(role: RoleSpec) -> None:
+    """Raise `ConfigError` if a `job.toml` cannot name the role's entry."""
+    if role.entry.form == "program":
+        raise ConfigError(
+            f"role {role.name}: a job.toml has no notation for programs (--no-python)"
+        )
+    if role.entry.code:
+        raise ConfigError(
+            f"role {role.name}: a job.toml can only name what is in a module, not {role.entry}"
+        )
+
+
 class OpenJob(JobSpec):
-    """A job that may begin without roles: the program that drives it adds them."""
+    """A job that may begin without roles, because the program that drives it adds them."""
 
 
 @dataclass(frozen=True)
 class ActorInfo:
-    """One instance of a role, as others see it. `name` is "<role>-<rank>"."""
+    """The identity of one actor, which is one rank of a role. `name` is "<role>-<rank>"."""
 
     name: str
     role: str
@@ -193,7 +277,7 @@ class ActorInfo:
 
 @dataclass(frozen=True)
 class JobInfo:
-    """The job as a worker sees it."""
+    """The facts about its job that a worker sees."""
 
     name: str
     job_id: str
@@ -202,35 +286,70 @@ class JobInfo:
 
 
 def format_actor_name(role: str, rank: int) -> str:
-    """The name of one instance: "<role>-<rank>"."""
+    """Return the name of an actor, such as "trainer-3"."""
     return f"{role}-{rank}"
 
 
 def build_actor_infos(role: str, hosts: Sequence[str], spec: RoleSpec | None) -> list[ActorInfo]:
-    """The instances of a role, given the host of each."""
-    sizes, before, actors = Counter(hosts), Counter[str](), []
-    nodes = {host: number for number, host in enumerate(sizes)}
-    spec = spec and replace(spec, total=len(hosts))
+    """Describe the actors of a role, given the host of each rank."""
+    size_by_host = Counter(hosts)
+    node_rank_by_host = {host: number for number, host in enumerate(size_by_host)}
+    if spec is not None:
+        spec = replace(spec, total=len(hosts))
+
+    next_local_rank = Counter[str]()
+    actors = []
     for rank, host in enumerate(hosts):
-        where = nodes[host], before[host], len(hosts), sizes[host], host
-        actors.append(ActorInfo(format_actor_name(role, rank), role, rank, *where, spec=spec))
-        before[host] += 1
+        actor = ActorInfo(
+            name=format_actor_name(role, rank),
+            role=role,
+            rank=rank,
+            node_rank=node_rank_by_host[host],
+            local_rank=next_local_rank[host],
+            world_size=len(hosts),
+            local_world_size=size_by_host[host],
+            host=host,
+            spec=spec,
+        )
+        actors.append(actor)
+        next_local_rank[host] += 1
     return actors
 
 
 # Entries
 
-# Compiled when first used: a launch of a script needs none of them.
+# These patterns are compiled at their first use, since the launch of a script needs none of them.
 _DOTTED = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
 _OBJECT = f"{_DOTTED}:{_DOTTED}"
+_QUOTED_OR_ESCAPED = r"""\\.|'[^']*'|"(\\.|[^"\\])*\""""
+_SHELL_OPERATOR = r"(?<!\S)(&&?|\|\|?|;|<|[12&]?>>?|2>&1)(?!\S)"
+
 ENTRY_FORMS = '"pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'
 
 
 def parse_entry(text: str) -> Entry:
     """Read an entry: "pkg.mod:obj", "pkg.mod.obj", "train.py --x 1" or "-m pkg.mod --x 1".
 
-    Arguments are split as a shell splits them. Raises `ConfigError` saying what is allowed.
+    Arguments are split as a shell splits them. Raise a `ConfigError` that says what is allowed.
     """
+    words = _split_entry(text)
+    first = words[0]
+    arguments = tuple(words[1:])
+
+    if first == "-m":
+        if not arguments or not re.fullmatch(_DOTTED, arguments[0]):
+            raise ConfigError(f"entry {text!r}: -m needs the dotted name of a module")
+        return Entry("module", arguments[0], arguments[1:])
+
+    is_path = "/" in first and ":" not in first
+    if is_path or first.endswith((".py", ".pyz", ".pex")):
+        return Entry("script", first, arguments)
+
+    return _parse_object_entry(text, first, arguments)
+
+
+def _split_entry(text: str) -> list[str]:
+    """Split an entry into one or more words, and refuse what only a shell could run."""
     import shlex
 
     try:
@@ -239,57 +358,76 @@ def parse_entry(text: str) -> Entry:
         raise ConfigError(f"entry {text!r}: {str(error).lower()}") from None
     if not words:
         raise ConfigError(f"entry {text!r} is empty: say {ENTRY_FORMS}")
-    first, rest = words[0], tuple(words[1:])
-    unquoted = re.sub(r"""\\.|'[^']*'|"(\\.|[^"\\])*\"""", "_", text)
-    if shell := re.search(r"(?<!\S)(&&?|\|\|?|;|<|[12&]?>>?|2>&1)(?!\S)", unquoted):
+
+    unquoted = re.sub(_QUOTED_OR_ESCAPED, "_", text)
+    operator = re.search(_SHELL_OPERATOR, unquoted)
+    if operator:
         raise ConfigError(
-            f"entry {text!r}: {shell[0]!r} needs a shell, and none runs an entry: leave it out, or quote it"
+            f"entry {text!r}: {operator[0]!r} needs a shell, and none runs an entry: "
+            "leave it out, or quote it"
         )
-    if first == "-m":
-        if not rest or not re.fullmatch(_DOTTED, rest[0]):
-            raise ConfigError(f"entry {text!r}: -m needs the dotted name of a module")
-        return Entry("module", rest[0], rest[1:])
-    if first.endswith((".py", ".pyz", ".pex")) or ("/" in first and ":" not in first):
-        return Entry("script", first, rest)
-    if file := re.fullmatch(r"(?:\./)?(.+)\.py:(\w+)", first):
+    return words
+
+
+def _parse_object_entry(text: str, name: str, arguments: Sequence[str]) -> Entry:
+    """Read the `name` of a function or a class, which is the first word of the entry `text`."""
+    import shlex
+
+    file_and_object = re.fullmatch(r"(?:\./)?(.+)\.py:(\w+)", name)
+    if file_and_object:
+        module = file_and_object[1].replace("/", ".")
         raise ConfigError(
-            f'entry {text!r}: name the module, not its file: "{file[1].replace("/", ".")}:{file[2]}"'
+            f'entry {text!r}: name the module, not its file: "{module}:{file_and_object[2]}"'
         )
-    target = _object_target(first)
-    if target is None:
+
+    if re.fullmatch(_OBJECT, name):
+        target = name
+    elif re.fullmatch(_DOTTED, name) and "." in name:
+        module, _, attribute = name.rpartition(".")
+        target = f"{module}:{attribute}"
+    else:
         raise ConfigError(f"entry {text!r} is not understood: say {ENTRY_FORMS}")
-    if rest:
+
+    if arguments:
         raise ConfigError(
-            f"entry {text!r}: a function or class takes no arguments here (found {shlex.join(rest)}); "
-            "it gets the job's config"
+            f"entry {text!r}: a function or class takes no arguments here "
+            f"(found {shlex.join(arguments)}); it gets the job's config"
         )
     return Entry("object", target)
-
-
-def _object_target(word: str) -> str | None:
-    """`word` as "pkg.mod:obj", or None if it cannot mean an object."""
-    if re.fullmatch(_OBJECT, word):
-        return word
-    if re.fullmatch(_DOTTED, word) and "." in word:
-        module, _, name = word.rpartition(".")
-        return f"{module}:{name}"
-    return None
 
 
 # Validation
 
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 IDENTITY_ENV = frozenset(
-    {"RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "NODE_RANK"}
-    | {"GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE"}
-    | {f"TORCHELASTIC_{what}" for what in ("RESTART_COUNT", "MAX_RESTARTS", "RUN_ID", "ERROR_FILE")}
-    | {f"RUNTIME_{what}" for what in ("JOB_ID", "ROLE", "ACTOR", "HOST", "INCARNATION")}
-    | {"RUNTIME_GLOBAL_RANK", "RUNTIME_GLOBAL_WORLD_SIZE"}
+    {
+        "RANK",
+        "LOCAL_RANK",
+        "WORLD_SIZE",
+        "LOCAL_WORLD_SIZE",
+        "NODE_RANK",
+        "GROUP_RANK",
+        "GROUP_WORLD_SIZE",
+        "ROLE_NAME",
+        "ROLE_RANK",
+        "ROLE_WORLD_SIZE",
+        "TORCHELASTIC_RESTART_COUNT",
+        "TORCHELASTIC_MAX_RESTARTS",
+        "TORCHELASTIC_RUN_ID",
+        "TORCHELASTIC_ERROR_FILE",
+        "RUNTIME_JOB_ID",
+        "RUNTIME_ROLE",
+        "RUNTIME_ACTOR",
+        "RUNTIME_HOST",
+        "RUNTIME_INCARNATION",
+        "RUNTIME_GLOBAL_RANK",
+        "RUNTIME_GLOBAL_WORLD_SIZE",
+    }
 )
-"""Variables that say who a worker is. No job may set them; inherited values are replaced."""
+"""The variables that identify a worker. A job may not set them. Inherited ones are replaced."""
 
 WITNESS = "@witness"
-"""In place of a role: a host that is kept for this only votes."""
+"""The role of a host that runs no workers, and only votes in the election of the master."""
 _ROLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,63}")
 _POLICIES: dict[str, tuple[Policy, ...]] = {
     "elastic": ("gang", "never"),
@@ -298,102 +436,132 @@ _POLICIES: dict[str, tuple[Policy, ...]] = {
 
 
 def validate(job: JobSpec) -> JobSpec:
-    """The job, if nothing is wrong with it; else one `ConfigError` that names every mistake."""
-    problems = [line for role in job.roles.values() for line in find_role_problems(role)]
+    """Return the job if it is valid. Otherwise raise one `ConfigError` that lists all mistakes."""
+    problems = []
+    for role in job.roles.values():
+        problems += find_role_problems(role)
     problems += find_job_problems(job)
     raise_problems(problems)
     return job
 
 
 def raise_problems(problems: list[str], source: str = "") -> None:
-    """One `ConfigError` with a line for each of `problems`, each beginning with `source`; or nothing."""
+    """Raise a `ConfigError` with a line for each problem, if there is any. `source` is its file."""
     if problems:
-        where = f"{source}: " if source else ""
-        raise ConfigError("\n".join(where + line for line in problems))
+        prefix = f"{source}: " if source else ""
+        raise ConfigError("\n".join(prefix + problem for problem in problems))
 
 
 def find_role_problems(role: RoleSpec) -> list[str]:
-    """What is wrong with one role by itself."""
-    found: list[str] = []
-
-    def check(good: bool, key: str, value: object, allowed: str) -> None:
-        if not good:
-            found.append(f"roles.{role.name}.{key} = {value}: {allowed}")
-
-    if not _ROLE_NAME.fullmatch(role.name) or re.search(r"-\d+$", role.name):
-        found.append(
-            f"role {role.name!r}: a role's name is letters, digits, '_', '.' and '-', begins with a "
-            "letter, has at most 64 characters, and does not end in -<number> (instances do)"
+    """List the mistakes of one role, apart from those that involve other roles."""
+    problems = []
+    looks_like_an_actor = re.search(r"-\d+$", role.name)
+    if looks_like_an_actor or not _ROLE_NAME.fullmatch(role.name):
+        problems.append(
+            f"role {role.name!r}: a role's name is letters, digits, '_', '.' and '-', begins with "
+            "a letter, has at most 64 characters, and does not end in -<number> (instances do)"
         )
-    if _counts_are_sane(role, check):
-        _check_shape(role, check)
-    policies = _POLICIES[role.kind]
-    allowed = f"a role of kind {role.kind} allows {', '.join(policies)}"
-    check(role.restart.policy in policies, "restart.policy", repr(role.restart.policy), allowed)
-    check(role.restart.max >= 0, "restart.max", role.restart.max, "must be 0 or more")
+
+    # The counts can be compared with each other only if all are positive.
+    key_problems = _find_count_problems(role) or _find_shape_problems(role)
+    key_problems += _find_restart_problems(role)
     for key in ("cpu", "memory", "disk", "accelerator"):
         amount = getattr(role.resource, key)
-        check(amount >= 0, f"resource.{key}", amount, "must be 0 or more")
-    found += _env_problems(f"roles.{role.name}.env", role.env)
-    return found
+        if not amount >= 0:  # This also refuses NaN.
+            key_problems.append(f"resource.{key} = {amount}: must be 0 or more")
+    problems += [f"roles.{role.name}.{problem}" for problem in key_problems]
+
+    return problems + _find_env_problems(f"roles.{role.name}.env", role.env)
 
 
-def _counts_are_sane(role: RoleSpec, check: Callable[[bool, str, object, str], None]) -> bool:
-    low, high = role.nnodes or (1, 1)
-    check(role.total >= 1, "total", role.total, "must be at least 1")
-    check(role.per_group >= 1, "per_group", role.per_group, "must be at least 1")
-    check(1 <= low <= high, "nnodes", f"{low}:{high}", "must be N or MIN:MAX with 1 <= MIN <= MAX")
-    nproc = role.nproc_per_node
-    check(nproc is None or nproc >= 1, "nproc_per_node", nproc, "must be at least 1")
-    return min(role.total, role.per_group, low, high, nproc or 1) >= 1
+def _find_count_problems(role: RoleSpec) -> list[str]:
+    """List the counts of a role that are below 1."""
+    problems = []
+    if role.total < 1:
+        problems.append(f"total = {role.total}: must be at least 1")
+    if role.per_group < 1:
+        problems.append(f"per_group = {role.per_group}: must be at least 1")
+    fewest, most = role.nnodes or (1, 1)
+    if not 1 <= fewest <= most:
+        problems.append(f"nnodes = {fewest}:{most}: must be N or MIN:MAX with 1 <= MIN <= MAX")
+    if role.nproc_per_node is not None and role.nproc_per_node < 1:
+        problems.append(f"nproc_per_node = {role.nproc_per_node}: must be at least 1")
+    return problems
 
 
-def _check_shape(role: RoleSpec, check: Callable[[bool, str, object, str], None]) -> None:
-    """The numbers of a role must fit each other."""
-    allowed = f"must be a multiple of per_group = {role.per_group}"
-    check(role.total % role.per_group == 0, "total", role.total, allowed)
-    nodes, nproc = (role.nnodes or (1, 1))[1], role.nproc_per_node
-    if role.kind == "elastic" and nproc is not None:
-        allowed = f"must be nnodes * nproc_per_node = {nodes} * {nproc} = {nodes * nproc}"
-        check(role.total == nodes * nproc, "total", role.total, allowed)
-        allowed = f"must be a multiple of per_group = {role.per_group}: groups share a host"
-        check(nproc % role.per_group == 0, "nproc_per_node", nproc, allowed)
+def _find_shape_problems(role: RoleSpec) -> list[str]:
+    """List the counts of a role that do not fit each other."""
+    problems = []
+    must_be_multiple = f"must be a multiple of per_group = {role.per_group}"
+    if role.total % role.per_group:
+        problems.append(f"total = {role.total}: {must_be_multiple}")
+
+    per_node = role.nproc_per_node
+    if role.kind != "elastic" or per_node is None:
+        return problems
+    _, nodes = role.nnodes or (1, 1)
+    if role.total != nodes * per_node:
+        problems.append(
+            f"total = {role.total}: "
+            f"must be nnodes * nproc_per_node = {nodes} * {per_node} = {nodes * per_node}"
+        )
+    if per_node % role.per_group:
+        problems.append(f"nproc_per_node = {per_node}: {must_be_multiple}: groups share a host")
+    return problems
 
 
-def _env_problems(where: str, env: Mapping[str, str]) -> list[str]:
-    found = []
+def _find_restart_problems(role: RoleSpec) -> list[str]:
+    """List the mistakes in a role's restart policy."""
+    problems = []
+    policies = _POLICIES[role.kind]
+    if role.restart.policy not in policies:
+        problems.append(
+            f"restart.policy = {role.restart.policy!r}: "
+            f"a role of kind {role.kind} allows {', '.join(policies)}"
+        )
+    if role.restart.max < 0:
+        problems.append(f"restart.max = {role.restart.max}: must be 0 or more")
+    return problems
+
+
+def _find_env_problems(where: str, env: Mapping[str, str]) -> list[str]:
+    """List the variables that a job may not set, or that a process cannot have."""
+    problems = []
     for name, value in env.items():
         if not ENV_NAME.fullmatch(name):
-            found.append(f"{where}: {name!r} is no name of a variable")
+            problems.append(f"{where}: {name!r} is no name of a variable")
         elif name in IDENTITY_ENV:
-            found.append(f"{where}: {name} is set by the launcher and cannot be chosen")
+            problems.append(f"{where}: {name} is set by the launcher and cannot be chosen")
         elif "\0" in value:
-            found.append(f"{where}.{name}: a value cannot hold a zero byte")
-    return found
+            problems.append(f"{where}.{name}: a value cannot hold a zero byte")
+    return problems
 
 
-def find_job_problems(job: JobSpec, doubtful: frozenset[str] = frozenset()) -> list[str]:
-    """What is wrong between roles. Numbers of `doubtful` roles are not looked at."""
-    found = _env_problems("global_env", job.global_env)
+def find_job_problems(job: JobSpec, faulty_roles: frozenset[str] = frozenset()) -> list[str]:
+    """List the mistakes of the job as a whole. The counts of `faulty_roles` are not judged."""
+    problems = _find_env_problems("global_env", job.global_env)
     if not job.roles and not isinstance(job, OpenJob):
-        found.append("roles: a job needs at least one role")
+        problems.append("roles: a job needs at least one role")
     for key in ("node_num", "device_per_node"):
         value = getattr(job, key)
         if value is not None and value < 1:
-            found.append(f"{key} = {value}: must be at least 1")
-    seen: set[str] = set()
-    for together in job.collocations:
-        found += _collocation_problems(job, together, seen, doubtful)
-        seen |= together
-    if not found and not doubtful:
-        found += find_device_problems(job)
-    return found
+            problems.append(f"{key} = {value}: must be at least 1")
+
+    collocated: set[str] = set()
+    for collocation in job.collocations:
+        problems += _find_collocation_problems(job, collocation, collocated, faulty_roles)
+        collocated |= collocation
+
+    if not problems and not faulty_roles:
+        problems += find_device_problems(job)
+    return problems
 
 
-def _collocation_problems(
-    job: JobSpec, together: frozenset[str], seen: set[str], doubtful: frozenset[str]
+def _find_collocation_problems(
+    job: JobSpec, collocation: frozenset[str], collocated: set[str], faulty_roles: frozenset[str]
 ) -> list[str]:
-    names = sorted(together)
+    """List the mistakes of one collocation. `collocated` has the roles of the earlier ones."""
+    names = sorted(collocation)
     where = f"collocation {names}"
     unknown = [name for name in names if name not in job.roles]
     if unknown:
@@ -402,28 +570,37 @@ def _collocation_problems(
             f"the roles are {', '.join(job.roles)}"
             for name in unknown
         ]
-    found = [f"{where}: {name} is collocated twice" for name in names if name in seen]
+
+    problems = [f"{where}: {name} is collocated twice" for name in names if name in collocated]
     if len(names) < 2:
-        found.append(f"{where}: at least two roles are needed")
-    groups = {name: job.roles[name].total // max(1, job.roles[name].per_group) for name in names}
-    if len(set(groups.values())) > 1 and not together & doubtful:
-        counts = ", ".join(f"{name} has {count}" for name, count in groups.items())
-        found.append(
+        problems.append(f"{where}: at least two roles are needed")
+
+    group_counts = {}
+    for name in names:
+        role = job.roles[name]
+        group_counts[name] = role.total // max(1, role.per_group)
+    if len(set(group_counts.values())) > 1 and not collocation & faulty_roles:
+        counts = ", ".join(f"{name} has {count}" for name, count in group_counts.items())
+        problems.append(
             f"{where}: all need the same number of groups (total / per_group), but {counts}"
         )
-    return found
+    return problems
 
 
 def find_device_problems(job: JobSpec) -> list[str]:
-    """Devices that roles ask for by name, against what the job says its nodes have."""
+    """Report if the roles ask for more devices than the job says that its nodes have."""
     if job.node_num is None or job.device_per_node is None:
         return []
-    asked = {n: r.total * r.resource.accelerator for n, r in job.roles.items()}
-    have = job.node_num * job.device_per_node
-    if round(sum(asked.values()), 6) <= have:
+    asked_by_role = {
+        name: role.total * role.resource.accelerator for name, role in job.roles.items()
+    }
+    asked = sum(asked_by_role.values())
+    available = job.node_num * job.device_per_node
+    # Shares such as 1/3 do not add up exactly.
+    if round(asked, 6) <= available:
         return []
-    detail = ", ".join(f"{name} {amount:g}" for name, amount in asked.items() if amount)
+    detail = ", ".join(f"{name} {amount:g}" for name, amount in asked_by_role.items() if amount)
     return [
-        f"roles ask for {sum(asked.values()):g} devices ({detail}), but node_num * device_per_node "
-        f"= {job.node_num} * {job.device_per_node} = {have}"
+        f"roles ask for {asked:g} devices ({detail}), but node_num * device_per_node "
+        f"= {job.node_num} * {job.device_per_node} = {available}"
     ]

@@ -1,18 +1,17 @@
-"""A `JobSpec` read from a `job.toml`, and written as one.
+"""Read a `JobSpec` from a `job.toml`, or from the same table as a `JobBuilder` fills it.
 
-Says what each key may hold; whether the numbers fit each other is `job.validate`'s business. All
-mistakes of a file come together in one `ConfigError`, each naming its key, what stands there and
-what is allowed.
+This module checks the type of each key. `job.py` checks whether the values fit each other. All
+mistakes come in one `ConfigError`, each with its key, its value and what is allowed.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, fields, is_dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Literal, get_args
 
-from runtime.base.textfile import parse_toml
+from runtime.base.checks import parse_choice
+from runtime.base.toml import format_value, parse_toml
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import (
     ENTRY_FORMS,
@@ -30,341 +29,297 @@ from runtime.job import (
     raise_problems,
 )
 
-# Reading. A converter returns the value or raises ValueError with what is allowed.
+_ValueReader = Callable[[Any], Any]
+"""Returns a value as the job holds it, or raises a `ValueError` that says what is allowed."""
 
-_Convert = Callable[[Any], Any]
+_MAX_SHOWN_CHARACTERS = 60
+UNKNOWN_ENTRY = "unknown:unknown"
+"""Stands in for an entry that is missing or wrong, so that the rest of its role can be checked."""
 
 
-def _whole(value: Any) -> int:
+def _read_int(value: Any) -> int:
     if isinstance(value, bool) or not hasattr(value, "__index__"):
         raise ValueError("must be a whole number")
     return int(value)
 
 
-def _number(value: Any) -> float:
+def _read_float(value: Any) -> float:
     if isinstance(value, bool) or not hasattr(value, "__float__"):
         raise ValueError("must be a number")
     return float(value)
 
 
-def _text(value: Any) -> str:
+def _read_text(value: Any) -> str:
     if not isinstance(value, str) or not value:
         raise ValueError("must be text in quotes")
     return value
 
 
-def _truth(value: Any) -> bool:
+def _read_bool(value: Any) -> bool:
     if not isinstance(value, bool):
         raise ValueError("must be true or false")
     return value
 
 
-def _table(value: Any) -> dict[str, Any]:
+def _read_table(value: Any) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise ValueError("must be a table")
     return value
 
 
-def _numbers(value: Any) -> dict[str, float]:
-    return {name: _number(amount) for name, amount in _table(value).items()}
+def _read_amounts(value: Any) -> dict[str, float]:
+    return {name: _read_float(amount) for name, amount in _read_table(value).items()}
 
 
-def _one_of(kind: Any) -> _Convert:
-    names = {name.lower(): name for name in get_args(kind)}
-
-    def convert(value: Any) -> Any:
-        if str(value).lower() not in names:
-            raise ValueError(f"must be one of {', '.join(names.values())}")
-        return names[str(value).lower()]
-
-    return convert
+def _make_choice_reader(literal_type: Any) -> _ValueReader:
+    return lambda value: parse_choice(str(value), get_args(literal_type))
 
 
-def _env(value: Any) -> dict[str, str]:
-    bad = [name for name, text in _table(value).items() if not isinstance(text, str)]
-    if bad:
-        raise ValueError(f"values must be text in quotes ({', '.join(bad)})")
+def _read_env(value: Any) -> dict[str, str]:
+    unquoted = [name for name, text in _read_table(value).items() if not isinstance(text, str)]
+    if unquoted:
+        raise ValueError(f"values must be text in quotes ({', '.join(unquoted)})")
     return dict(value)
 
 
-def _names(value: Any) -> tuple[str, ...]:
-    given = [value] if isinstance(value, str) else value
-    if not isinstance(given, list | tuple) or not all(
-        isinstance(name, str) and name for name in given
-    ):
+def _read_names(value: Any) -> tuple[str, ...]:
+    """Read one name or a list of names. The name "none" stands for an empty list."""
+    names = [value] if isinstance(value, str) else value
+    is_list = isinstance(names, list | tuple)
+    if not is_list or not all(isinstance(name, str) and name for name in names):
         raise ValueError("must be a list of names")
-    return () if given == ["none"] else tuple(given)
+    if names == ["none"]:
+        return ()
+    return tuple(names)
 
 
-def _nnodes(value: Any) -> tuple[int, int]:
-    low, colon, high = str(value).partition(":")
-    if isinstance(value, bool) or not low.isdecimal() or (colon and not high.isdecimal()):
+def _read_nnodes(value: Any) -> tuple[int, int]:
+    fewest, colon, most = str(value).partition(":")
+    if not fewest.isdecimal() or (colon and not most.isdecimal()):
         raise ValueError('must be a whole number or "MIN:MAX"')
-    return int(low), int(high or low)
+    return int(fewest), int(most or fewest)
 
 
-def _entry(value: Any) -> Entry:
-    try:
-        return value if isinstance(value, Entry) else parse_entry(_text(value))
-    except ConfigError as error:
-        raise ValueError(error.reason) from None
+def _read_entry(value: Any) -> Entry:
+    if isinstance(value, Entry):
+        return value
+    return parse_entry(_read_text(value))
 
 
-def _collocation(value: Any) -> tuple[frozenset[str], ...]:
+def _read_collocations(value: Any) -> tuple[frozenset[str], ...]:
     if not isinstance(value, list) or not all(isinstance(names, list) for names in value):
         raise ValueError('must be a list of lists of roles, as [["actor", "rollout"]]')
-    return tuple(frozenset(_names(names)) for names in value)
+    return tuple(frozenset(_read_names(names)) for names in value)
 
 
-def _stages(value: Any) -> tuple[str | int, ...]:
-    if not isinstance(value, list | tuple) or not all(isinstance(v, str | int) for v in value):
+def _read_stages(value: Any) -> tuple[str | int, ...]:
+    is_list = isinstance(value, list | tuple)
+    if not is_list or not all(isinstance(stage, str | int) for stage in value):
         raise ValueError("must be a list of names or numbers")
     return tuple(value)
 
 
-def _failover(value: Any) -> tuple[str, float]:
+def _read_failover(value: Any) -> tuple[str, float]:
     match value:
         case [str(label), int(seconds) | float(seconds)] if seconds > 0:
             return label, float(seconds)
     raise ValueError('must be a label and seconds above 0, as ["rack", 300]')
 
 
-_JOB_KEYS: dict[str, _Convert] = {
-    "name": _text,
-    "node_num": _whole,
-    "device_per_node": _whole,
-    "device_type": _one_of(Literal["CPU", "GPU"]),
-    "dl_type": _one_of(Literal["PRE", "SFT", "RL", "MULTIMODAL"]),
-    "stream_type": _one_of(Literal["task", "data"]),
-    "collocation": _collocation,
-    "config": _table,
-    "global_env": _env,
-    "roles": _table,
+_JOB_KEYS: dict[str, _ValueReader] = {
+    "name": _read_text,
+    "node_num": _read_int,
+    "device_per_node": _read_int,
+    "device_type": _make_choice_reader(Literal["CPU", "GPU"]),
+    "dl_type": _make_choice_reader(Literal["PRE", "SFT", "RL", "MULTIMODAL"]),
+    "stream_type": _make_choice_reader(Literal["task", "data"]),
+    "collocation": _read_collocations,
+    "config": _read_table,
+    "global_env": _read_env,
+    "roles": _read_table,
 }
-_ROLE_KEYS: dict[str, _Convert] = {
-    "entry": _entry,
-    "kind": _one_of(Kind),
-    "total": _whole,
-    "per_group": _whole,
-    "driver": _truth,
-    "env": _env,
-    "resource": _table,
-    "restart": _table,
-    "nnodes": _nnodes,
-    "nproc_per_node": _whole,
-    "python": _text,
-    "workdir": _text,
-    "preload": _names,
-    "start_method": _one_of(Literal["fork", "spawn"]),
-    "comm_auto_setup_process_group": _truth,
-    "comm_pre_check": _truth,
-    "init_process_group": _truth,
-    "group": _text,
-    "auto_visible_device": _truth,
-    "rank_based_gpu_selection": _truth,
-    "sub_stage": _stages,
-    "node_group_failover": _failover,
+_ROLE_KEYS: dict[str, _ValueReader] = {
+    "entry": _read_entry,
+    "kind": _make_choice_reader(Kind),
+    "total": _read_int,
+    "per_group": _read_int,
+    "driver": _read_bool,
+    "env": _read_env,
+    "resource": _read_table,
+    "restart": _read_table,
+    "nnodes": _read_nnodes,
+    "nproc_per_node": _read_int,
+    "python": _read_text,
+    "workdir": _read_text,
+    "preload": _read_names,
+    "start_method": _make_choice_reader(Literal["fork", "spawn"]),
+    "comm_auto_setup_process_group": _read_bool,
+    "comm_pre_check": _read_bool,
+    "init_process_group": _read_bool,
+    "group": _read_text,
+    "auto_visible_device": _read_bool,
+    "rank_based_gpu_selection": _read_bool,
+    "sub_stage": _read_stages,
+    "node_group_failover": _read_failover,
 }
-_OF_SHAPE = r"^\S+\.(kind|total|per_group|nnodes|nproc_per_node) ="
-"""Mistakes after which the other numbers of a role cannot be judged."""
-_MEANT: dict[str, tuple[str, ...]] = {
-    **dict.fromkeys(("gpu", "gpus", "num_gpus", "accelerator"), ("accelerator", "resource")),
-    **dict.fromkeys(("replicas", "workers", "num_workers", "count"), ("total",)),
+_RESTART_KEYS: dict[str, _ValueReader] = {"policy": _make_choice_reader(Policy), "max": _read_int}
+_RESOURCE_KEYS: dict[str, _ValueReader] = {
+    "cpu": _read_float,
+    "memory": _read_float,
+    "disk": _read_float,
+    "accelerator": _read_float,
+    "extra": _read_amounts,
+}
+
+_SHAPE_KEYS = ("kind", "total", "per_group", "nnodes", "nproc_per_node")
+"""If one of these has a wrong type, the other counts of its role cannot be judged."""
+
+_OUR_KEYS_BY_FOREIGN_KEY = {
+    "gpu": ("accelerator", "resource"),
+    "gpus": ("accelerator", "resource"),
+    "num_gpus": ("accelerator", "resource"),
+    "accelerator": ("accelerator", "resource"),
+    "replicas": ("total",),
+    "workers": ("total",),
+    "num_workers": ("total",),
+    "count": ("total",),
     "max_restarts": ("restart",),
 }
-"""For the hint after an unknown key."""
-_RESTART_KEYS: dict[str, _Convert] = {"policy": _one_of(Policy), "max": _whole}
-_RESOURCE_KEYS: dict[str, _Convert] = {
-    "cpu": _number,
-    "memory": _number,
-    "disk": _number,
-    "accelerator": _number,
-    "extra": _numbers,
-}
+"""The keys to suggest for a key that other tools have. The first that fits the table is taken."""
 
 
 def job_from_toml(text: str, source: str = "job.toml") -> JobSpec:
-    """Read a `job.toml`. `source` is how messages call it, and where the job's default name is from.
+    """Read the text of a `job.toml`.
 
-    Raises one `ConfigError` with a line for every mistake: unknown keys, wrong types, missing
-    entries, and what `validate` finds.
+    `source` names the file in messages, and gives the job its default name. Raise one `ConfigError`
+    with a line for each mistake, such as an unknown key, a wrong type or a missing entry.
     """
     return job_from_table(parse_toml(text, source), [], source)
 
 
+def job_to_toml(job: JobSpec) -> str:
+    """Write the job as a `job.toml`. This is another name of `JobSpec.to_toml`."""
+    return job.to_toml()
+
+
 def job_from_table(document: Mapping[str, Any], problems: list[str], source: str = "") -> JobSpec:
-    """The job that a file, or a `JobBuilder` (no `source`), describes. `problems` were found before; they are raised
-    together with those found here."""
-    values = _read(document, "", _JOB_KEYS, problems)
+    """Build the job that the file `source` describes, or a `JobBuilder` if there is no `source`.
+
+    `problems` are mistakes that the caller has found. They are raised with those found here.
+    """
+    values = _read_keys(document, "", _JOB_KEYS, problems)
+
     roles: dict[str, RoleSpec] = {}
-    doubtful: set[str] = set()
+    faulty_roles: set[str] = set()
     for name, table in values.pop("roles", {}).items():
-        before = len(problems)
-        roles[name] = _role_from_toml(name, table, problems)
-        if len(problems) > before:
-            doubtful.add(name)
-        if not any(re.search(_OF_SHAPE, line) for line in problems[before:]):
+        role_problems: list[str] = []
+        roles[name], has_shape = _read_role(name, table, role_problems)
+        problems += role_problems
+        if role_problems:
+            faulty_roles.add(name)
+        if has_shape:
             problems += find_role_problems(roles[name])
-    name = values.pop("name", source.rpartition("/")[2].removesuffix(".toml") or "job")
+
+    file_stem = source.rpartition("/")[2].removesuffix(".toml")
+    job_name = values.pop("name", file_stem or "job")
     collocations = values.pop("collocation", ())
-    job = JobSpec(name, roles, collocations, **values)
-    shared = _sharing(job)
-    # A file is not refused for shares that it has not asked for.
-    if not source or not find_device_problems(shared):
-        job = shared
+    job = JobSpec(job_name, roles, collocations, **values)
+
+    # A file is not refused for shares of devices that it has not asked for.
+    job_with_shares = _add_implied_shares(job)
+    if not source or not find_device_problems(job_with_shares):
+        job = job_with_shares
+
+    # If the table of roles was unreadable, "a job needs a role" would only mislead.
     if roles or not document.get("roles"):
-        problems += find_job_problems(job, frozenset(doubtful))
+        problems += find_job_problems(job, frozenset(faulty_roles))
     raise_problems(problems, source)
     return job
 
 
-def _sharing(job: JobSpec) -> JobSpec:
-    """Collocated roles that ask for no device get an equal share of one."""
-    shares = {name: 1 / len(together) for together in job.collocations for name in together}
+def _add_implied_shares(job: JobSpec) -> JobSpec:
+    """Give each collocated role that asks for no device an equal share of one."""
+    share_by_role: dict[str, float] = {}
+    for collocation in job.collocations:
+        for name in collocation:
+            share_by_role[name] = 1 / len(collocation)
+
     roles = dict(job.roles)
     for name, role in job.roles.items():
-        if name in shares and not role.resource.accelerator and not role.resource.no_device:
-            roles[name] = replace(
-                role, resource=replace(role.resource, accelerator=shares[name], implied=True)
-            )
+        says_nothing = not role.resource.accelerator and not role.resource.no_device
+        if name in share_by_role and says_nothing:
+            resource = replace(role.resource, accelerator=share_by_role[name], implied=True)
+            roles[name] = replace(role, resource=resource)
     return replace(job, roles=roles)
 
 
-def _read(
-    table: Mapping[str, Any], where: str, keys: Mapping[str, _Convert], problems: list[str]
+def _read_keys(
+    table: Mapping[str, Any], prefix: str, readers: Mapping[str, _ValueReader], problems: list[str]
 ) -> dict[str, Any]:
-    """The table's values converted; what is wrong goes to `problems`, and is left out."""
+    """Return the table's valid values, and add a line to `problems` for each other one."""
     values = {}
     for key, value in table.items():
-        if key not in keys:
-            meant = next((name for name in _MEANT.get(key, ()) if name in keys), str(key).lower())
-            problems.append(
-                f"{where}{key}: unknown key{suggest_name(meant, keys)}; allowed are {', '.join(keys)}"
-            )
+        if key not in readers:
+            suggestion = _suggest_key(key, readers)
+            allowed = ", ".join(readers)
+            problems.append(f"{prefix}{key}: unknown key{suggestion}; allowed are {allowed}")
             continue
         try:
-            values[key] = keys[key](value)
+            values[key] = readers[key](value)
         except ValueError as error:
-            problems.append(f"{where}{key} = {_shown(value)}: {error}")
+            problems.append(f"{prefix}{key} = {_format_briefly(value)}: {error}")
     return values
 
 
-def _shown(value: Any) -> str:
+def _suggest_key(unknown_key: str, keys: Mapping[str, object]) -> str:
+    for our_key in _OUR_KEYS_BY_FOREIGN_KEY.get(unknown_key, ()):
+        if our_key in keys:
+            return suggest_name(our_key, keys)
+    return suggest_name(str(unknown_key).lower(), keys)
+
+
+def _format_briefly(value: Any) -> str:
+    """Write a wrong value for a message, in TOML's notation where it has one."""
     try:
-        text = _toml_value(value)
+        text = format_value(value)
     except ConfigError:
         text = repr(value)
-    return text if len(text) <= 60 else text[:57] + "..."
+    if len(text) <= _MAX_SHOWN_CHARACTERS:
+        return text
+    return text[: _MAX_SHOWN_CHARACTERS - 3] + "..."
 
 
-def _role_from_toml(name: str, table: Any, problems: list[str]) -> RoleSpec:
-    where = f"roles.{name}."
+def _read_role(name: str, table: Any, problems: list[str]) -> tuple[RoleSpec, bool]:
+    """Return the role, with defaults for wrong values, and whether all `_SHAPE_KEYS` were valid."""
+    prefix = f"roles.{name}."
     if not isinstance(table, dict):
-        problems.append(f"roles.{name} = {_shown(table)}: must be a table, [roles.{name}]")
-        table = {"entry": "unknown:unknown"}
-    values = _read(table, where, _ROLE_KEYS, problems)
+        problems.append(f"roles.{name} = {_format_briefly(table)}: must be a table, [roles.{name}]")
+        table = {"entry": UNKNOWN_ENTRY}
+    values = _read_keys(table, prefix, _ROLE_KEYS, problems)
+    has_shape = all(key in values for key in _SHAPE_KEYS if key in table)
     if "entry" not in table:
-        problems.append(f"{where}entry is missing: say {ENTRY_FORMS}")
+        problems.append(f"{prefix}entry is missing: say {ENTRY_FORMS}")
+    entry = values.pop("entry", Entry("object", UNKNOWN_ENTRY))
     kind: Kind = values.pop("kind", "simple")
-    entry = values.pop("entry", Entry("object", "unknown:unknown"))
-    restart = _read(values.pop("restart", {}), f"{where}restart.", _RESTART_KEYS, problems)
+
+    restart = _read_keys(values.pop("restart", {}), f"{prefix}restart.", _RESTART_KEYS, problems)
     restart["only_killed"] = not restart
     restart.setdefault("policy", "gang" if kind == "elastic" else "one")
-    resource = _read(values.pop("resource", {}), f"{where}resource.", _RESOURCE_KEYS, problems)
-    resource["no_device"] = resource.get("accelerator") == 0
+
+    amounts = _read_keys(values.pop("resource", {}), f"{prefix}resource.", _RESOURCE_KEYS, problems)
+    resource = Resource(**amounts, no_device=amounts.get("accelerator") == 0)
+
     if kind == "elastic" and ("nproc_per_node" in values or "nnodes" in values):
-        each = max(1, values.get("nproc_per_node") or values.get("per_group", 1))
-        nodes = max(1, values.get("total", 1) // each)
-        values.setdefault("total", each * values.setdefault("nnodes", (nodes, nodes))[1])
-    return RoleSpec(
-        name, kind, entry, restart=Restart(**restart), resource=Resource(**resource), **values
-    )
+        _derive_missing_counts(values)
+    role = RoleSpec(name, kind, entry, restart=Restart(**restart), resource=resource, **values)
+    return role, has_shape
 
 
-# Writing
-
-
-def job_to_toml(job: JobSpec) -> str:
-    """The job as a file. Raises `ConfigError` for what TOML cannot say."""
-    lines = [f"name = {_toml_value(job.name)}"]
-    for key in ("node_num", "device_per_node", "device_type", "dl_type", "stream_type"):
-        if (value := getattr(job, key)) is not None:
-            lines.append(f"{key} = {_toml_value(value)}")
-    if job.collocations:
-        lines.append(f"collocation = {_toml_value([sorted(names) for names in job.collocations])}")
-    for key in ("config", "global_env"):
-        lines += ["", f"[{key}]"]
-        lines += [
-            f"{_toml_key(k)} = {_toml_value(v)}" for k, v in _as_table(getattr(job, key)).items()
-        ]
-    for role in job.roles.values():
-        if role.entry.form == "program":
-            raise ConfigError(
-                f"role {role.name}: a job.toml has no notation for programs (--no-python)"
-            )
-        if role.entry.code:
-            raise ConfigError(
-                f"role {role.name}: a job.toml can only name what is in a module, not {role.entry}"
-            )
-        lines += ["", f"[roles.{_toml_key(role.name)}]"]
-        lines += [f"{key} = {_toml_value(value)}" for key, value in role_to_table(role).items()]
-    return "\n".join(lines) + "\n"
-
-
-def _as_table(value: Any) -> Mapping[Any, Any]:
-    """A config may be a dataclass, or the namespace of argparse."""
-    if isinstance(value, Mapping):
-        return value
-    return asdict(value) if is_dataclass(type(value)) else vars(value)
-
-
-def role_to_table(role: RoleSpec) -> dict[str, Any]:
-    """What a job.toml says about `role`: the needed keys, and those that differ from the default."""
-    plain = RoleSpec(role.name, role.kind, role.entry)
-    values = {"entry": str(role.entry), "kind": role.kind, "total": role.total}
-    for item in fields(role):
-        value = getattr(role, item.name)
-        if (
-            item.name in _ROLE_KEYS
-            and item.name not in values
-            and value != getattr(plain, item.name)
-        ):
-            values[item.name] = value
-    values["restart"] = {"policy": role.restart.policy, "max": role.restart.max}
-    if role.restart.only_killed:
-        del values["restart"]
-    if role.nnodes:
-        values["nnodes"] = f"{role.nnodes[0]}:{role.nnodes[1]}"
-    amounts = {key: amount for key in _RESOURCE_KEYS if (amount := getattr(role.resource, key))}
-    if role.resource.implied:  # written down, it would be a demand that can be refused
-        del amounts["accelerator"]
-    if role.resource.no_device:
-        amounts["accelerator"] = 0
-    values.pop("resource", None)
-    if amounts:
-        values["resource"] = amounts
-    return values
-
-
-def _toml_key(key: Any) -> str:
-    return key if re.fullmatch(r"[A-Za-z0-9_-]+", str(key)) else _toml_value(str(key))
-
-
-def _toml_value(value: Any) -> str:
-    import json
-
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, int | float):
-        return repr(value)
-    if isinstance(value, str):
-        # JSON's notation is TOML's, apart from DEL, which TOML wants escaped.
-        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-    if isinstance(value, Sequence) and not isinstance(value, bytes):
-        return f"[{', '.join(map(_toml_value, value))}]"
-    if isinstance(value, Mapping):
-        pairs = ", ".join(f"{_toml_key(k)} = {_toml_value(v)}" for k, v in value.items())
-        return f"{{ {pairs} }}" if pairs else "{}"
-    if hasattr(value, "isoformat"):
-        return str(value.isoformat())
-    raise ConfigError(f"TOML has no notation for {value!r} ({type(value).__name__})")
+def _derive_missing_counts(values: dict[str, Any]) -> None:
+    """Fill in `nnodes` or `total` of an elastic role, since each follows from the other."""
+    per_node = max(1, values.get("nproc_per_node") or values.get("per_group", 1))
+    if "nnodes" not in values:
+        nodes = max(1, values.get("total", 1) // per_node)
+        values["nnodes"] = (nodes, nodes)
+    _, most_nodes = values["nnodes"]
+    values.setdefault("total", per_node * most_nodes)

@@ -1,9 +1,9 @@
-"""The asyncio kit: services with a life, named tasks that somebody owns, backoff.
+"""Run background tasks so that each has an owner, and wait between retries.
 
-Everything that runs in the background belongs to a `Service`. A service is entered with `async with`
-or opened by `start` and ended by `close`; its tasks live in one TaskGroup. What a service does when
-it starts and ends is a subclass's business (`_on_start`, `_on_close`); here is what must never differ:
-no task outlives its service, no task ends unseen, closing is bounded and may be asked for twice.
+Every background task belongs to a `Service`. A service is entered with `async with`, or opened by
+`start` and ended by `close`. Subclasses add their own work in `_on_start` and `_on_close`. The base
+class guarantees that no task outlives its service, that no task fails unseen, and that closing
+takes a bounded time and may be asked for twice.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ T = TypeVar("T")
 
 
 class Service:
-    """Something that runs in the background, from `start` to `close`.
+    """An object that owns background tasks, from `start` to `close`.
 
-    `name` appears in logs and task names. `close_timeout` (seconds) bounds the graceful part of
-    `close`, and again the wait for tasks that were cancelled.
+    `name` appears in logs and task names. `close_timeout` bounds, in seconds, the graceful part of
+    `close`, and then again the wait for the cancelled tasks.
 
-    When a task fails, all others are cancelled, and the error comes out of `wait()` and out of the
-    `async with` block (whose body is cancelled). `close()` does not raise it: it stands in the log.
+    When a task fails, the others are cancelled, and so is the body of the `async with` block. The
+    error is logged, and is raised by `wait()` and by the block, but not by `close()`.
     """
 
     def __init__(self, name: str = "", *, close_timeout: float = 5.0) -> None:
@@ -47,22 +47,21 @@ class Service:
         self._entered_by: asyncio.Task[Any] | None = None
         self._cancelled_body = False
 
-    # -- life ---------------------------------------------------------------------------------
-
     @property
     def running(self) -> bool:
-        """Started, and neither closing nor failed."""
+        """Tell whether the service has started, and has neither failed nor begun to close."""
         return self._group is not None and not self._closing and self._error is None
 
     async def start(self) -> None:
-        """Begin to run. Again while running: nothing. After `close`: `MisuseError`."""
+        """Start the service, unless it runs already. Raise `MisuseError` after `close`."""
         if self._closing:
             raise MisuseError(
                 f"{self._name} was closed; make a new one instead of starting it again"
             )
         if self._runner is not None:
             return
-        self._stop, self._finished = asyncio.Event(), asyncio.Event()
+        self._stop = asyncio.Event()
+        self._finished = asyncio.Event()
         ready = asyncio.Event()
         self._runner = asyncio.get_running_loop().create_task(self._run(ready), name=self._name)
         try:
@@ -73,8 +72,11 @@ class Service:
             raise
 
     async def close(self) -> None:
-        """End: first gracefully (`_on_close`), then by cancelling. Idempotent, bounded, never raises
-        what a task raised. A second caller waits for the first."""
+        """End the service gracefully, and then cancel the tasks that are left.
+
+        This takes a bounded time and never raises a task's error. A second caller waits for the
+        first.
+        """
         if self._closing:
             if self._finished is not None:
                 await self._finished.wait()
@@ -97,7 +99,7 @@ class Service:
                 self._finished.set()
 
     async def wait(self) -> None:
-        """Return once the service has ended. Raises the error of the task that failed, if one did."""
+        """Wait until the service has ended. If a task has failed, raise its error."""
         if self._runner is None:
             return
         await asyncio.wait({self._runner})
@@ -115,37 +117,44 @@ class Service:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        body, self._entered_by = self._entered_by, None
+        body = self._entered_by
+        self._entered_by = None
         try:
             await self.close()
         finally:
-            ours = self._cancelled_body and body is not None and body.uncancel() == 0
-        if self._error is not None and (error is None or (ours and kind is asyncio.CancelledError)):
+            # Take back the cancellation of `_fail`. One from anybody else must go on.
+            was_cancelled_only_by_us = (
+                self._cancelled_body and body is not None and body.uncancel() == 0
+            )
+        is_our_cancellation = was_cancelled_only_by_us and kind is asyncio.CancelledError
+        if self._error is not None and (error is None or is_our_cancellation):
             raise self._error
 
-    # -- tasks --------------------------------------------------------------------------------
-
     def spawn(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
-        """Run `work` as a task of this service. It may end; if it raises, the service fails."""
-        return self._add(work, name, may_end=True)
+        """Run `work` as a task of this service. If it raises, the service fails."""
+        return self._create_task(work, name, may_end=True)
 
     def serve(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
-        """Run `work`, which is to last as long as the service: ending by itself is a failure, too."""
-        return self._add(work, name, may_end=False)
+        """Run `work` as long as the service runs. If it returns or raises, the service fails."""
+        return self._create_task(work, name, may_end=False)
 
-    def _add(self, work: Coroutine[Any, Any, T], name: str, may_end: bool) -> asyncio.Task[T]:
+    def _create_task(
+        self, work: Coroutine[Any, Any, T], name: str, may_end: bool
+    ) -> asyncio.Task[T]:
+        """Create a task in the group, or raise `Closed` if the service does not run."""
         if self._group is None or self._error is not None:
             work.close()
             raise Closed(f"{self._name} is not running; {name} cannot be started in it")
         full_name = f"{self._name}/{name}"
-        task = self._group.create_task(self._guard(work, full_name, may_end), name=full_name)
+        task = self._group.create_task(self._supervise(work, full_name, may_end), name=full_name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         # A task that is cancelled before its first step never enters `work`.
         task.add_done_callback(lambda _: work.close())
         return task
 
-    async def _guard(self, work: Coroutine[Any, Any, T], name: str, may_end: bool) -> T:
+    async def _supervise(self, work: Coroutine[Any, Any, T], name: str, may_end: bool) -> T:
+        """Await `work`, and fail the service if it raises or ends when it should not."""
         try:
             result = await work
         except Exception as error:
@@ -161,6 +170,7 @@ class Service:
         return result
 
     def _fail(self, error: BaseException, name: str) -> None:
+        """Record the first error of a task, and cancel the body of the `async with` block."""
         if self._error is not None:
             return
         logger.error("%s failed: %s: %s", name, type(error).__name__, error, exc_info=error)
@@ -169,20 +179,21 @@ class Service:
             self._cancelled_body = True
             self._entered_by.cancel()
 
-    # -- for subclasses -----------------------------------------------------------------------
-
     async def _on_start(self) -> None:
-        """Runs in `start`, when tasks can be spawned. Raising closes the service again."""
+        """Do the subclass's part of `start`. Tasks can be spawned here. An error closes the
+        service.
+        """
 
     async def _on_close(self) -> None:
-        """The graceful part of `close`: tasks still run. Bounded by `close_timeout`; also called
-        after a task has failed."""
+        """Do the graceful part of `close`, while the tasks still run.
 
-    # -- the group ----------------------------------------------------------------------------
+        It is cancelled after `close_timeout`. It is also called after a task has failed.
+        """
 
     async def _run(self, ready: asyncio.Event) -> None:
         # The group is entered and left by this one task, so that start() and close() may be called
         # by different ones.
+        """Hold the task group open until `close` asks to stop."""
         assert self._stop is not None
         try:
             async with asyncio.TaskGroup() as group:
@@ -192,8 +203,8 @@ class Service:
                 for task in self._tasks:
                     task.cancel()
         except* Exception as errors:  # noqa: BLE001 - the end of the line for errors of tasks
-            # What made the service fail was logged by _fail; what tasks raise while they are being
-            # cancelled is told here, once, since nobody awaits them any more.
+            # `_fail` has logged the error that ended the service. Errors that tasks raise while
+            # they are cancelled are logged here, since nobody awaits those tasks any more.
             for error in errors.exceptions:
                 if error is not self._error:
                     logger.warning(
@@ -212,10 +223,10 @@ class Service:
 
 @asynccontextmanager
 async def background(work: Coroutine[Any, Any, T], name: str) -> AsyncIterator[asyncio.Task[T]]:
-    """Run `work` as a task called `name` beside a block; it is cancelled when the block ends.
+    """Run `work` as a task beside a block, and cancel it when the block ends.
 
-    If it fails, the block is cancelled and the error raised in its place. Errors are raised as they
-    are, not as a group.
+    If the task fails, the block is cancelled and the error is raised in its place, as itself and
+    not inside an exception group.
     """
     try:
         async with asyncio.TaskGroup() as group:
@@ -229,9 +240,10 @@ async def background(work: Coroutine[Any, Any, T], name: str) -> AsyncIterator[a
 
 
 class Backoff:
-    """Waits between attempts: doubling from `first` to `limit` seconds, each between half and whole.
+    """The growing delays between attempts, from `first` up to `limit` seconds.
 
-    `random` is passed in, so that a test or a simulation knows what is drawn.
+    Each delay is shortened at random by up to a half, so that processes do not retry in step.
+    `random` is passed in, so that a test or a simulation can seed it.
     """
 
     def __init__(
@@ -239,19 +251,23 @@ class Backoff:
     ) -> None:
         if not 0 < first <= limit or factor < 1:
             raise MisuseError(
-                f"backoff first={first} factor={factor} limit={limit}: allowed are 0 < first <= limit "
-                "and factor >= 1"
+                f"backoff first={first} factor={factor} limit={limit}: "
+                "allowed are 0 < first <= limit and factor >= 1"
             )
-        self._random, self._first, self._factor, self._limit = random, first, factor, limit
+        self._random = random
+        self._first = first
+        self._factor = factor
+        self._limit = limit
         self._delay = first
 
     def next(self) -> float:
-        """Seconds to wait before the next attempt."""
-        delay, self._delay = self._delay, min(self._delay * self._factor, self._limit)
+        """Return the seconds to wait before the next attempt, and lengthen the delay."""
+        delay = self._delay
+        self._delay = min(self._delay * self._factor, self._limit)
         return delay * (0.5 + self._random.random() / 2)
 
     def reset(self) -> None:
-        """An attempt succeeded: begin with `first` again."""
+        """Go back to the first delay, after an attempt has succeeded."""
         self._delay = self._first
 
     async def wait(self) -> None:
@@ -259,14 +275,18 @@ class Backoff:
         await asyncio.sleep(self.next())
 
 
-def signal_first_done(*some: Future[Any]) -> asyncio.Event:
-    """Is set when one of them is done, well or not. A waiter that gives up cancels none."""
-    done, loop = asyncio.Event(), asyncio.get_running_loop()
+def signal_first_done(*futures: Future[Any]) -> asyncio.Event:
+    """Return an event that is set when one of the futures is done, with or without an error.
 
-    def tell(_: object) -> None:
+    Giving up the wait for the event cancels none of the futures.
+    """
+    done = asyncio.Event()
+    loop = asyncio.get_running_loop()
+
+    def set_done(_: object) -> None:
         with suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(done.set)
 
-    for future in some:
-        future.add_done_callback(tell)
+    for future in futures:
+        future.add_done_callback(set_done)
     return done

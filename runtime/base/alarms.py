@@ -1,8 +1,8 @@
-"""A warning for code that limits its time with `signal.alarm` on a thread where Python forbids it.
+"""Warn of code that limits its time with `signal.alarm` on a thread where Python forbids that.
 
 Graders such as math-verify set a handler for SIGALRM, which raises `ValueError` off the main
 thread. Their callers usually count every error as a wrong answer, so all scores are 0 and nothing
-says why. The error itself stays as it is: other code catches it and rightly goes on without a limit.
+says why. The error is still raised, because other code catches it and rightly goes on.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ def _warn(failures: int) -> None:
         "signal.alarm cannot be used on the thread %r (failure %d), so a grader that catches the "
         "ValueError scores right answers as wrong. Call it on a main thread: in a plain method of "
         "a worker, or in an operator or a plain service with concurrency=1 of an Environment. Or "
-        "switch its time limit off: math-verify takes parsing_timeout=None and timeout_seconds=None",
+        "switch its time limit off: math-verify takes parsing_timeout=None and "
+        "timeout_seconds=None",
         threading.current_thread().name,
         failures,
     )

@@ -1,4 +1,4 @@
-"""Keeps the threads of a process on the GPU of its rank.
+"""Keep the threads of a process on the GPU of its rank.
 
 CUDA's current device belongs to a thread, and is 0 in every new one. A thread that is left there
 puts "cuda" tensors on the GPU of another rank. So the process selects its GPU once, and each thread
@@ -23,16 +23,20 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Process:
+class _ProcessGpu:
+    """The GPU that this process has selected for all its threads."""
+
     selected: int | None = None
 
 
-class _Thread(threading.local):
+class _ThreadGpu(threading.local):
+    """The selection that was last applied to the calling thread."""
+
     followed: int | None = None
 
 
-_process = _Process()
-_thread = _Thread()
+_process = _ProcessGpu()
+_thread = _ThreadGpu()
 
 
 def count_installed() -> int:

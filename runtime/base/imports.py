@@ -1,4 +1,4 @@
-"""Looks at libraries that the program may have imported, without importing them.
+"""Look at libraries that the program may have imported, without importing them.
 
 `sys.modules` has a module from the moment its import begins. While another thread is half way
 through that import, the module lacks most of its names, and the import may still fail.

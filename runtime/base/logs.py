@@ -1,7 +1,6 @@
-"""Where our own log records go: one line each to one place, with time, level and logger.
+"""Write the package's own log records, one line each, with time, level and logger.
 
-Only loggers below "runtime" are touched; the user's own logging stays as it is. Colours only on a
-terminal. Which levels are written is a `LogSpec`.
+Only the loggers below "runtime" are configured, so the user's own logging stays as it is.
 """
 
 from __future__ import annotations
@@ -17,20 +16,21 @@ _COLOURS = {"DEBUG": "2", "WARNING": "33", "ERROR": "31", "CRITICAL": "1;31"}
 
 @dataclass(frozen=True)
 class LogSpec:
-    """Which records are written: those of at least `level`, by logger name where `modules` says so."""
+    """The lowest level that is logged: `level` in general, and `modules` for single loggers."""
 
     level: int = 30
     modules: tuple[tuple[str, int], ...] = ()
 
 
 class LogLineFormatter(logging.Formatter):
-    """ "12:03:44.120 warning runtime.control.client: text"; a traceback follows on lines of its own."""
+    """A formatter for lines like "12:03:44.120 warning runtime.control.client: text"."""
 
     def __init__(self, *, colours: bool = False) -> None:
         super().__init__()
         self._colours = colours
 
     def format(self, record: logging.LogRecord) -> str:
+        """Return the record as one line. Only a traceback takes more lines."""
         time = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"
         level = record.levelname.lower()
         colour = _COLOURS.get(record.levelname) if self._colours else None
@@ -43,8 +43,8 @@ class LogLineFormatter(logging.Formatter):
         return line
 
 
-class _OurHandler(logging.Handler):
-    """Told apart from handlers that the user installed, so that configuring twice leaves one."""
+class _PackageHandler(logging.Handler):
+    """The package's log handler. Its class tells it apart from handlers that the user has added."""
 
     def __init__(self, write: Callable[[str], object]) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ class _OurHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             self._write(self.format(record) + "\n")
-        except Exception:  # noqa: BLE001 - as in logging's own handlers: no record may end a program
+        except Exception:  # noqa: BLE001 - a log record must never end a program
             self.handleError(record)
 
 
@@ -62,22 +62,30 @@ def configure_logging(spec: LogSpec, target: TextIO | Callable[[str], object]) -
 
     Calling it again replaces what it did before.
     """
-    ours = logging.getLogger("runtime")
-    for handler in [h for h in ours.handlers if isinstance(h, _OurHandler)]:
-        ours.removeHandler(handler)
-    handler = _OurHandler(target if callable(target) else partial(_write, target))
-    handler.setFormatter(LogLineFormatter(colours=not callable(target) and target.isatty()))
-    ours.addHandler(handler)
-    ours.propagate = False
-    # A level of an earlier call must not outlive it.
+    package_logger = logging.getLogger("runtime")
+    for handler in list(package_logger.handlers):
+        if isinstance(handler, _PackageHandler):
+            package_logger.removeHandler(handler)
+
+    if callable(target):
+        handler = _PackageHandler(target)
+        is_terminal = False
+    else:
+        handler = _PackageHandler(partial(_write_and_flush, target))
+        is_terminal = target.isatty()
+    handler.setFormatter(LogLineFormatter(colours=is_terminal))
+    package_logger.addHandler(handler)
+    package_logger.propagate = False
+
+    # Forget the levels that an earlier call has set.
     for name, logger in list(logging.Logger.manager.loggerDict.items()):
         if name.startswith("runtime.") and isinstance(logger, logging.Logger):
             logger.setLevel(logging.NOTSET)
-    ours.setLevel(spec.level)
+    package_logger.setLevel(spec.level)
     for name, level in spec.modules:
         logging.getLogger(name).setLevel(level)
 
 
-def _write(stream: TextIO, text: str) -> None:
+def _write_and_flush(stream: TextIO, text: str) -> None:
     stream.write(text)
     stream.flush()

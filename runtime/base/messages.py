@@ -75,7 +75,7 @@ def get_tag(message: Message | type[Message]) -> str:
 
 @functools.cache
 def find_answer_type(request_class: type) -> object:
-    """Return the `X` of the `Request[X]`, or of the generic subclass of it, that a class extends."""
+    """Return the answer type that a class has given to `Request[...]` or to a subclass."""
     for ancestor in request_class.__mro__:
         for base in vars(ancestor).get("__orig_bases__", ()):
             origin = get_origin(base)

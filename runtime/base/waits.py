@@ -24,7 +24,7 @@ WARN_AFTER_S = 10.0
 """How long a wait lasts before it is worth a warning."""
 
 WarningFilter = Callable[["Wait", Callable[[], None]], None]
-"""Takes a long wait and the function that logs its warning. It calls that function later, or never."""
+"""Takes a long wait and the function that logs its warning, which it calls later or never."""
 
 # Each change of a dict is atomic, so threads and signal handlers need no lock here.
 _open_waits: dict[Wait, None] = {}

@@ -1,0 +1,86 @@
+"""Read TOML with hints for the usual mistakes, and write TOML keys and values."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from runtime.errors import ConfigError
+
+_MAX_SHOWN_CHARACTERS = 120
+_HINT_BY_PATTERN = {
+    r"\xa0": "replace the no-break space by a plain one",
+    r"[“”„‘’]": "write straight quotes",
+    r'^".*=.*"[,;\t]*$|[,;]$': (
+        "a spreadsheet may have added quotes or separators; save it from a text editor"
+    ),
+    r"\b(True|False|TRUE|FALSE)\b": "write true and false in lower case",
+    r"\\": "text with backslashes goes in single quotes",
+    r"^[\w.-]+\s*:": "write key = value",
+    r"=\s*\d+,\d": "numbers have a decimal point and no comma",
+    r"=\s*(?!true|false)[A-Za-z/.~]": "text goes in quotes",
+    r"^[^=\[]+$": "comments begin with #",
+}
+"""The first pattern that matches a wrong line gives the hint for it."""
+
+
+def parse_toml(text: str, source: str) -> dict[str, Any]:
+    """Parse the file `source`. Raise a `ConfigError` that shows the wrong line, with a hint."""
+    import tomllib  # Most launches read no TOML.
+
+    try:
+        return tomllib.loads(text.removeprefix("\ufeff"))
+    except tomllib.TOMLDecodeError as error:
+        message = f"{source}: this is not TOML: {error}"
+        line = _find_wrong_line(text, error)
+        if line:
+            message += f" in {line!r}{_choose_hint(line)}"
+        raise ConfigError(message) from None
+
+
+def _find_wrong_line(text: str, error: Exception) -> str:
+    # Before Python 3.14 the line number is only in the text. There is none at the file's end.
+    position = re.search(r"at line (\d+)", str(error))
+    index = int(position[1]) - 1 if position else -1
+    return text.split("\n")[index][:_MAX_SHOWN_CHARACTERS].strip(" ")
+
+
+def _choose_hint(line: str) -> str:
+    for pattern, hint in _HINT_BY_PATTERN.items():
+        if re.search(pattern, line):
+            return f": {hint}"
+    return ""
+
+
+def format_pairs(table: Mapping[Any, Any]) -> list[str]:
+    """Write each item of `table` as "key = value"."""
+    return [f"{format_key(key)} = {format_value(value)}" for key, value in table.items()]
+
+
+def format_key(key: object) -> str:
+    """Write a key, in quotes where TOML needs them."""
+    text = str(key)
+    if re.fullmatch(r"[A-Za-z0-9_-]+", text):
+        return text
+    return format_value(text)
+
+
+def format_value(value: Any) -> str:
+    """Write a value on one line. Raise `ConfigError` if TOML has no notation for it."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, int | float):
+        return repr(value)
+    if isinstance(value, str):
+        # JSON's notation is TOML's, apart from DEL, which TOML wants escaped.
+        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    if isinstance(value, Sequence) and not isinstance(value, bytes):
+        return f"[{', '.join(map(format_value, value))}]"
+    if isinstance(value, Mapping):
+        pairs = ", ".join(format_pairs(value))
+        return f"{{ {pairs} }}" if pairs else "{}"
+    if hasattr(value, "isoformat"):
+        return str(value.isoformat())
+    raise ConfigError(f"TOML has no notation for {value!r} ({type(value).__name__})")

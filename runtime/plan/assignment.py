@@ -1,4 +1,4 @@
-"""What an agent is told."""
+"""Declare what a launcher tells an agent when it starts it."""
 
 from __future__ import annotations
 
@@ -13,75 +13,81 @@ from runtime.processes.output import OutputSettings
 
 
 class EmbeddedRanks(NamedTuple):
-    """The ranks of this host that somebody else has started: their processes by local rank."""
+    """The ranks that torchrun, srun or mpirun has started."""
 
     pids: tuple[int, ...]
+    """The processes of this host, by local rank."""
     actors: tuple[ActorInfo, ...]
-    """Those of all hosts."""
+    """The actors of all hosts."""
 
 
 @dataclass(frozen=True)
 class Assignment:
-    """Everything an agent needs to know; it travels pickled over the agent's private pipe.
-
-    `job.config` is pickled bytes, which only workers open. `job_dir` is for the job's
-    sockets; `log_dir` is the folder above the jobs' folders (or `disks.DEFAULT_LOGS`);
-    `env` what workers inherit; `settings` those of `--config`. Times are seconds.
-
-    Of a job of several hosts: `node_rank` is the host's place in the plan (-1: it joins later), `address` the IP address that
-    the others reach it by ("" on one-host jobs: no TCP at all), `accept_from` those of all hosts of the
-    job and of the launcher (none: hosts may join), `security` a `transport.security.Security`. `detached`: the agent goes on when
-    its input ends; `embedded`: somebody else starts the workers. `clock_ahead_s`: how far the host's clock is
-    ahead of the launcher's, which tells the times of the job.
-    """
+    """Everything that an agent needs to know. It travels pickled over the agent's private pipe."""
 
     job_id: str
     job: JobSpec
+    """The job. Its `config` is pickled, and only workers unpickle it."""
     host: str
     job_dir: str
+    """The folder for the job's sockets."""
     log_dir: str
+    """The folder that has the log folders of all jobs, or `disks.DEFAULT_LOGS`."""
     workdir: str
     env: Mapping[str, str]
+    """The environment that workers inherit."""
     output: OutputSettings = field(default_factory=OutputSettings)
     transport: Literal["auto", "zmq"] = "auto"
     arena: int | None = None
+    """The size of the workers' shared memory in bytes. None means the default."""
     shutdown_timeout_s: float = 10.0
     port_range: tuple[int, int] | None = None
     settings: Config = field(default_factory=Config)
+    """The settings of `--config`."""
     node_rank: int = 0
+    """The host's place in the plan, or -1 for a host that joins later."""
     address: str = ""
+    """The IP address at which other hosts reach this one. A job on one host has none."""
     accept_from: tuple[str, ...] = ()
+    """The IP addresses of the job's hosts and its launcher. It is empty if hosts may join."""
     security: tuple[bytes, bytes, frozenset[bytes]] | None = field(default=None, repr=False)
+    """In a job of several hosts, the fields of its `transport.security.Security`."""
     detached: bool = False
+    """Whether the agent goes on when its input ends."""
     embedded: EmbeddedRanks | None = None
+    """The workers, if somebody else has started them."""
     drain_timeout_s: float = 60.0
     notice_s: float = 60.0
-    """The workers' time after a scheduler's signal."""
+    """How long the workers have to stop after a scheduler's signal."""
     clock_ahead_s: float = 0.0
+    """How far this host's clock is ahead of the launcher's, by which the job's times are given."""
     path: tuple[str, ...] = ()
     """The `shipping.get_import_path` of the program that has started the job."""
     stdin: Mapping[str, int] = field(default_factory=dict)
-    """By worker, a descriptor of the agent's that is its standard input."""
+    """By worker, the descriptor of the agent that is to be its standard input."""
     first_host: str = ""
     """The host that has the control plane at first."""
     mask: str | None = None
-    """The `plan.picked_mask` of this host."""
+    """The result of `planning.compute_host_mask` for this host."""
     ports: tuple[str, ...] = ()
-    """The user's `MASTER_PORT` ("": none) of each elastic role whose rank 0 is on this host."""
-    entry: Mapping[str, Any] = field(default_factory=dict)
-    """What the agent first tells the control plane: `Plan.begin` on the first host, its own node on one that joins."""
+    """For each elastic role whose rank 0 is on this host, the user's `MASTER_PORT` or ""."""
+    entry: Any = field(default_factory=dict)
+    """What the agent first sends to the control plane.
+
+    That is the job's setup on the first host, and the host's description on one that joins.
+    """
     control: tuple[str, str] | None = None
-    """For a host that joins: the first agent, and its address."""
+    """For a host that joins, the name and the address of the first agent."""
     hello: Mapping[str, Any] = field(default_factory=dict)
-    """The first host's greeting: a host that joins must have the same versions."""
+    """The first host's handshake. A host that joins must have the same versions."""
     slots: int | None = None
-    """The first host's slots, for a host that joins."""
+    """The first host's slots, which a host that joins is compared with."""
     endpoint: tuple[str, int] | None = None
-    """Where the first agent listens for hosts that join."""
+    """The address and the port at which the first agent listens for hosts that join."""
     traceless: bool = False
-    """No record of the job is written, on any host."""
+    """Whether no record of the job is written, on any host."""
 
     @property
     def log_folder(self) -> str:
-        """The job's own."""
+        """Return the folder of this job's logs."""
         return os.path.join(self.log_dir, self.job_id)

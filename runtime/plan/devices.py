@@ -1,6 +1,7 @@
-"""Which GPUs a host has for a job, and which of them each worker gets. Pure.
+"""Divide the GPUs of the hosts among the workers, and compute what each worker sees of them.
 
-A device is named as `CUDA_VISIBLE_DEVICES` names it: by its number or its UUID.
+A device is named as `CUDA_VISIBLE_DEVICES` names it: by its number or its UUID. A value of that
+variable is a *mask*. A *share* is the part of one device, from 0 to 1, that is held or free.
 """
 
 from __future__ import annotations
@@ -17,158 +18,227 @@ from runtime.plan.placement import HostCapacity
 
 MASK_VARIABLE = "CUDA_VISIBLE_DEVICES"
 SHARE_TOLERANCE = 1e-6
+"""The rounding error that is allowed when shares are added up, so that three thirds fit."""
+_DEVICE_NUMBER = r"\s*\+?0*([0-9]{1,9})"
+"""CUDA reads a number at the start of each word of a mask, and ignores the rest of the word."""
+_HOSTS_SHOWN = 8
+"""How many hosts an error lists."""
 
 RankPlaces = dict[str, list[tuple[str, list[str]]]]
-"""By role and rank: the worker's host, and its devices there."""
+"""By role and rank, the worker's host and its devices there."""
+_Shares = dict[str, float]
+"""By device, how much of it is free."""
+_Group = list[tuple[str, list[str]]]
+"""The role and the devices of each worker of one group, with its collocated partners."""
 
 
 def parse_mask(mask: str, installed: int | None = None) -> list[str]:
-    """The devices that CUDA shows under `mask`: the list ends at the first word that names none, and one that
-    names a device twice is empty. `installed`: how many GPUs the host has, if that is known."""
-    uuids = mask.startswith(("GPU-", "MIG-"))
-    found: list[str] = []
+    """Return the devices that CUDA shows under a mask, on a host with `installed` GPUs.
+
+    The list ends at the first word that names no device. It is empty if a device is named twice.
+    """
+    has_uuids = mask.startswith(("GPU-", "MIG-"))
+    pattern = f"({mask[:4]}.+)" if has_uuids else _DEVICE_NUMBER
+    devices: list[str] = []
     for word in mask.split(","):
-        match = re.match(f"({mask[:4]}.+)" if uuids else r"\s*\+?0*([0-9]{1,9})", word)
-        if match is None or (not uuids and installed is not None and int(match[1]) >= installed):
+        match = re.match(pattern, word)
+        if match is None:
             break
-        if match[1] in found:
+        device = match[1]
+        if not has_uuids and installed is not None and int(device) >= installed:
+            break
+        if device in devices:
             return []
-        found.append(match[1])
-    return found if installed and mask.startswith("MIG-") else found[:installed]
+        devices.append(device)
+
+    if installed and mask.startswith("MIG-"):
+        return devices  # One GPU can have several MIG instances.
+    return devices[:installed]
 
 
 def get_device_request(role: RoleSpec) -> float:
-    """Devices for each worker. A role that sets the mask itself asks for none."""
+    """Return how many devices each worker of a role needs. It is 0 if the role sets the mask."""
     return 0 if MASK_VARIABLE in role.env else role.resource.accelerator
 
 
-def divide_devices(job: JobSpec, rooms: Sequence[HostCapacity]) -> RankPlaces:
-    """Place the roles that ask for devices, and those collocated with them: elastic ones first, then the largest
-    groups, each on the first host that has enough left. Raises `ConfigError`."""
-    free = {room.name: {d: 1.0 - room.taken.get(d, 0) for d in room.devices} for room in rooms}
-    sets = {name: together for together in job.collocations for name in together}
-    units: dict[object, list[RoleSpec]] = {}
-    for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
-        units.setdefault(sets.get(role.name, role.name), []).append(role)
-    given: RankPlaces = {}
-    for roles in sorted(
-        units.values(), key=lambda roles: (roles[0].kind != "elastic", -_size(roles))
-    ):
-        hosts = [
-            room.name for room in HostCapacity.select_for_role(rooms, roles[0].name) if room.devices
-        ]
-        for apart in (True, False) if hosts and _size(roles) else ():
-            try:
-                given |= _fit(roles, hosts, rest := dict(free), apart)
-                free = rest
-                break
-            except ConfigError:
-                if not apart and any(
-                    get_device_request(role) and not role.resource.implied for role in roles
-                ):
-                    raise
-    return given
-
-
-def compute_masks(job: JobSpec, given: RankPlaces) -> dict[tuple[str, int], str]:
-    """Return, by role and rank, what the workers see that were given devices."""
+def compute_masks(job: JobSpec, places: RankPlaces) -> dict[tuple[str, int], str]:
+    """Return, by role and rank, the masks of the workers that were given devices."""
     if job.device_type == "CPU":
         return {}  # Its devices are slots, whose numbers mean nothing to CUDA.
-    found = {}
-    for name, workers in given.items():
+    masks = {}
+    for name, ranks in places.items():
         role = job.roles[name]
-        if not workers[0][1] or not role.auto_visible_device:
+        _, first_devices = ranks[0]
+        if not first_devices or not role.auto_visible_device:
             continue
-        on_host: dict[str, list[list[str]]] = {}
-        for host, own in workers:
-            on_host.setdefault(host, []).append(own)
-        together = role.kind == "elastic" or role.rank_based_gpu_selection
-        for rank, (host, own) in enumerate(workers):
-            # Each worker's first device comes first, so that `cuda:LOCAL_RANK` is its own.
-            seen = chain(*zip_longest(*on_host[host])) if together else own
-            found[name, rank] = ",".join(dict.fromkeys(seen))
-    return found
+        device_lists_by_host: dict[str, list[list[str]]] = {}
+        for host, devices in ranks:
+            device_lists_by_host.setdefault(host, []).append(devices)
+
+        sees_neighbours = role.kind == "elastic" or role.rank_based_gpu_selection
+        for rank, (host, devices) in enumerate(ranks):
+            visible: Iterable[str] = devices
+            if sees_neighbours:
+                # Each worker's first device comes first, so that `cuda:LOCAL_RANK` is its own.
+                visible = chain(*zip_longest(*device_lists_by_host[host]))
+            masks[name, rank] = ",".join(dict.fromkeys(visible))
+    return masks
 
 
-def _size(roles: Iterable[RoleSpec]) -> float:
-    """Devices for one group of each."""
+def divide_devices(job: JobSpec, capacities: Sequence[HostCapacity]) -> RankPlaces:
+    """Place the roles that ask for devices, and those that are collocated with them.
+
+    Each group goes to the first host that has enough left. Raise `ConfigError` if none has.
+    """
+    free: dict[str, _Shares] = {}
+    for host in capacities:
+        free[host.name] = {device: 1.0 - host.taken.get(device, 0) for device in host.devices}
+
+    places: RankPlaces = {}
+    for roles in _list_collocated_sets(job):
+        allowed = HostCapacity.select_for_role(capacities, roles[0].name)
+        hosts = [host.name for host in allowed if host.devices]
+        if not hosts or not _count_group_devices(roles):
+            continue
+        try:
+            places |= _place_groups(roles, hosts, free, apart=True)
+        except ConfigError:
+            try:
+                places |= _place_groups(roles, hosts, free, apart=False)
+            except ConfigError as error:
+                # Roles whose request is only a default run without devices then.
+                if any(get_device_request(role) and not role.resource.implied for role in roles):
+                    raise error from None
+    return places
+
+
+def _list_collocated_sets(job: JobSpec) -> list[list[RoleSpec]]:
+    """Return the sets of roles that are placed together, in the order in which they are placed.
+
+    Elastic roles come first, both among the sets and in each. Then come the largest groups.
+    """
+    collocation_by_role: dict[str, frozenset[str]] = {}
+    for collocation in job.collocations:
+        collocation_by_role.update(dict.fromkeys(collocation, collocation))
+
+    sets: dict[object, list[RoleSpec]] = {}
+    for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
+        key = collocation_by_role.get(role.name, role.name)
+        sets.setdefault(key, []).append(role)
+    return sorted(
+        sets.values(), key=lambda roles: (roles[0].kind != "elastic", -_count_group_devices(roles))
+    )
+
+
+def _count_group_devices(roles: Iterable[RoleSpec]) -> float:
+    """Return how many devices one group of each of these roles needs in all."""
     return sum(get_device_request(role) * role.per_group for role in roles)
 
 
-def _fit(
-    roles: Sequence[RoleSpec], hosts: Sequence[str], free: dict[str, dict[str, float]], apart: bool
+def _place_groups(
+    roles: Sequence[RoleSpec], hosts: Sequence[str], free: dict[str, _Shares], *, apart: bool
 ) -> RankPlaces:
-    """All groups of one role, or of collocated ones. What they get is taken from `free`. `apart`: no two ranks of an
-    elastic role may share a device."""
-    first, before = roles[0], dict(free)
-    left = first.total // first.per_group
-    low, most = first.nnodes or (1, len(hosts))
-    evenly = first.kind == "elastic" and (first.nproc_per_node or low > 1 or most < len(hosts))
-    given: RankPlaces = {role.name: [] for role in roles}
+    """Place all groups of one role, or of collocated roles, and take their devices out of `free`.
+
+    With `apart`, no two ranks of an elastic role share a device. Raise `ConfigError`, and leave
+    `free` as it is, if the groups do not fit.
+    """
+    leader = roles[0]
+    groups_left = leader.total // leader.per_group
+    fewest_hosts, hosts_left = leader.nnodes or (1, len(hosts))
+    # An elastic role that says anything about its hosts is spread evenly. Others fill host by host.
+    constrains_hosts = leader.nproc_per_node or fewest_hosts > 1 or hosts_left < len(hosts)
+    is_even = leader.kind == "elastic" and constrains_hosts
+
+    places: RankPlaces = {role.name: [] for role in roles}
+    free_afterwards = {}
     for host in hosts:
-        if not left:
+        if not groups_left:
             break
-        wanted = ceil(left / most) if evenly else left
-        groups, rest = _groups(roles, wanted, free[host], apart)
-        if len(groups) == wanted or not evenly:
-            free[host], left, most = rest, left - len(groups), most - 1
-            for name, own in chain(*groups):
-                given[name].append((host, own))
-    if left:
-        raise ConfigError(_lack(roles, {host: before[host] for host in hosts}))
-    return given
+        wanted = ceil(groups_left / hosts_left) if is_even else groups_left
+        groups, remaining = _fill_host(roles, wanted, free[host], apart=apart)
+        if is_even and len(groups) < wanted:
+            continue
+        free_afterwards[host] = remaining
+        groups_left -= len(groups)
+        hosts_left -= 1
+        for name, devices in chain(*groups):
+            places[name].append((host, devices))
+
+    if groups_left:
+        raise ConfigError(_describe_shortage(roles, {host: free[host] for host in hosts}))
+    free.update(free_afterwards)
+    return places
 
 
-def _groups(
-    roles: Sequence[RoleSpec], wanted: int, free: dict[str, float], apart: bool
-) -> tuple[list[list[tuple[str, list[str]]]], dict[str, float]]:
-    """As many of the `wanted` groups as fit one host, as (role, devices) of each worker; and what is free then."""
-    groups: list[list[tuple[str, list[str]]]] = []
-    ranks_on = {role.name: Counter[str]() for role in roles}
+def _fill_host(
+    roles: Sequence[RoleSpec], wanted: int, free: _Shares, *, apart: bool
+) -> tuple[list[_Group], _Shares]:
+    """Return as many of the `wanted` groups as fit on one host, and what is free there then."""
+    groups: list[_Group] = []
+    ranks_per_device = {role.name: Counter[str]() for role in roles}
     while len(groups) < wanted:
-        rest, group, near = dict(free), [], set[str]()
+        remaining = dict(free)
+        group: _Group = []
+        group_devices: set[str] = set()
         for role in roles:
-            # NCCL refuses two ranks on one GPU, and collocated roles share with each other, not with themselves.
-            avoid = ranks_on[role.name] if role.kind == "elastic" else Counter[str]()
+            # NCCL refuses two ranks on one GPU, so an elastic role avoids all of its own devices.
+            # Collocated roles are to share devices with each other, and not with themselves.
+            is_elastic = role.kind == "elastic"
+            avoid = ranks_per_device[role.name] if is_elastic else Counter[str]()
             for _ in range(role.per_group):
-                own = take_devices(get_device_request(role), rest, avoid, near)
-                if own is None or (apart and role.kind == "elastic" and avoid.keys() & own):
+                devices = take_devices(get_device_request(role), remaining, avoid, group_devices)
+                if devices is None or (apart and is_elastic and avoid.keys() & devices):
                     return groups, free
-                avoid.update(own if role.kind == "elastic" or len(roles) > 1 else ())
-                near.update(own)
-                group.append((role.name, own))
+                if is_elastic or len(roles) > 1:
+                    avoid.update(devices)
+                group_devices.update(devices)
+                group.append((role.name, devices))
         groups.append(group)
-        free = rest
+        free = remaining
     return groups, free
 
 
 def take_devices(
-    amount: float, free: dict[str, float], avoid: Counter[str], near: set[str]
+    amount: float, free: _Shares, avoid: Counter[str], prefer: set[str]
 ) -> list[str] | None:
-    """Take whole devices, then a fraction of one, out of `free`. None: there is not so much.
+    """Take whole devices, and then a fraction of one, out of `free`. Return None if it has too few.
 
-    Devices that `avoid` counts least go first, among them those in `near`, then the fullest: others stay whole."""
-    own = []
+    The devices that `avoid` counts least go first, and among them those in `prefer`. Then the
+    fullest go first, so that the others stay whole.
+    """
+    taken = []
     while amount > 0:
-        part = min(1.0, amount)
-        fitting = [device for device, room in free.items() if room >= part - 1e-6]
+        share = min(1.0, amount)
+        fitting = [device for device in free if free[device] >= share - SHARE_TOLERANCE]
         if not fitting:
             return None
-        own.append(min(fitting, key=lambda d: (avoid[d], d not in near, free[d])))
-        free[own[-1]] -= part
-        amount -= part
-    return own
+        best = min(fitting, key=lambda device: (avoid[device], device not in prefer, free[device]))
+        taken.append(best)
+        free[best] -= share
+        amount -= share
+    return taken
 
 
-def _lack(roles: Sequence[RoleSpec], free: Mapping[str, Mapping[str, float]]) -> str:
-    asked = " and ".join(
-        f"{r.name} ({r.total} worker{'s' * (r.total > 1)}, accelerator = {get_device_request(r):.3g})"
-        for r in roles
-    )
-    has = [
-        f"{host} {abs(round(sum(own.values()), 2)):g} of {len(own)}" for host, own in free.items()
-    ]
+def _describe_shortage(roles: Sequence[RoleSpec], free: Mapping[str, _Shares]) -> str:
+    """Say in words how many devices these roles need, and how many each host has left."""
+    requests = []
+    for role in roles:
+        workers = "workers" if role.total > 1 else "worker"
+        accelerator = get_device_request(role)
+        requests.append(f"{role.name} ({role.total} {workers}, accelerator = {accelerator:.3g})")
+    needed = sum(role.total * get_device_request(role) for role in roles)
+
+    offers = []
+    for host, shares in free.items():
+        free_count = abs(round(sum(shares.values()), 2))  # Without `abs` it may be shown as -0.
+        offers.append(f"{host} {free_count:g} of {len(shares)}")
+    if len(offers) > _HOSTS_SHOWN:
+        offers[_HOSTS_SHOWN:] = ["…"]
+
     return (
-        f"not enough devices for role {asked}: {sum(r.total * get_device_request(r) for r in roles):.3g} are needed; other roles leave free: {', '.join(has[:8])}{', …' * (len(has) > 8)}. "
-        "Add hosts or ask for less (fractions and 0 are allowed); a group, and nproc_per_node workers, must fit one host"
+        f"not enough devices for role {' and '.join(requests)}: {needed:.3g} are needed; "
+        f"other roles leave free: {', '.join(offers)}. "
+        "Add hosts or ask for less (fractions and 0 are allowed); "
+        "a group, and nproc_per_node workers, must fit one host"
     )

@@ -1,112 +1,134 @@
-"""Part of a plan."""
+"""Format a plan for `--dry-run`, as text or as JSON."""
 
 from __future__ import annotations
 
+import json
+import shlex
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from runtime.job import (
-    WITNESS,
-    Restart,
-)
+from runtime.job import WITNESS, Restart, RoleSpec
 from runtime.plan.devices import MASK_VARIABLE
-from runtime.plan.plan import Plan
-
-# Showing a plan
+from runtime.plan.plan import Host, Launch, Plan
 
 
 def format_as_json(plan: Plan) -> str:
-    """What `--dry-run --json` prints: {"job", "hosts", "launches"}. `env` is only what we set."""
-    import json
-
+    """Return a JSON object with the "job", its "hosts", and the "launches" of its workers."""
     document = {
-        "job": {"id": plan.job_id, **_plain(asdict(plan.job))},
-        "hosts": [
-            {k: _plain(v) for k, v in asdict(host).items() if v is not None or k == "slots"}
-            for host in plan.hosts
-        ],
-        "launches": [
-            {key: getattr(launch.info, key) for key in ("host", "role", "rank", "local_rank")}
-            | {"argv": launch.argv, "env": launch.env}
-            for launch in plan.launches
-        ],
+        "job": {"id": plan.job_id, **_convert_for_json(asdict(plan.job))},
+        "hosts": [_convert_host(host) for host in plan.hosts],
+        "launches": [_convert_launch(launch) for launch in plan.launches],
     }
     return json.dumps(document, indent=2)
 
 
-def _plain(value: Any) -> Any:
-    """`value` of what JSON knows; anything else of a user's config as its repr."""
+def _convert_host(host: Host) -> dict[str, Any]:
+    """Return the fields of a host that are set. Its slots are shown even if they are not known."""
+    return {
+        name: _convert_for_json(value)
+        for name, value in asdict(host).items()
+        if value is not None or name == "slots"
+    }
+
+
+def _convert_launch(launch: Launch) -> dict[str, Any]:
+    return {
+        "host": launch.info.host,
+        "role": launch.info.role,
+        "rank": launch.info.rank,
+        "local_rank": launch.info.local_rank,
+        "argv": launch.argv,
+        "env": launch.env,
+    }
+
+
+def _convert_for_json(value: Any) -> Any:
+    """Convert a value to JSON's types. Anything else in a user's config becomes its repr."""
     if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items() if item != b""}
+        # Empty bytes are the `code` of an entry that is sent by name.
+        return {str(key): _convert_for_json(item) for key, item in value.items() if item != b""}
     if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
+        return [_convert_for_json(item) for item in value]
     if isinstance(value, frozenset | set):
-        return sorted(_plain(item) for item in value)
+        return sorted(_convert_for_json(item) for item in value)
     if value is None or isinstance(value, str | int | float | bool):
         return value
     return repr(value)
 
 
 def format_as_text(plan: Plan) -> str:
-    """What `--dry-run` prints: hosts, roles, and each worker with its command line and environment.
-
-    What all workers of a role have alike stands once, under the role.
-    """
-    import shlex
-
-    lines = [f"job {plan.job_id} ({plan.job.name}): {_counted(len(plan.launches), 'worker')}"]
-    for host in plan.hosts:
-        where = "this machine" if host.local else "not this machine"
-        what = _counted(host.slots or 0, "slot")
-        if host.spare:
-            what = "witness" if host.role == WITNESS else "spare"
-        lines.append(f"host {host.name}: {what}, {where}")
+    """Return the hosts, the roles, and each worker with its command line and environment."""
+    lines = [f"job {plan.job_id} ({plan.job.name}): {_format_count(len(plan.launches), 'worker')}"]
+    lines += [_format_host(host) for host in plan.hosts]
+    has_spares = any(host.spare for host in plan.hosts)
     for role in plan.job.roles.values():
-        mine = [launch for launch in plan.launches if launch.info.role == role.name]
-        if not mine:
-            continue
-        again = _restart_words(role.restart, spares=any(host.spare for host in plan.hosts))
-        lines += [
-            "",
-            f"role {role.name}: {role.kind}, {_counted(len(mine), 'worker')}, restart {again}"
-            + ("" if role.driver else ", no driver"),
-            f"  {shlex.join(mine[0].argv)}",
-        ]
-        shared = {
-            name: value
-            for name, value in mine[0].env.items()
-            if len(mine) > 1 and all(launch.env.get(name) == value for launch in mine)
-        }
-        if shared:
-            lines.append(f"  all: {_env_words(shared)}")
-        for launch in mine:
-            own = {name: value for name, value in launch.env.items() if name not in shared}
-            gpus = (
-                f", GPU {launch.env[MASK_VARIABLE] or 'none'}"
-                if MASK_VARIABLE in launch.env
-                else ""
-            )
-            lines.append(f"  {launch.info.name} on {launch.info.host}{gpus}: {_env_words(own)}")
+        launches = [launch for launch in plan.launches if launch.info.role == role.name]
+        if launches:
+            lines += ["", *_format_role(role, launches, has_spares)]
     text = "\n".join(lines) + "\n"
-    return text.encode(errors="backslashreplace").decode()  # arguments need not be Unicode
+    return text.encode(errors="backslashreplace").decode()  # Arguments need not be Unicode.
 
 
-def _restart_words(restart: Restart, spares: bool) -> str:
+def _format_host(host: Host) -> str:
+    if not host.spare:
+        use = _format_count(host.slots or 0, "slot")
+    elif host.role == WITNESS:
+        use = "witness"
+    else:
+        use = "spare"
+    location = "this machine" if host.local else "not this machine"
+    return f"host {host.name}: {use}, {location}"
+
+
+def _format_role(role: RoleSpec, launches: list[Launch], has_spares: bool) -> list[str]:
+    """Return the lines of one role. The variables that all its workers share are shown once."""
+    size = _format_count(len(launches), "worker")
+    restart = _format_restart(role.restart, has_spares)
+    title = f"role {role.name}: {role.kind}, {size}, restart {restart}"
+    if not role.driver:
+        title += ", no driver"
+    lines = [title, f"  {shlex.join(launches[0].argv)}"]
+
+    shared_env = _find_shared_env(launches)
+    if shared_env:
+        lines.append(f"  all: {_format_env(shared_env)}")
+    for launch in launches:
+        place = f"{launch.info.name} on {launch.info.host}"
+        if MASK_VARIABLE in launch.env:
+            place += f", GPU {launch.env[MASK_VARIABLE] or 'none'}"
+        own_env = {name: value for name, value in launch.env.items() if name not in shared_env}
+        lines.append(f"  {place}: {_format_env(own_env)}")
+    return lines
+
+
+def _find_shared_env(launches: list[Launch]) -> dict[str, str]:
+    """Return the variables that are equal in all of several workers."""
+    if len(launches) == 1:
+        return {}
+    shared_env = {}
+    for name, value in launches[0].env.items():
+        if all(launch.env.get(name) == value for launch in launches):
+            shared_env[name] = value
+    return shared_env
+
+
+def _format_restart(restart: Restart, has_spares: bool) -> str:
+    """Say in a few words when a role is restarted."""
     if restart.policy == "never":
         words = "never"
     elif restart.max:
         words = f"{restart.policy}, {restart.max}x"
+    elif has_spares:
+        words = "never, but for a lost host"
     else:
-        words = "never, but for a lost host" if spares else "never"
+        words = "never"
     return f"{words} if killed" if restart.only_killed else words
 
 
-def _counted(count: int, noun: str) -> str:
+def _format_count(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def _env_words(env: Mapping[str, str]) -> str:
-    import shlex
-
+def _format_env(env: Mapping[str, str]) -> str:
     return " ".join(f"{name}={shlex.quote(value)}" for name, value in sorted(env.items()))

@@ -1,7 +1,7 @@
-"""Finds the file of each role's entry before the start, without importing it.
+"""Find the file of each role's entry before the start, without importing it.
 
-That catches a missing script or module, and tells whether to import torch once before the workers are forked.
-Everything else about an entry is checked by the worker that runs it.
+That catches a missing script or module. It also shows whether torch can be imported once, before
+the workers are forked. Everything else about an entry is checked by the worker that runs it.
 """
 
 from __future__ import annotations
@@ -12,85 +12,163 @@ import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from importlib.machinery import PathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from typing import Literal, NamedTuple
 
 from runtime.job import JobSpec, RoleSpec, raise_problems
 
-_MOST_FILES, _MOST_BYTES = 64, 1 << 20
-_IMPORT = r"(?m)(?:^|;)[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import[ \t]*(\([^)]*|[ \t][\w., ]*)"
-_SETS_VARIABLE = r"environ(?:\[[^\]\n]*\] *\+?=[^=]| *\|=|\.(?:setdefault|update|pop)\()|del \S*environ|(?:putenv|load_dotenv)\("
+_MOST_FILES = 64
+"""How many of a project's files are read for one entry."""
+_MOST_BYTES = 1 << 20
+"""How much of each file is read."""
+
+_IMPORT = (
+    r"(?:^|;)[ \t]*"
+    r"(?:from[ \t]+(?P<package>[\w.]+)[ \t]+)?"
+    r"import[ \t]*(?P<names>\([^)]*|[ \t][\w., ]*)"
+)
+_SETS_VARIABLE = (
+    r"environ(?:\[[^\]\n]*\] *\+?=[^=]| *\|=|\.(?:setdefault|update|pop)\()"
+    r"|del \S*environ"
+    r"|(?:putenv|load_dotenv)\("
+)
+_COMMENT = r"(?P<comment>^[ \t]*#.*)"
+_STATEMENT = f"(?m){_IMPORT}|{_SETS_VARIABLE}|{_COMMENT}"
+"""This matches comment lines too, so that what stands in them is passed over."""
 _NEEDS_TORCH = r"(torch\w*|transformers|\w*lightning|accelerate|deepspeed|trl|peft)\b"
-_SLIPS = {
+"""This matches the packages that import torch."""
+
+_ADVICE_BY_TYPO = {
     r"\r$": "the shell script has Windows line ends: convert it with dos2unix",
     r"^\s": "is there a space after a \\ at the end of a line?",
     r"^[\u2010-\u2015\u2212]": "it begins with a typographic dash: type -- anew",
-    r"\.py\s|^python\S*\s": "give the script and each of its arguments as a word of its own, without `python`",
+    r"\.py\s|^python\S*\s": (
+        "give the script and each of its arguments as a word of its own, without `python`"
+    ),
 }
+"""By the pattern of a script's name that is not found, what has probably gone wrong."""
+
+_Action = Literal["imports torch", "sets variable"]
+
+
+class _Finding(NamedTuple):
+    """Something that a line of source does, and that matters for preloading torch."""
+
+    action: _Action
+    is_certain: bool
+    """Whether the line surely runs. An indented one may not."""
 
 
 def check_entries(job: JobSpec, cwd: str) -> JobSpec:
-    """The job with each role's `preload` filled in. Raises `ConfigError` naming all that is not found."""
-    problems, roles = [], dict(job.roles)
+    """Return the job with each role's `preload` filled in.
+
+    Raise one `ConfigError` that names every entry that is not found.
+    """
+    problems = []
+    roles = dict(job.roles)
     for name, role in job.roles.items():
         try:
-            steps = _look_up(role, os.path.join(cwd, role.workdir or ""))
+            actions = _inspect_entry(role, os.path.join(cwd, role.workdir or ""))
         except LookupError as error:
             problems.append(f"role {name}: {error}")
             continue
         if role.preload is None:
-            forked = "sets" not in steps and role.python is None and role.start_method == "fork"
-            wanted = steps or role.sets_up_process_group or role.checks_node
-            roles[name] = replace(role, preload=("torch",) if forked and wanted else ())
+            roles[name] = replace(role, preload=_choose_preload(role, actions))
     raise_problems(problems)
     return replace(job, roles=roles)
 
 
-def _look_up(role: RoleSpec, folder: str) -> set[str]:
-    """What the entry seems to do, as `_until_torch` says it. Raises `LookupError`."""
+def _choose_preload(role: RoleSpec, actions: set[_Action]) -> tuple[str, ...]:
+    """Return the modules that the zygote is to import for a role."""
+    is_forked = role.python is None and role.start_method == "fork"
+    # A torch that is loaded already would miss the variables that the entry sets.
+    if not is_forked or "sets variable" in actions:
+        return ()
+    if "imports torch" in actions or role.sets_up_process_group or role.checks_node:
+        return ("torch",)
+    return ()
+
+
+def _inspect_entry(role: RoleSpec, folder: str) -> set[_Action]:
+    """Return what an entry seems to do until torch is loaded. Raise `LookupError` if it is missing."""
     entry = role.entry
     if not os.path.isdir(folder):
         raise LookupError(f"workdir {role.workdir}: no such directory")
-    if entry.form == "program" or role.python is not None:  # its path is not known here
-        return set()
+    if entry.form == "program" or role.python is not None:
+        return set()  # The path on which it is looked for is not known here.
     if entry.code:
-        signs = {"imports": _NEEDS_TORCH.encode(), "sets": b"environ"}
-        return {step for step, sign in signs.items() if re.search(sign, entry.code)}
+        return _inspect_pickled_code(entry.code)
     if entry.form == "script":
-        script = os.path.join(folder, entry.target)
+        script = _find_script(entry.target, folder)
+        return _collect_actions([script], os.path.dirname(script))
+    module, _, _ = entry.target.partition(":")
+    return _collect_actions(_find_entry_module(module, folder), folder)
+
+
+def _inspect_pickled_code(code: bytes) -> set[_Action]:
+    """Guess what an entry does that is sent by value, from the names in its pickle."""
+    actions: set[_Action] = set()
+    if re.search(_NEEDS_TORCH.encode(), code):
+        actions.add("imports torch")
+    if b"environ" in code:
+        actions.add("sets variable")
+    return actions
+
+
+# -- finding files ------------------------------------------------------------------------------
+
+
+def _find_script(target: str, folder: str) -> str:
+    """Return the file that `python target` would run. Raise `LookupError` if there is none."""
+    script = os.path.join(folder, target)
+    if not os.path.exists(script):
+        shown = target if re.fullmatch(r"\S+", target) else repr(target)
+        raise LookupError(f"script {shown}: no such file{_suggest_correction(target)}")
+    if os.path.isdir(script):
+        script = f"{script}/__main__.py"
         if not os.path.exists(script):
-            name = entry.target if re.fullmatch(r"\S+", entry.target) else repr(entry.target)
-            raise LookupError(f"script {name}: no such file{_slip(entry.target)}")
-        if os.path.isdir(script) and not os.path.exists(script := f"{script}/__main__.py"):
-            raise LookupError(f"script {entry.target}: a folder without __main__.py")
-        return _until_torch([script], os.path.dirname(script))
-    module = entry.target.partition(":")[0]
-    files = find_module_files(f"{module}.__main__", [folder, *sys.path])
-    in_package = not files or os.path.basename(files[-1]) in ("", "__init__.py")
-    if len(files) <= module.count(".") and in_package:
-        raise LookupError(
-            f"module {module}: no module of that name is found in {os.path.normpath(folder)} (--workdir names another folder), nor installed"
-        )
-    return _until_torch(files, folder)
+            raise LookupError(f"script {target}: a folder without __main__.py")
+    return script
 
 
-def _slip(script: str) -> str:
-    """What was probably meant by a script that is not there."""
-    for form, advice in _SLIPS.items():
-        if re.search(form, script):
+def _suggest_correction(script: str) -> str:
+    """Return advice to append to the error for a missing script, or "" if there is none."""
+    for pattern, advice in _ADVICE_BY_TYPO.items():
+        if re.search(pattern, script):
             return f"; {advice}"
-    if program := shutil.which(script):
-        return f"; {program} is a command: say --no-python, or give that path if it is written in Python"
-    return ""
+    program = shutil.which(script)
+    if not program:
+        return ""
+    return (
+        f"; {program} is a command: say --no-python, or give that path if it is written in Python"
+    )
+
+
+def _find_entry_module(module: str, folder: str) -> list[str]:
+    """Return the files that `python -m module` would run. Raise `LookupError` if it is missing."""
+    files = find_module_files(f"{module}.__main__", [folder, *sys.path])
+    is_incomplete = len(files) <= module.count(".")
+    # A plain module may make up its submodules when it runs, as `os` does with `os.path`.
+    ends_in_package = not files or os.path.basename(files[-1]) in ("", "__init__.py")
+    if is_incomplete and ends_in_package:
+        raise LookupError(
+            f"module {module}: no module of that name is found in {os.path.normpath(folder)} "
+            "(--workdir names another folder), nor installed"
+        )
+    return files
 
 
 def find_module_files(module: str, path: Sequence[str], *, installed: bool = True) -> list[str]:
-    """The files that importing `module` from `path` runs, one for each part of its name that is found ("" for a part
-    without a file). `installed`: editable installs and built-in modules count, too."""
+    """Return the files that importing `module` from `path` runs.
+
+    There is one for each part of its name that is found, and it is "" for a part without a file.
+    With `installed`, editable installs and built-in modules are found too.
+    """
     files: list[str] = []
     for part in module.split("."):
         spec = PathFinder.find_spec(part, path)
         if spec is None and installed and not files:
-            spec = next(filter(None, (f.find_spec(part, None) for f in sys.meta_path)), None)
+            spec = _find_installed(part)
         if spec is None:
             break
         files.append(spec.origin or "")
@@ -98,46 +176,75 @@ def find_module_files(module: str, path: Sequence[str], *, installed: bool = Tru
     return files
 
 
-def _until_torch(files: list[str], folder: str) -> set[str]:
-    """What these files do until torch is surely loaded: "imports" it, "sets" variables, which torch must then see."""
-    found = set()
-    for step, surely in _steps(files, folder, set()):
-        found.add(step)
-        if step == "imports" and surely:
+def _find_installed(name: str) -> ModuleSpec | None:
+    """Ask each of this interpreter's finders for a top-level module."""
+    for finder in sys.meta_path:
+        spec = finder.find_spec(name, None)
+        if spec is not None:
+            return spec
+    return None
+
+
+# -- reading source -----------------------------------------------------------------------------
+
+
+def _collect_actions(files: list[str], folder: str) -> set[_Action]:
+    """Return what these files do up to the point at which torch is surely loaded."""
+    actions: set[_Action] = set()
+    for finding in _scan_files(files, folder, visited=set()):
+        actions.add(finding.action)
+        if finding.action == "imports torch" and finding.is_certain:
             break
-    return found
+    return actions
 
 
-def _steps(files: list[str], folder: str, seen: set[str]) -> Iterator[tuple[str, bool]]:
-    """Yields "imports" (torch) and "sets" (a variable) in the order of the source, following imports within `folder`.
-    With each, whether it surely runs: an indented line may not."""
+def _scan_files(files: list[str], folder: str, visited: set[str]) -> Iterator[_Finding]:
+    """Yield what these files do in the order of their source, following imports within `folder`."""
     for file in files:
-        if file in seen or len(seen) >= _MOST_FILES:
+        if file in visited or len(visited) >= _MOST_FILES:
             continue
-        seen.add(file)
-        for match in re.finditer(f"{_IMPORT}|{_SETS_VARIABLE}|^[ \t]*#.*", _source(file)):
-            (package, names), surely = match.groups(), not match[0][0].isspace()
-            if names is None and match[0].lstrip()[0] != "#":
-                yield "sets", surely
-            for word in [] if names is None else re.sub(r"\(|#.*", "", names).split(","):
-                name = f"{package}." * bool(package) + word.strip().partition(" ")[0]
-                if re.match(_NEEDS_TORCH, name):
-                    yield "imports", surely
-                elif name.partition(".")[0] != "runtime":
-                    dots = len(package or "") - len((package or "").lstrip("."))
-                    path = [os.path.normpath(file + "/.." * dots)] if dots else _own_path(folder)
-                    inner = _steps(
-                        find_module_files(name.lstrip("."), path, installed=False), folder, seen
-                    )
-                    yield from ((step, surely and too) for step, too in inner)
+        visited.add(file)
+        for statement in re.finditer(_STATEMENT, _read_source(file)):
+            if statement["comment"] is not None:
+                continue
+            is_certain = not statement[0][0].isspace()
+            if statement["names"] is None:
+                yield _Finding("sets variable", is_certain)
+                continue
+            for finding in _scan_import(statement, file, folder, visited):
+                yield _Finding(finding.action, is_certain and finding.is_certain)
 
 
-def _own_path(folder: str) -> list[str]:
-    """Where a project's own modules are found."""
-    return [folder, *map(os.path.abspath, os.environ.get("PYTHONPATH", "").split(":"))]
+def _scan_import(
+    statement: re.Match[str], file: str, folder: str, visited: set[str]
+) -> Iterator[_Finding]:
+    """Yield what the modules do that one import statement of `file` names."""
+    package = statement["package"] or ""
+    leading_dots = len(package) - len(package.lstrip("."))
+    for item in re.sub(r"\(|#.*", "", statement["names"]).split(","):
+        name, _, _ = item.strip().partition(" ")  # The rest is "as ...".
+        if package:
+            name = f"{package}.{name}"
+
+        if re.match(_NEEDS_TORCH, name):
+            yield _Finding("imports torch", is_certain=True)
+        elif name.partition(".")[0] != "runtime":
+            if leading_dots:
+                path = [os.path.normpath(file + "/.." * leading_dots)]
+            else:
+                path = _list_project_folders(folder)
+            imported_files = find_module_files(name.lstrip("."), path, installed=False)
+            yield from _scan_files(imported_files, folder, visited)
 
 
-def _source(file: str) -> str:
+def _list_project_folders(folder: str) -> list[str]:
+    """Return the folders in which a project's own modules are found."""
+    python_path = os.environ.get("PYTHONPATH", "").split(":")
+    return [folder, *map(os.path.abspath, python_path)]
+
+
+def _read_source(file: str) -> str:
+    """Return the beginning of a file, or "" if it cannot be read."""
     try:
         with open(file, encoding="utf-8-sig", errors="replace") as source:
             return source.read(_MOST_BYTES)

@@ -1,4 +1,7 @@
-"""Read this host's names, network interfaces and number of GPUs."""
+"""Read this host's names, network interfaces and number of GPUs.
+
+psutil can list the interfaces too, but its import would slow down every launch.
+"""
 
 from __future__ import annotations
 
@@ -13,64 +16,87 @@ from runtime.base import gpu
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 
 _SIOCGIFCONF = 0x8912
-_IFREQ = "16sH2x4s16x"
-_LOOPBACK_NET, _SCOPE_HOST, _SCOPE_LINK = 127, "10", "20"
+"""The ioctl that lists the IPv4 addresses of all interfaces (`man 7 netdevice`)."""
+_IFREQ_FORMAT = "16sH2x4s16x"
+"""One record of that list: the interface's name, the address family and the address."""
+_MOST_IPV4_ADDRESSES = 1024
+_LOOPBACK_NETWORK = 127
+"""The first byte of IPv4's loopback addresses."""
+_SCOPE_HOST = "10"
+"""The scope of a loopback address in /proc/net/if_inet6."""
+_SCOPE_LINK = "20"
+"""The scope of a link-local address in /proc/net/if_inet6."""
+_DISCARD_PORT = 9
 
 
 def count_gpus() -> int:
     """Count the GPUs that CUDA would show to this process, without asking CUDA."""
     installed = gpu.count_installed()
-    return (
-        len(parse_mask(os.environ[MASK_VARIABLE], installed))
-        if MASK_VARIABLE in os.environ
-        else installed
-    )
+    if MASK_VARIABLE not in os.environ:
+        return installed
+    return len(parse_mask(os.environ[MASK_VARIABLE], installed))
 
 
 def list_own_names(named: str = "") -> tuple[str, ...]:
-    """This machine's host name and the addresses of its interfaces.
+    """Return this host's name and the addresses of its interfaces.
 
-    Its name with a domain is asked for (which may take a resolver's while) only where `named`, the text
-    that names hosts, can mean it.
+    `named` is the user's text that names hosts. The name with its domain is looked up only if that
+    text may mean it, since a resolver can be slow.
     """
-    name = socket.gethostname()
-    short = re.escape(name.partition(".")[0])
-    meant = re.search(rf"(?i)(?<![\w.-]){short}\.", named)
-    return (
-        name,
-        *((socket.getfqdn(),) if meant else ()),
-        *(address for _, address in list_interfaces()),
-    )
+    hostname = socket.gethostname()
+    names = [hostname]
+    short_name = re.escape(hostname.partition(".")[0])
+    if re.search(rf"(?i)(?<![\w.-]){short_name}\.", named):
+        names.append(socket.getfqdn())
+    names += [address for _, address in list_interfaces()]
+    return tuple(names)
 
 
-def find_source_address(address: str) -> str:
-    """This machine's address on the route to that one. Raises `OSError`."""
-    with socket.socket(
-        socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM
-    ) as way:
-        way.connect((address, 9))  # sends nothing: it only picks a route
-        return str(way.getsockname()[0])
+def find_source_address(destination: str) -> str:
+    """Return this host's address on the route to `destination`. Raise `OSError` without a route."""
+    family = socket.AF_INET6 if ":" in destination else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((destination, _DISCARD_PORT))  # This sends nothing. It only picks a route.
+        return str(probe.getsockname()[0])
 
 
 def list_interfaces() -> list[tuple[str, str]]:
-    """(interface, address) of each that another host might reach: no loopback, link-local ones with scope."""
-    found = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-        records = array.array("B", bytes(struct.calcsize(_IFREQ) * 1024))
-        where, length = records.buffer_info()
-        filled = fcntl.ioctl(asked, _SIOCGIFCONF, struct.pack("iP", length, where))
-        (used,) = struct.unpack_from("i", filled)
-        for name, family, address in struct.iter_unpack(_IFREQ, records[:used].tobytes()):
-            if family == socket.AF_INET and address[0] != _LOOPBACK_NET:
-                found.append((name.rstrip(b"\0").decode(), socket.inet_ntop(family, address)))
+    """Return each address that another host might reach, after the name of its interface.
+
+    Loopback addresses are left out. A link-local address has its interface as its scope.
+    """
+    return _list_ipv4_addresses() + _list_ipv6_addresses()
+
+
+def _list_ipv4_addresses() -> list[tuple[str, str]]:
+    """Ask the kernel for the interface and the address of each IPv4 address but the loopback's."""
+    records = array.array("B", bytes(struct.calcsize(_IFREQ_FORMAT) * _MOST_IPV4_ADDRESSES))
+    pointer, capacity = records.buffer_info()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
+        result = fcntl.ioctl(any_socket, _SIOCGIFCONF, struct.pack("iP", capacity, pointer))
+    (used_bytes,) = struct.unpack_from("i", result)
+
+    addresses = []
+    for name, family, address in struct.iter_unpack(_IFREQ_FORMAT, records[:used_bytes].tobytes()):
+        if family == socket.AF_INET and address[0] != _LOOPBACK_NETWORK:
+            addresses.append((name.rstrip(b"\0").decode(), socket.inet_ntop(family, address)))
+    return addresses
+
+
+def _list_ipv6_addresses() -> list[tuple[str, str]]:
+    """Read the interface and the address of each IPv6 address but the loopback's."""
     try:
         with open("/proc/net/if_inet6") as file:
             lines = file.read().splitlines()
-    except OSError:  # a kernel without IPv6
-        lines = []
+    except OSError:  # The kernel has no IPv6.
+        return []
+
+    addresses = []
     for line in lines:
-        text, _, _, scope, _, name = line.split()
-        address6 = socket.inet_ntop(socket.AF_INET6, bytes.fromhex(text))
-        if scope != _SCOPE_HOST:
-            found.append((name, f"{address6}%{name}" if scope == _SCOPE_LINK else address6))
-    return found
+        hex_address, _, _, scope, _, name = line.split()
+        address = socket.inet_ntop(socket.AF_INET6, bytes.fromhex(hex_address))
+        if scope == _SCOPE_LINK:
+            addresses.append((name, f"{address}%{name}"))
+        elif scope != _SCOPE_HOST:
+            addresses.append((name, address))
+    return addresses

@@ -1,12 +1,13 @@
-"""Which hosts: `--hosts`, host files in three dialects, `--include` and `--exclude`.
+"""Turn the user's text about hosts into `Host` records.
 
-All of them are text in, `Host` records out; reading the file is the caller's business. A name may be a
-range as Slurm writes it (`gpu[01-04,07]`), an address (IPv6 in brackets) or localhost. What is wrong is
-a `ConfigError` with the file and line, or the flag; all wrong lines of a file come together.
+That text is `--hosts`, a host file in one of three dialects, `--include` or `--exclude`. The caller
+reads the file. A name may be a range as Slurm writes it, an address (IPv6 in brackets) or localhost:
 
     worker-0 slots=8  # DeepSpeed, Open MPI       worker-2:8      # MPICH
     user@worker-3 slots=8 port=2222 addr=10.0.0.3 python=/opt/venv/bin/python role=rollout
     gpu[01-04,07] slots=8                         [fe80::1%ib0]:8
+
+A mistake raises a `ConfigError` that names the flag, or the file and all its wrong lines.
 """
 
 from __future__ import annotations
@@ -20,311 +21,367 @@ from runtime.errors import ConfigError, suggest_name
 from runtime.plan.plan import Host
 
 MAX_HOSTS = 16_384
-"""More in one list is taken for a mistyped range."""
+"""A list of more hosts than this is taken for a mistyped range."""
+JOB_KEY_VARIABLE = "RUNTIME_JOB_KEY"
+"""The variable that holds the secret with which a host may join a job."""
 
-# Patterns are compiled when first used (and kept by `re`): most launches name no host.
+# These patterns are compiled only when they are first used, since most launches name no host.
 _NAME = r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?"
 _IPV6 = r"[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?"
-_WORD = (
+_NAME_OR_IPV6 = f"{_NAME}|{_IPV6}"
+_HOST_WORD = (
     r"((?P<user>[^@:\[\]]+)@)?"
     r"(?P<name>\[[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[^\]]*)?\]|([^:\[\]]|\[[^\]:]*\])+)"
     r"(:(?P<slots>.*))?"
 )
+"""This matches "[user@]name[:slots]"."""
+_SELECTION_ITEM = r"(?P<name>\[[^\]]*:[^\]]*\]|[^:]+)(:(?P<slots>\d+(,\d+)*))?"
+"""This matches "name[:slot,slot]"."""
 _RANGE = r"\[([^\]]*)\]"
 _OUTSIDE_BRACKETS = r"(?![^\[]*\])"
-_TITLES = r"(?i)sep=|hosts|nodes|hostname|(host|node)(s| ?name)? (slots|gpus)"
-"""The first row of a spreadsheet."""
-_SHOWN = 20
-_ALLOWED = "allowed are HOST, HOST:SLOTS and USER@HOST, with ranges as gpu[01-04,07]"
-JOB_KEY_VARIABLE = "RUNTIME_JOB_KEY"
-"""The variable that holds the secret with which a host may join a job."""
+"""After a separator, this keeps it from matching inside a range or an IPv6 address."""
+_COMMENT_START = r"(?<![,;])#|#\s"
+"""A "#" at the start of a spreadsheet's cell, as in "#N/A", begins no comment."""
+_TITLE_ROW = r"(?i)sep=|hosts|nodes|hostname|(host|node)(s| ?name)? (slots|gpus)"
+"""This matches the first row of a spreadsheet."""
+_NUMBERED_OR_TOTAL_ROW = r"(?i)\d+( .*)?|(total|sum) \d+"
+
+_PROBLEMS_SHOWN = 20
+_HOSTS_SYNTAX = "allowed are HOST, HOST:SLOTS and USER@HOST, with ranges as gpu[01-04,07]"
+_LOOPBACK_NAMES = frozenset({"localhost", "localhost.localdomain", "ip6-localhost", "::1"})
+
+_Selection = dict[str, frozenset[int] | None]
+"""By host, the slots that `--include` or `--exclude` names. None means the whole host."""
 
 
 class HostFailure(NamedTuple):
-    """Why a host cannot be used, in one line. `unreachable`: we did not even get there."""
+    """A host that cannot be used, with the reason in one line."""
 
     host: str
     reason: str
     unreachable: bool = False
+    """Whether the host could not even be reached."""
+
+
+# -- lists of hosts -----------------------------------------------------------------------------
 
 
 def parse_hosts(text: str, source: str = "--hosts") -> tuple[Host, ...]:
     """Read a list of hosts on one line: "h1:8,h2:8", "gpu[01-04]:8", "[fe80::1%ib0]:8,user@h2".
 
-    `source` is how messages call the text. Raises `ConfigError`.
+    Raise a `ConfigError`, which calls the text `source`, if it is wrong.
     """
     hosts: list[Host] = []
-    words = [word.strip() for word in re.split("," + _OUTSIDE_BRACKETS, text)]
-    seen: dict[str, int] = {}
-    for number, word in enumerate(words, 1):
+    item_by_name: dict[str, int] = {}
+    for number, word in enumerate(re.split("," + _OUTSIDE_BRACKETS, text), 1):
         try:
-            if not word:
-                raise ValueError("an empty name")
-            found = _hosts_of_word(word)
+            new_hosts = _parse_host_word(word.strip())
         except ValueError as error:
-            raise ConfigError(f"{source} {text!r}: {error}; {_ALLOWED}") from None
-        for host in found:
-            if host.name in seen:
-                first = seen[host.name]
-                raise ConfigError(
-                    f"{source} {text!r}: {host.name} is named twice (items {first} and {number})"
-                )
-            seen[host.name] = number
-        hosts += found
-    _bounded(hosts, source)
+            raise ConfigError(f"{source} {text!r}: {error}; {_HOSTS_SYNTAX}") from None
+        for host in new_hosts:
+            if host.name in item_by_name:
+                items = f"items {item_by_name[host.name]} and {number}"
+                raise ConfigError(f"{source} {text!r}: {host.name} is named twice ({items})")
+            item_by_name[host.name] = number
+        hosts += new_hosts
+    _check_host_count(hosts, source)
     return tuple(hosts)
 
 
-def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
-    """Read a host file. Raises one `ConfigError` with file and line of everything that is wrong."""
-    problems: list[str] = []
-    hosts: list[Host] = []
-    lines: dict[str, int] = {}
-    for number, line in enumerate(text.splitlines(), 1):
-        words = _words(line)
-        if not words or (not hosts and re.fullmatch(_TITLES, " ".join(words))):
-            continue
-        try:
-            found = _hosts_of_line(words)
-        except ValueError as error:
-            problems.append(f"{source}:{number}: {error} (in {line.strip()!r})")
-            continue
-        for host in found:
-            if (first := lines.get(host.name.lower())) is not None:
-                hint = f"; give each host one line, as: {host.name} slots=8" * (host.slots is None)
-                problems.append(
-                    f"{source}:{number}: {host.name} is named twice; first on line {first}{hint}"
-                )
-            lines.setdefault(host.name.lower(), number)
-        hosts += found
-        _bounded(hosts, source)
-    if not hosts and not problems:
-        problems.append(f"{source}: no host in it; one host a line is needed, as: worker-0 slots=8")
-    if problems:
-        more = [f"{source}: and {len(problems) - _SHOWN} more"] * (len(problems) > _SHOWN)
-        raise ConfigError("\n".join(problems[:_SHOWN] + more))
-    return tuple(hosts)
-
-
-def _words(line: str) -> list[str]:
-    """Of a host file's line, without its comment. The cells of a spreadsheet are words, too."""
-    text = re.sub(r"\s*=\s*", "=", re.split(r"(?<![,;])#|#\s", line)[0].replace('"', ""))
-    return re.sub("[,;]" + _OUTSIDE_BRACKETS, " ", text).split()
-
-
-def _bounded(hosts: Sequence[Host], source: str) -> None:
-    if len(hosts) > MAX_HOSTS:
-        raise ConfigError(f"{source}: {len(hosts)} hosts, but at most {MAX_HOSTS} are allowed")
-
-
-def _hosts_of_word(word: str) -> list[Host]:
-    """ "[user@]name[:slots]", the name maybe a range."""
-    if word.count(":") > 1 and re.fullmatch(_IPV6, address := word.rpartition("@")[2]):
+def _parse_host_word(word: str) -> list[Host]:
+    """Read "[user@]name[:slots]", where the name may be a range. Raise `ValueError`."""
+    if not word:
+        raise ValueError("an empty name")
+    _, _, address = word.rpartition("@")
+    if word.count(":") > 1 and re.fullmatch(_IPV6, address):
         raise ValueError(f"an IPv6 address goes in brackets, as [{address}]")
-    match = re.fullmatch(_WORD, word)
+    match = re.fullmatch(_HOST_WORD, word)
     if match is None:
         raise ValueError(f"{word!r} is no host")
-    slots = _positive("slots", match["slots"]) if match["slots"] is not None else None
-    name = match["name"]
-    if name.startswith("[") and re.fullmatch(_IPV6, name[1:-1]):
-        return [Host(name[1:-1], slots, user=match["user"])]
-    names = expand_range(name)
-    bad = next((name for name in names if not re.fullmatch(_NAME, name)), None)
-    if bad is not None:
-        raise ValueError(f"{bad!r} is no host name")
+
+    slots = None
+    if match["slots"] is not None:
+        slots = _parse_count("slots", match["slots"])
+    if match["name"].startswith("[") and re.fullmatch(_IPV6, match["name"][1:-1]):
+        return [Host(match["name"][1:-1], slots, user=match["user"])]
+
+    names = expand_range(match["name"])
+    for name in names:
+        if not re.fullmatch(_NAME, name):
+            raise ValueError(f"{name!r} is no host name")
     return [Host(name, slots, user=match["user"]) for name in names]
 
 
 def expand_range(text: str) -> list[str]:
-    """Slurm's ranges: "gpu[01-03,07]" is gpu01, gpu02, gpu03, gpu07. Raises ValueError."""
+    """Expand Slurm's ranges: "gpu[01-02,07]" gives gpu01, gpu02 and gpu07. Raise `ValueError`."""
     match = re.search(_RANGE, text)
     if match is None:
         return [text]
-    before, after = text[: match.start()], expand_range(text[match.end() :])
+    prefix = text[: match.start()]
+    suffixes = expand_range(text[match.end() :])
+
     names: list[str] = []
     for part in match[1].split(","):
         low, dash, high = part.strip().partition("-")
-        high = high if dash else low
+        if not dash:
+            high = low
         if not (low.isdecimal() and high.isdecimal() and int(low) <= int(high)):
             raise ValueError(f"[{match[1]}] is no range")
-        if (int(high) - int(low) + 1) * len(after) > MAX_HOSTS:
+        if (int(high) - int(low) + 1) * len(suffixes) > MAX_HOSTS:
             raise ValueError(f"[{match[1]}] is more than {MAX_HOSTS} hosts")
-        numbers = (str(number).zfill(len(low)) for number in range(int(low), int(high) + 1))
-        names += [f"{before}{number}{rest}" for number in numbers for rest in after]
+        for number in range(int(low), int(high) + 1):
+            digits = str(number).zfill(len(low))
+            names += [f"{prefix}{digits}{suffix}" for suffix in suffixes]
     return names
 
 
-def _positive(key: str, text: str) -> int:
+def _check_host_count(hosts: Sequence[Host], source: str) -> None:
+    if len(hosts) > MAX_HOSTS:
+        raise ConfigError(f"{source}: {len(hosts)} hosts, but at most {MAX_HOSTS} are allowed")
+
+
+# -- host files ---------------------------------------------------------------------------------
+
+
+def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
+    """Read the text of the host file `source`. Raise one `ConfigError` for all its wrong lines."""
+    problems: list[str] = []
+    hosts: list[Host] = []
+    line_by_name: dict[str, int] = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        words = _split_line(line)
+        is_title_row = not hosts and re.fullmatch(_TITLE_ROW, " ".join(words))
+        if not words or is_title_row:
+            continue
+        try:
+            new_hosts = _parse_line(words)
+        except ValueError as error:
+            problems.append(f"{source}:{number}: {error} (in {line.strip()!r})")
+            continue
+        for host in new_hosts:
+            key = host.name.lower()
+            if key in line_by_name:
+                problems.append(f"{source}:{number}: {_describe_repeat(host, line_by_name[key])}")
+            else:
+                line_by_name[key] = number
+        hosts += new_hosts
+        _check_host_count(hosts, source)
+
+    if not hosts and not problems:
+        problems.append(f"{source}: no host in it; one host a line is needed, as: worker-0 slots=8")
+    if len(problems) > _PROBLEMS_SHOWN:
+        problems[_PROBLEMS_SHOWN:] = [f"{source}: and {len(problems) - _PROBLEMS_SHOWN} more"]
+    if problems:
+        raise ConfigError("\n".join(problems))
+    return tuple(hosts)
+
+
+def _describe_repeat(host: Host, first_line: int) -> str:
+    problem = f"{host.name} is named twice; first on line {first_line}"
+    if host.slots is None:
+        # Some schedulers write one line for each slot.
+        problem += f"; give each host one line, as: {host.name} slots=8"
+    return problem
+
+
+def _split_line(line: str) -> list[str]:
+    """Return the words of a line without its comment. The cells of a spreadsheet are words too."""
+    text = re.split(_COMMENT_START, line)[0].replace('"', "")
+    text = re.sub(r"\s*=\s*", "=", text)
+    return re.sub("[,;]" + _OUTSIDE_BRACKETS, " ", text).split()
+
+
+def _parse_line(words: Sequence[str]) -> list[Host]:
+    """Read the words of one line: a host or a range, and then its options. Raise `ValueError`."""
+    if re.fullmatch(_NUMBERED_OR_TOTAL_ROW, " ".join(words)):
+        raise ValueError(
+            "a line is a host's name, then its slots; leave out row numbers and totals"
+        )
+    hosts = _parse_host_word(words[0])
+    options: dict[str, Any] = {}
+    for word in words[1:]:
+        key, text = _split_option(word)
+        if key in options or (key == "slots" and hosts[0].slots is not None):
+            raise ValueError(f"{key} is said twice")
+        options[key] = _OPTION_PARSERS[key](key, text)
+    if "addr" in options and len(hosts) > 1:
+        raise ValueError("addr= cannot be one address for several hosts")
+    # max_slots is Open MPI's limit on oversubscribing. A plan never puts more than slots on a host.
+    options.pop("max_slots", None)
+    return [replace(host, **options) for host in hosts]
+
+
+def _split_option(word: str) -> tuple[str, str]:
+    """Return the key and the value of "key=value". A number alone gives the slots."""
+    # pandas writes 8.0 in a column in which another cell is empty.
+    number = re.fullmatch(r"(\d+)(\.0+)?", word)
+    if number:
+        return "slots", number[1]
+
+    key, equals, text = word.partition("=")
+    if not equals:
+        raise ValueError(
+            f"{word!r}: write one host a line, as: worker-0 slots=8; "
+            "titles and comments begin with #"
+        )
+    key = key.replace("-", "_").lower()
+    if key not in _OPTION_PARSERS:
+        allowed = ", ".join(f"{known}=" for known in _OPTION_PARSERS)
+        raise ValueError(f"{word!r}{suggest_name(key, _OPTION_PARSERS)}: allowed are {allowed}")
+    return key, text
+
+
+def _parse_count(key: str, text: str) -> int:
     if not (text.isdecimal() and text.isascii() and int(text) >= 1):
         raise ValueError(f"{key} must be a whole number of at least 1, not {text!r}")
     return int(text)
 
 
-def _port(key: str, text: str) -> int:
+def _parse_port(key: str, text: str) -> int:
     if not (text.isdecimal() and 1 <= int(text) <= 65535):
         raise ValueError(f"{key} must be from 1 to 65535, not {text!r}")
     return int(text)
 
 
-def _address(key: str, text: str) -> str:
-    if not re.fullmatch(f"{_NAME}|{_IPV6}", text):
+def _parse_address(key: str, text: str) -> str:
+    if not re.fullmatch(_NAME_OR_IPV6, text):
         raise ValueError(f"{key} must be a host name or an address, not {text!r}")
     return text
 
 
-def _word(key: str, text: str) -> str:
+def _parse_text(key: str, text: str) -> str:
     if not text:
         raise ValueError(f"{key} is empty")
     return text
 
 
-_KEYS: Mapping[str, Callable[[str, str], Any]] = {
-    "slots": _positive,
-    "max_slots": _positive,
-    "port": _port,
-    "addr": _address,
-    "python": _word,
-    "role": _word,
+_OPTION_PARSERS: Mapping[str, Callable[[str, str], Any]] = {
+    "slots": _parse_count,
+    "max_slots": _parse_count,
+    "port": _parse_port,
+    "addr": _parse_address,
+    "python": _parse_text,
+    "role": _parse_text,
 }
+"""By each key that a host file may have, the function that reads its value."""
 
 
-def _hosts_of_line(words: Sequence[str]) -> list[Host]:
-    """One line of a host file, without its comment."""
-    if re.fullmatch(r"(?i)\d+( .*)?|(total|sum) \d+", " ".join(words)):
-        raise ValueError(
-            "a line is a host's name, then its slots; leave out row numbers and totals"
-        )
-    hosts = _hosts_of_word(words[0])
-    values: dict[str, Any] = {}
-    for word in words[1:]:
-        number = re.fullmatch(
-            r"(\d+)(\.0+)?", word
-        )  # pandas writes 8.0 where another cell is empty
-        key, equals, text = (f"slots={number[1]}" if number else word).partition("=")
-        key = key.replace("-", "_").lower()
-        if not equals:
-            raise ValueError(
-                f"{word!r}: write one host a line, as: worker-0 slots=8; titles and comments begin with #"
-            )
-        if key not in _KEYS:
-            raise ValueError(
-                f"{word!r}{suggest_name(key, _KEYS)}: allowed are {'=, '.join(_KEYS)}="
-            )
-        if key in values or (key == "slots" and hosts[0].slots is not None):
-            raise ValueError(f"{key} is said twice")
-        values[key] = _KEYS[key](key, text)
-    if "addr" in values and len(hosts) > 1:
-        raise ValueError("addr= cannot be one address for several hosts")
-    # max_slots is Open MPI's limit on oversubscribing; a plan never puts more than slots on a host.
-    values.pop("max_slots", None)
-    return [replace(host, **values) for host in hosts]
-
-
-# Selection
+# -- --include and --exclude --------------------------------------------------------------------
 
 
 def select_hosts(
     hosts: Sequence[Host], include: str | None = None, exclude: str | None = None
 ) -> tuple[Host, ...]:
-    """Apply `--include` or else `--exclude`: "h1@h2:0,2" is all of h1, and slots 0 and 2 of h2.
+    """Apply `--include` or else `--exclude`. "h1@h2:0,2" is all of h1, and slots 0 and 2 of h2.
 
-    A host of which only some slots are left has them in `devices`. Raises `ConfigError`.
+    A host of which only some slots are left has them in `devices`. Raise `ConfigError`.
     """
     if include is not None:
-        chosen = _selection(include, hosts, "--include")
-        picked = [_only(host, chosen[host.name]) for host in hosts if host.name in chosen]
+        selection = _parse_selection(include, hosts, "--include")
+        selected = [
+            _keep_slots(host, selection[host.name]) for host in hosts if host.name in selection
+        ]
     elif exclude is not None:
-        chosen = _selection(exclude, hosts, "--exclude")
-        picked = [left for host in hosts if (left := _without(host, chosen, exclude)) is not None]
+        selected = _apply_exclude(hosts, exclude)
     else:
         return tuple(hosts)
-    if not picked:
+    if not selected:
         raise ConfigError(f"--exclude {exclude}: no host is left")
-    return tuple(picked)
+    return tuple(selected)
 
 
-def _selection(text: str, hosts: Sequence[Host], flag: str) -> dict[str, frozenset[int] | None]:
-    """By host, the slots named; None is all of it."""
-    known = {host.name: host for host in hosts}
-    chosen: dict[str, frozenset[int] | None] = {}
-    for item in re.split("@" + _OUTSIDE_BRACKETS, text.strip()):
-        try:
-            names, slots = _selected(item)
-        except ValueError:
+def _apply_exclude(hosts: Sequence[Host], text: str) -> list[Host]:
+    """Return the hosts without the hosts and slots that `--exclude text` names."""
+    selection = _parse_selection(text, hosts, "--exclude")
+    remaining = []
+    for host in hosts:
+        if host.name not in selection:
+            remaining.append(host)
+            continue
+        excluded_slots = selection[host.name]
+        if excluded_slots is None:
+            continue
+        if host.slots is None:
             raise ConfigError(
-                f"{flag} {text}: {item!r} is not HOST or HOST:SLOT,SLOT (as h1@h2:0,2)"
-            ) from None
-        for name in names:
-            if name not in known:
-                raise ConfigError(
-                    f"{flag} {text}: no host is called {name!r}{suggest_name(name, known)}; "
-                    f"the hosts are {', '.join(known)}"
-                )
-            if name in chosen:
-                raise ConfigError(f"{flag} {text}: {name} is named twice")
-            _check_slots(known[name], slots, f"{flag} {text}")
-            chosen[name] = slots
-    return chosen
+                f"--exclude {text}: how many slots {host.name} has is not known; say slots="
+            )
+        slots = frozenset(range(host.slots)) - excluded_slots
+        if slots:
+            remaining.append(_keep_slots(host, slots))
+    return remaining
 
 
-def _selected(item: str) -> tuple[list[str], frozenset[int] | None]:
-    """ "h2:0,2" as names and slots; ValueError if it is not of that form."""
-    match = re.fullmatch(r"(?P<name>\[[^\]]*:[^\]]*\]|[^:]+)(:(?P<slots>\d+(,\d+)*))?", item)
-    if match is None:
-        raise ValueError(item)
-    name = match["name"]
-    names = [name[1:-1]] if ":" in name else expand_range(name)
-    if not all(re.fullmatch(f"{_NAME}|{_IPV6}", name) for name in names):
-        raise ValueError(item)
-    return names, frozenset(map(int, match["slots"].split(","))) if match["slots"] else None
-
-
-def _check_slots(host: Host, slots: frozenset[int] | None, where: str) -> None:
-    if slots is None or host.slots is None:
-        return
-    if beyond := sorted(slot for slot in slots if slot >= host.slots):
-        raise ConfigError(
-            f"{where}: {host.name} has no slot {beyond[0]}; it has 0 to {host.slots - 1}"
-        )
-
-
-def _only(host: Host, slots: frozenset[int] | None) -> Host:
+def _keep_slots(host: Host, slots: frozenset[int] | None) -> Host:
+    """Return the host with only these slots. None keeps all."""
     if slots is None:
         return host
     return replace(host, slots=len(slots), devices=tuple(sorted(slots)))
 
 
-def _without(
-    host: Host, chosen: Mapping[str, frozenset[int] | None], text: str | None
-) -> Host | None:
-    if host.name not in chosen:
-        return host
-    slots = chosen[host.name]
-    if slots is None:
-        return None
-    if host.slots is None:
+def _parse_selection(text: str, hosts: Sequence[Host], flag: str) -> _Selection:
+    """Read the value of `--include` or `--exclude`, and check it against the hosts."""
+    source = f"{flag} {text}"
+    known = {host.name: host for host in hosts}
+    selection: _Selection = {}
+    for item in re.split("@" + _OUTSIDE_BRACKETS, text.strip()):
+        try:
+            names, slots = _parse_selection_item(item)
+        except ValueError:
+            raise ConfigError(
+                f"{source}: {item!r} is not HOST or HOST:SLOT,SLOT (as h1@h2:0,2)"
+            ) from None
+        for name in names:
+            if name not in known:
+                raise ConfigError(
+                    f"{source}: no host is called {name!r}{suggest_name(name, known)}; "
+                    f"the hosts are {', '.join(known)}"
+                )
+            if name in selection:
+                raise ConfigError(f"{source}: {name} is named twice")
+            _check_slots_exist(known[name], slots, source)
+            selection[name] = slots
+    return selection
+
+
+def _parse_selection_item(item: str) -> tuple[list[str], frozenset[int] | None]:
+    """Return the names and the slots of an item such as "h2:0,2". Raise `ValueError`."""
+    match = re.fullmatch(_SELECTION_ITEM, item)
+    if match is None:
+        raise ValueError(item)
+    is_ipv6 = ":" in match["name"]
+    names = [match["name"][1:-1]] if is_ipv6 else expand_range(match["name"])
+    if not all(re.fullmatch(_NAME_OR_IPV6, name) for name in names):
+        raise ValueError(item)
+    if not match["slots"]:
+        return names, None
+    return names, frozenset(map(int, match["slots"].split(",")))
+
+
+def _check_slots_exist(host: Host, slots: frozenset[int] | None, source: str) -> None:
+    if slots is None or host.slots is None:
+        return
+    missing = [slot for slot in slots if slot >= host.slots]
+    if missing:
         raise ConfigError(
-            f"--exclude {text}: how many slots {host.name} has is not known; say slots="
+            f"{source}: {host.name} has no slot {min(missing)}; it has 0 to {host.slots - 1}"
         )
-    left = frozenset(range(host.slots)) - slots
-    return _only(host, left) if left else None
 
 
-# This machine
-
-_LOOPBACK = frozenset({"localhost", "localhost.localdomain", "ip6-localhost", "::1"})
+# -- which of the hosts is this one -------------------------------------------------------------
 
 
 def is_local(name: str, own_names: Iterable[str]) -> bool:
-    """Whether `name` is this machine. `own_names`: its host names and addresses; a name without its
-    domain counts, too."""
-    wanted = name.lower()
-    if wanted in _LOOPBACK or re.fullmatch(r"127(\.\d+){3}", wanted):
+    """Return whether `name` means this host, which has these names and addresses.
+
+    A name without its domain counts too.
+    """
+    name = name.lower()
+    if name in _LOOPBACK_NAMES or re.fullmatch(r"127(\.\d+){3}", name):
         return True
-    own = {other.lower() for other in own_names}
-    return wanted in own or wanted in {
-        other.partition(".")[0] for other in own if not _is_address(other)
-    }
+    full_names = {own_name.lower() for own_name in own_names}
+    if name in full_names:
+        return True
+    return any(name == full.partition(".")[0] for full in full_names if not _is_address(full))
 
 
 def _is_address(name: str) -> bool:
@@ -332,16 +389,13 @@ def _is_address(name: str) -> bool:
 
 
 def mark_local(hosts: Sequence[Host], own_names: Iterable[str]) -> tuple[Host, ...]:
-    """The hosts with `local` set. Two names of this machine are a `ConfigError`."""
-    own = tuple(own_names)
-    marked = tuple(
-        replace(
-            host,
-            local=is_local(host.name, own) or (host.addr is not None and is_local(host.addr, own)),
-        )
-        for host in hosts
-    )
-    here = [host.name for host in marked if host.local]
-    if len(here) > 1:
-        raise ConfigError(f"hosts {' and '.join(here)} are both this machine: name it once")
-    return marked
+    """Return the hosts with `local` set. Raise `ConfigError` if two of them are this host."""
+    own_names = tuple(own_names)
+    marked = []
+    for host in hosts:
+        has_local_address = host.addr is not None and is_local(host.addr, own_names)
+        marked.append(replace(host, local=is_local(host.name, own_names) or has_local_address))
+    local_names = [host.name for host in marked if host.local]
+    if len(local_names) > 1:
+        raise ConfigError(f"hosts {' and '.join(local_names)} are both this machine: name it once")
+    return tuple(marked)

@@ -1,9 +1,14 @@
-"""Which instance of which role goes to which host.
+"""Decide which rank of which role goes to which host.
 
-Elastic roles come first and fill hosts in their order, so that ranks of one host are neighbours. Simple
-roles go, a group at a time, to the first host with free slots, else to the least crowded one of those whose
-slots are not known, else to the least crowded of all: a slot is no core, and nothing is refused for having few. Members of a group share a host; group i of
-collocated roles shares the host of the first of them, and takes no further slots.
+Elastic roles come first. They fill the hosts in their order, so that the ranks of one host are
+neighbours.
+
+Simple roles go one group at a time: to the first host with free slots, or else to the least crowded
+host whose slots are not known, or else to the least crowded of all. A slot is no core, so a simple
+role is never refused for a lack of slots.
+
+The members of a group share a host. Group i of collocated roles shares the host of group i of the
+first of them, and takes no further slots.
 """
 
 from __future__ import annotations
@@ -17,113 +22,156 @@ from runtime.job import JobSpec, RoleSpec
 
 
 class HostCapacity(NamedTuple):
-    """A host as placement sees it. `slots` None: no limit is known. `role`: kept for that role."""
+    """What a host has for a job, and how much of it is in use."""
 
     name: str
     slots: int | None = None
+    """How many workers fit on the host. None means that no limit is known."""
     role: str | None = None
+    """The role for which the host is kept."""
     devices: Sequence[str] = ()
     used: int = 0
+    """How many slots the roles have that run there already."""
     taken: Mapping[str, float] = {}
-    """The slots, and the share of each device, that roles have which run there already."""
+    """The share of each device that those roles have."""
 
     @staticmethod
-    def select_for_role(rooms: Sequence[HostCapacity], role: str) -> list[HostCapacity]:
-        """The hosts that `role` may use: those kept for it if there are any, else those kept for none."""
-        return [r for r in rooms if r.role == role] or [r for r in rooms if r.role is None]
+    def select_for_role(hosts: Sequence[HostCapacity], role: str) -> list[HostCapacity]:
+        """Return the hosts that are kept for a role or, if there are none, those kept for no role."""
+        kept_for_role = [host for host in hosts if host.role == role]
+        return kept_for_role or [host for host in hosts if host.role is None]
+
+
+class _HostPriority(NamedTuple):
+    """The key by which hosts compete for a simple role's next group. The smallest wins."""
+
+    tier: int
+    """0 for a host with room, 1 for one whose slots are not known, and 2 for a full one."""
+    crowding: int
+    host_index: int
+    free_slots: int
 
 
 def place_roles(
-    job: JobSpec, rooms: Sequence[HostCapacity], settled: Mapping[str, list[str]] = {}
+    job: JobSpec, hosts: Sequence[HostCapacity], settled: Mapping[str, list[str]] = {}
 ) -> dict[str, list[str]]:
-    """The host of every rank of every role. `settled`: of roles that go where their devices are.
+    """Return, by role, the host of every rank. Raise `ConfigError` if an elastic role does not fit.
 
-    Raises `ConfigError` when an elastic role does not fit."""
-    used = {room.name: room.used for room in rooms}
+    `settled` has the hosts of the roles that go where their devices are.
+    """
+    used_slots = {host.name: host.used for host in hosts}
     placed: dict[str, list[str]] = {}
     for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
-        allowed = HostCapacity.select_for_role(rooms, role.name)
+        allowed = HostCapacity.select_for_role(hosts, role.name)
         if not allowed:
             raise ConfigError(f"role {role.name}: every host is kept for another role")
-        leader = _leader(job, role, placed)
-        if leader is not None:
-            first = job.roles[leader]
-            placed[role.name] = _follow(role, placed[leader][:: first.per_group])
+
+        partner = _find_placed_partner(job, role, placed)
+        if partner is not None:
+            placed[role.name] = []
+            for group_host in placed[partner.name][:: partner.per_group]:
+                placed[role.name] += [group_host] * role.per_group
             continue
+
         if role.name in settled:
             placed[role.name] = settled[role.name]
         elif role.kind == "elastic":
-            placed[role.name] = _fill(role, allowed, used)
+            placed[role.name] = _place_elastic_role(role, allowed, used_slots)
         else:
-            placed[role.name] = _spread(role, allowed, used)
+            placed[role.name] = _place_simple_role(role, allowed, used_slots)
         for host in placed[role.name]:
-            used[host] += 1
+            used_slots[host] += 1
     return placed
 
 
-def _leader(job: JobSpec, role: RoleSpec, placed: Mapping[str, object]) -> str | None:
-    """The collocated role that has been placed already."""
-    together = next((names for names in job.collocations if role.name in names), frozenset())
-    return next((name for name in job.roles if name in together and name in placed), None)
+def _find_placed_partner(
+    job: JobSpec, role: RoleSpec, placed: Mapping[str, object]
+) -> RoleSpec | None:
+    """Return a role that is collocated with this one and has been placed already."""
+    collocated = next((names for names in job.collocations if role.name in names), frozenset())
+    for name, other in job.roles.items():
+        if name in collocated and name in placed:
+            return other
+    return None
 
 
-def _follow(role: RoleSpec, hosts: Sequence[str]) -> list[str]:
-    return [host for host in hosts for _ in range(role.per_group)]
-
-
-def _fill(role: RoleSpec, rooms: Sequence[HostCapacity], used: Mapping[str, int]) -> list[str]:
-    """An elastic role: as many on each of its nodes as it says, or as there is room for."""
-    _, most = role.nnodes or (1, 1)
-    cut = len(rooms) > most
-    rooms = rooms[:most]
-    free = [None if r.slots is None else max(0, r.slots - used[r.name]) for r in rooms]
+def _place_elastic_role(
+    role: RoleSpec, allowed: Sequence[HostCapacity], used_slots: Mapping[str, int]
+) -> list[str]:
+    """Give each host of an elastic role as many ranks as the role says, or as there is room for."""
+    _, most_hosts = role.nnodes or (1, 1)
+    hosts = allowed[:most_hosts]
+    free_slots = [_count_free_slots(host, used_slots) for host in hosts]
     if role.nproc_per_node is not None:
-        counts = [role.nproc_per_node] * len(rooms)
-    elif all(slots is None for slots in free):
-        counts = _evenly(role, len(rooms))
+        counts = [role.nproc_per_node] * len(hosts)
+    elif all(free is None for free in free_slots):
+        counts = _divide_evenly(role, len(hosts))
     else:
-        counts = _by_slots(role, [role.total if slots is None else slots for slots in free])
-    for room, slots, count in zip(rooms, free, counts, strict=True):
-        if slots is not None and count > slots:
+        counts = _fill_slots(role, free_slots)
+
+    ranks: list[str] = []
+    for host, free, count in zip(hosts, free_slots, counts, strict=True):
+        if free is not None and count > free:
             raise ConfigError(
-                f"role {role.name}: {count} workers do not fit on {room.name}, which has "
-                f"{slots} of {room.slots} slots free"
+                f"role {role.name}: {count} workers do not fit on {host.name}, which has "
+                f"{free} of {host.slots} slots free"
             )
-    if sum(counts) < role.total:
-        detail = ", ".join(f"{room.name} {n}" for room, n in zip(rooms, counts, strict=True))
-        raise ConfigError(
-            f"role {role.name}: total = {role.total}, but the hosts have room for {sum(counts)} ({detail})"
-            + (f"; nnodes = {most} keeps it off the others" if cut else "")
-        )
-    return [room.name for room, count in zip(rooms, counts, strict=True) for _ in range(count)]
+        ranks += [host.name] * count
+
+    if len(ranks) < role.total:
+        room = ", ".join(f"{host.name} {count}" for host, count in zip(hosts, counts, strict=True))
+        problem = f"total = {role.total}, but the hosts have room for {len(ranks)} ({room})"
+        if len(allowed) > most_hosts:
+            problem += f"; nnodes = {most_hosts} keeps it off the others"
+        raise ConfigError(f"role {role.name}: {problem}")
+    return ranks
 
 
-def _evenly(role: RoleSpec, nodes: int) -> list[int]:
-    groups, left = divmod(role.total // role.per_group, nodes)
-    return [(groups + (node < left)) * role.per_group for node in range(nodes)]
+def _count_free_slots(host: HostCapacity, used_slots: Mapping[str, int]) -> int | None:
+    """Return how many slots of a host are free, or None if it has no known limit."""
+    if host.slots is None:
+        return None
+    return max(0, host.slots - used_slots[host.name])
 
 
-def _by_slots(role: RoleSpec, free: Sequence[int]) -> list[int]:
-    """Fill up host by host, whole groups only."""
-    counts, left = [], role.total
-    for slots in free:
-        counts.append(min(left, slots - slots % role.per_group))
-        left -= counts[-1]
+def _divide_evenly(role: RoleSpec, host_count: int) -> list[int]:
+    """Return how many ranks each host gets if the groups are divided as evenly as possible."""
+    groups_each, extra_groups = divmod(role.total // role.per_group, host_count)
+    group_counts = [groups_each + 1] * extra_groups + [groups_each] * (host_count - extra_groups)
+    return [groups * role.per_group for groups in group_counts]
+
+
+def _fill_slots(role: RoleSpec, free_slots: Sequence[int | None]) -> list[int]:
+    """Return how many ranks each host gets if the hosts are filled in turn with whole groups."""
+    counts = []
+    ranks_left = role.total
+    for free in free_slots:
+        room = role.total if free is None else free
+        count = min(ranks_left, room - room % role.per_group)
+        counts.append(count)
+        ranks_left -= count
     return counts
 
 
-def _spread(role: RoleSpec, rooms: Sequence[HostCapacity], used: Mapping[str, int]) -> list[str]:
-    """A simple role: each group where there is room first."""
+def _place_simple_role(
+    role: RoleSpec, hosts: Sequence[HostCapacity], used_slots: Mapping[str, int]
+) -> list[str]:
+    """Give each group of a simple role the first host with room, or else the least crowded one."""
 
-    def turn(number: int, free: int) -> tuple[int, int, int, int]:
-        if free >= role.per_group:
-            return 0, 0, number, free
-        return 1 if rooms[number].slots is None else 2, -free, number, free
+    def compute_priority(index: int, free_slots: int) -> _HostPriority:
+        if free_slots >= role.per_group:
+            return _HostPriority(0, 0, index, free_slots)
+        tier = 1 if hosts[index].slots is None else 2
+        return _HostPriority(tier, -free_slots, index, free_slots)
 
-    heap = sorted(turn(n, (room.slots or 0) - used[room.name]) for n, room in enumerate(rooms))
-    hosts: list[str] = []
+    heap = [
+        compute_priority(index, (host.slots or 0) - used_slots[host.name])
+        for index, host in enumerate(hosts)
+    ]
+    heapq.heapify(heap)
+    ranks: list[str] = []
     for _ in range(role.total // role.per_group):
-        _, _, number, free = heap[0]
-        heapq.heapreplace(heap, turn(number, free - role.per_group))
-        hosts += [rooms[number].name] * role.per_group
-    return hosts
+        best = heap[0]
+        ranks += [hosts[best.host_index].name] * role.per_group
+        heapq.heapreplace(heap, compute_priority(best.host_index, best.free_slots - role.per_group))
+    return ranks

@@ -1,9 +1,7 @@
-"""A launch is a value: job and hosts in, a list of (host, role, rank, argv, env) out.
+"""Declare a plan, and the hosts and facts from which `planning.py` makes it.
 
-Nothing here starts anything or looks at the machine beyond what it is given (`Facts`); a plan can be
-printed (`--dry-run --json`), compared and tested. Which instance goes to which host is decided in
-`placement.py`; where options and files become a job and hosts, in `launcher/prepare.py`. Ports and incarnations
-are not in a plan: the agent adds them when it starts a worker (`Start`, `worker_env`, `WorkerSpec`).
+A plan lists the host, command line and environment of each worker. It has no ports and no
+incarnations. The agent adds those when it starts a worker (`worker_env.py`, `worker_spec.py`).
 """
 
 from __future__ import annotations
@@ -12,67 +10,75 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from runtime.job import (
-    ActorInfo,
-    JobSpec,
-)
+from runtime.job import ActorInfo, JobSpec
 
 
 @dataclass(frozen=True)
 class Host:
-    """One host to launch on. `slots`: workers of an elastic role that fit there; None: find out."""
+    """One host to launch on."""
 
     name: str
     slots: int | None = None
+    """How many workers of an elastic role fit there. None means that this is to be found out."""
     addr: str | None = None
+    """The address at which the other hosts reach it, if the user has given one."""
     user: str | None = None
+    """The user for ssh."""
     port: int | None = None
+    """The port for ssh."""
     python: str | None = None
+    """The interpreter to use there."""
     role: str | None = None
+    """The role for which the host is kept."""
     devices: tuple[int, ...] | None = None
+    """The slots that `--include` or `--exclude` has picked. None means all."""
     local: bool = True
+    """Whether the launcher runs on this host."""
     spare: bool | None = None
+    """Whether the host stays idle until it replaces another one."""
 
 
 @dataclass(frozen=True)
 class Launch:
-    """One worker process to be. `env` holds only what we set, not what is inherited."""
+    """One worker process that is to be started."""
 
     info: ActorInfo
     argv: tuple[str, ...]
     env: Mapping[str, str]
+    """The variables that we set, without those that the worker inherits."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A job on its hosts. `launches` is empty while hosts are still to join."""
+    """A job on its hosts."""
 
     job_id: str
     job: JobSpec
     hosts: tuple[Host, ...]
     launches: tuple[Launch, ...]
-    begin: Mapping[str, Any] = field(default_factory=dict)
-    """What the control plane needs to place the job itself, now and when hosts change: nodes, roles, settings."""
+    """The job's workers. This is empty while hosts are still to join."""
+    begin: Any = field(default_factory=dict)
+    """The `JobSetup` with which the control plane places the job, now and when hosts change."""
 
 
 @dataclass(frozen=True)
 class Facts:
-    """What the launcher found around it. `files` holds the text of every file that the options name.
-
-    `job_id` is the id of this launch; `own_names` are the machine's
-    host names and addresses; `env` is the environment that workers inherit. `found`: the CPUs and GPUs of
-    other hosts, by name, once those have been asked; `masks`: their own `CUDA_VISIBLE_DEVICES`.
-    """
+    """What the launcher has found out about its surroundings. Planning looks at nothing else."""
 
     job_id: str
     cwd: str = "."
     python: str = "python"
     own_names: tuple[str, ...] = ()
+    """The names and addresses of the launcher's host."""
     cpu_count: int = 1
     gpu_count: int = 0
     env: Mapping[str, str] = field(default_factory=dict)
+    """The environment that workers inherit."""
     files: Mapping[str, str] = field(default_factory=dict)
+    """By path, the text of every file that the options name."""
     probed: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    """By name, the numbers of CPUs and GPUs of the other hosts that have been asked."""
     masks: Mapping[str, str | None] = field(default_factory=dict)
+    """By name, the `CUDA_VISIBLE_DEVICES` of those hosts."""
     lost: frozenset[str] = frozenset()
-    """Hosts that could not be reached."""
+    """The hosts that could not be reached."""

@@ -1,4 +1,8 @@
-"""Part of a plan."""
+"""Make a plan from a job, its hosts, and what the launcher knows about them.
+
+`devices.py` and `placement.py` decide where each rank goes. `launcher/prepare.py` turns options
+and files into the job and the hosts that this module takes.
+"""
 
 from __future__ import annotations
 
@@ -30,116 +34,51 @@ from runtime.plan.worker_env import plan_worker_envs
 
 
 def make_plan(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> Plan:
-    """Put every instance of every role on a host, with its command line and environment.
+    """Give every rank of every role a host, a command line and an environment.
 
-    Raises `ConfigError`: the job is wrong, or does not fit the hosts.
+    Raise `ConfigError` if the job is wrong, or does not fit the hosts.
     """
     validate(job)
-    used = _enough_hosts(job, hosts)
-    _refuse_without_gpus(job, used, facts)
-    job, given = arrange_roles(job, compute_capacities(job, used, facts))
-    actors = list_actors(job, {name: [host for host, _ in given[name]] for name in job.roles})
-    counts, seen = Counter(info.host for info in actors), compute_masks(job, given)
-    full = {
-        h.name: replace(h, slots=h.slots or job.device_per_node or counts[h.name]) for h in used
+    hosts = _select_used_hosts(job, hosts)
+    _check_gpus_exist(job, hosts, facts)
+    job, places = arrange_roles(job, compute_capacities(job, hosts, facts))
+    hosts_by_role = _drop_devices(places)
+    actors = list_actors(job, {name: hosts_by_role[name] for name in job.roles})
+
+    # A worker that has no devices of its own sees those of its host.
+    worker_masks = compute_masks(job, places)
+    host_masks = {host.name: compute_host_mask(job, host, facts) for host in hosts}
+    masks = {
+        info.name: worker_masks.get((info.role, info.rank), host_masks[info.host])
+        for info in actors
     }
-    picked = {host.name: compute_host_mask(job, host, facts) for host in used}
-    envs = plan_worker_envs(
-        job, actors, {a.name: seen.get((a.role, a.rank), picked[a.host]) for a in actors}, facts
-    )
+    envs = plan_worker_envs(job, actors, masks, facts)
+
+    workers_on_host = Counter(info.host for info in actors)
+    planned_hosts = {}
+    for host in hosts:
+        slots = host.slots or job.device_per_node or workers_on_host[host.name]
+        planned_hosts[host.name] = replace(host, slots=slots)
+
     launches = []
     for info in actors:
         role = job.roles[info.role]
-        argv = make_command_line(role.entry, role.python or full[info.host].python or facts.python)
+        python = role.python or planned_hosts[info.host].python or facts.python
+        argv = make_command_line(role.entry, python)
         launches.append(Launch(replace(info, spec=None), argv, envs[info.name]))
-    return Plan(facts.job_id, job, tuple(full.values()), tuple(launches))
+    return Plan(facts.job_id, job, tuple(planned_hosts.values()), tuple(launches))
 
 
-def arrange_roles(job: JobSpec, rooms: Sequence[HostCapacity]) -> tuple[JobSpec, RankPlaces]:
-    """The job with its elastic roles fitted to the hosts, and every worker's host and devices. Raises `ConfigError`."""
-    job = replace(job, roles={name: _fitted(job, role, rooms) for name, role in job.roles.items()})
-    given = divide_devices(job, rooms)
-    placed = place_roles(
-        job, rooms, {role: [host for host, _ in ranks] for role, ranks in given.items()}
-    )
-    return job, {role: given.get(role) or [(host, []) for host in placed[role]] for role in placed}
-
-
-def compute_host_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
-    """What workers see of a host of which `--include` or `--exclude` has picked some devices."""
-    return None if host.devices is None else ",".join(_devices(job, host, facts))
-
-
-def compute_capacities(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> list[HostCapacity]:
-    """The slots and devices that these hosts have for the job. Raises `ConfigError`."""
-    rooms = [
-        HostCapacity(h.name, h.slots or job.device_per_node, h.role, _devices(job, h, facts))
-        for h in hosts
-    ]
-    found = [_gpus(host, facts) for host in hosts]
-    if any(found) and job.device_type != "CPU":  # then the slots of a head node are no GPUs
-        return [r._replace(devices=()) if n == 0 else r for r, n in zip(rooms, found, strict=True)]
-    return rooms
-
-
-def _refuse_without_gpus(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> None:
-    none = all(_gpus(host, facts) == 0 and not host.slots for host in hosts)
-    if job.device_type == "GPU" and none and not job.device_per_node:
-        name, mask = hosts[0].name, _mask(job, hosts[0], facts)
-        hidden = "" if mask is None else f" ({MASK_VARIABLE}={mask})"
-        raise ConfigError(
-            f'device_type = "GPU", but no GPU is found on {name}{hidden}; leave device_type out, or say '
-            f"how many it has: --hosts {name}:8"
-        )
-
-
-def _gpus(host: Host, facts: Facts) -> int | None:
-    """None: the host has not been asked."""
-    return facts.gpu_count if host.local else facts.probed.get(host.name, (0, None))[1]
-
-
-def _mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
-    own = facts.env.get(MASK_VARIABLE) if host.local else facts.masks.get(host.name)
-    return job.global_env.get(MASK_VARIABLE, own)
-
-
-def _enough_hosts(job: JobSpec, hosts: Sequence[Host]) -> Sequence[Host]:
-    """The hosts that the job uses: all, or the first `node_num`."""
-    if not hosts:
-        raise ConfigError("no host to start on")
-    if job.node_num is not None and job.node_num > len(hosts):
-        names = ", ".join(host.name for host in hosts)
-        raise ConfigError(
-            f"the job needs node_num = {job.node_num} hosts, found {len(hosts)}: {names}"
-        )
-    unknown = [host for host in hosts if host.role is not None and host.role not in job.roles]
-    roles = ", ".join(job.roles)
-    raise_problems(
-        [f"host {h.name}: role={h.role} is no role of the job ({roles})" for h in unknown]
-    )
-    return hosts[: job.node_num]
-
-
-def _fitted(job: JobSpec, role: RoleSpec, rooms: Sequence[HostCapacity]) -> RoleSpec:
-    """An elastic role of MIN:MAX nodes, with no more nodes than there are for it."""
-    if role.kind == "simple":
-        return role
-    own = HostCapacity.select_for_role(rooms, role.name)
-    found = len(own)
-    may_spread = role.nproc_per_node is None and (
-        job.node_num
-        or any(room.slots or (room.devices and get_device_request(role)) for room in own)
-    )
-    low, high = role.nnodes or (1, found if may_spread else 1)
-    if found < low:
-        raise ConfigError(f"role {role.name}: needs {low} hosts, found {found}")
-    nodes = min(high, found)
-    total = role.total if role.nproc_per_node is None else nodes * role.nproc_per_node
-    return replace(role, nnodes=(low, nodes), total=total)
+def list_actors(job: JobSpec, hosts_by_role: Mapping[str, Sequence[str]]) -> tuple[ActorInfo, ...]:
+    """Return every actor of the job by role and rank, given the host of each rank."""
+    actors: list[ActorInfo] = []
+    for name, hosts in hosts_by_role.items():
+        actors += build_actor_infos(name, hosts, job.roles.get(name))
+    return tuple(actors)
 
 
 def make_command_line(entry: Entry, python: str) -> tuple[str, ...]:
-    """What a worker runs, as one would type it."""
+    """Return the command that a user would type to run a worker's entry."""
     match entry.form:
         case "program":
             return (entry.target, *entry.args)
@@ -151,41 +90,172 @@ def make_command_line(entry: Entry, python: str) -> tuple[str, ...]:
             return (python, "-m", "runtime.worker", "--entry", entry.target)
 
 
-def _devices(job: JobSpec, host: Host, facts: Facts) -> list[str]:
-    """What the job may use of a host. Where no GPUs are found, its slots stand for them."""
-    mask = _mask(job, host, facts)
+# -- fitting roles to hosts ---------------------------------------------------------------------
+
+
+def arrange_roles(job: JobSpec, capacities: Sequence[HostCapacity]) -> tuple[JobSpec, RankPlaces]:
+    """Return the job with its elastic roles sized to the hosts, and the place of every rank.
+
+    Raise `ConfigError` if the roles do not fit.
+    """
+    roles = {name: _size_role(job, role, capacities) for name, role in job.roles.items()}
+    job = replace(job, roles=roles)
+
+    # Roles that ask for devices go where those are. The other roles are placed around them.
+    places_on_devices = divide_devices(job, capacities)
+    hosts_by_role = place_roles(job, capacities, _drop_devices(places_on_devices))
+    places: RankPlaces = {}
+    for name, hosts in hosts_by_role.items():
+        places[name] = places_on_devices.get(name) or [(host, []) for host in hosts]
+    return job, places
+
+
+def _drop_devices(places: RankPlaces) -> dict[str, list[str]]:
+    """Return, by role, only the host of each rank."""
+    hosts_by_role = {}
+    for name, ranks in places.items():
+        hosts_by_role[name] = [host for host, _ in ranks]
+    return hosts_by_role
+
+
+def _size_role(job: JobSpec, role: RoleSpec, capacities: Sequence[HostCapacity]) -> RoleSpec:
+    """Limit an elastic role to the hosts that there are for it, and count its workers."""
+    if role.kind == "simple":
+        return role
+    allowed = HostCapacity.select_for_role(capacities, role.name)
+
+    if role.nnodes:
+        fewest, most = role.nnodes
+    else:
+        # The role spreads only if something says how its workers are to be divided among hosts.
+        has_limits = any(
+            host.slots or (host.devices and get_device_request(role)) for host in allowed
+        )
+        may_spread = role.nproc_per_node is None and (job.node_num or has_limits)
+        fewest = 1
+        most = len(allowed) if may_spread else 1
+    if len(allowed) < fewest:
+        raise ConfigError(f"role {role.name}: needs {fewest} hosts, found {len(allowed)}")
+
+    host_count = min(most, len(allowed))
+    total = role.total
+    if role.nproc_per_node is not None:
+        total = host_count * role.nproc_per_node
+    return replace(role, nnodes=(fewest, host_count), total=total)
+
+
+def _select_used_hosts(job: JobSpec, hosts: Sequence[Host]) -> Sequence[Host]:
+    """Check the hosts, and return those that the job uses: all, or the first `node_num`."""
+    if not hosts:
+        raise ConfigError("no host to start on")
+    if job.node_num is not None and job.node_num > len(hosts):
+        names = ", ".join(host.name for host in hosts)
+        raise ConfigError(
+            f"the job needs node_num = {job.node_num} hosts, found {len(hosts)}: {names}"
+        )
+    role_names = ", ".join(job.roles)
+    problems = [
+        f"host {host.name}: role={host.role} is no role of the job ({role_names})"
+        for host in hosts
+        if host.role is not None and host.role not in job.roles
+    ]
+    raise_problems(problems)
+    return hosts[: job.node_num]
+
+
+# -- the devices of a host ----------------------------------------------------------------------
+
+
+def compute_capacities(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> list[HostCapacity]:
+    """Return the slots and devices that each host has for the job. Raise `ConfigError`."""
+    runs_on_gpus = job.device_type != "CPU" and any(_get_gpu_count(host, facts) for host in hosts)
+    capacities = []
+    for host in hosts:
+        devices: Sequence[str] = _list_devices(job, host, facts)
+        if runs_on_gpus and _get_gpu_count(host, facts) == 0:
+            devices = ()  # Beside hosts with GPUs, the slots of a head node do not stand for GPUs.
+        slots = host.slots or job.device_per_node
+        capacities.append(HostCapacity(host.name, slots, host.role, devices))
+    return capacities
+
+
+def compute_host_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
+    """Return the mask of the devices that `--include` or `--exclude` has picked on a host.
+
+    Return None if neither has picked any there.
+    """
+    if host.devices is None:
+        return None
+    return ",".join(_list_devices(job, host, facts))
+
+
+def _check_gpus_exist(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> None:
+    """Raise `ConfigError` if the job demands GPUs, and no host has any or is said to."""
+    if job.device_type != "GPU" or job.device_per_node:
+        return
+    if any(host.slots or _get_gpu_count(host, facts) != 0 for host in hosts):
+        return
+    name = hosts[0].name
+    mask = _get_mask(job, hosts[0], facts)
+    mask_note = "" if mask is None else f" ({MASK_VARIABLE}={mask})"
+    raise ConfigError(
+        f'device_type = "GPU", but no GPU is found on {name}{mask_note}; '
+        f"leave device_type out, or say how many it has: --hosts {name}:8"
+    )
+
+
+def _get_gpu_count(host: Host, facts: Facts) -> int | None:
+    """Return how many GPUs a host has, or None if it has not been asked."""
+    if host.local:
+        return facts.gpu_count
+    if host.name not in facts.probed:
+        return None
+    _, gpu_count = facts.probed[host.name]
+    return gpu_count
+
+
+def _get_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
+    """Return the `CUDA_VISIBLE_DEVICES` that holds on a host: the job's, or else the host's own."""
+    if MASK_VARIABLE in job.global_env:
+        return job.global_env[MASK_VARIABLE]
+    if host.local:
+        return facts.env.get(MASK_VARIABLE)
+    return facts.masks.get(host.name)
+
+
+def _list_devices(job: JobSpec, host: Host, facts: Facts) -> list[str]:
+    """Return the devices that the job may use on a host. Without GPUs, its slots stand for them."""
+    mask = _get_mask(job, host, facts)
     if host.devices is not None:
-        return _picked(host.name, host.devices, mask)
-    slots = job.device_per_node or host.slots
-    gpus = _gpus(host, facts)
+        return _list_picked_devices(host.name, host.devices, mask)
+
     if job.device_type == "CPU":
-        return list(map(str, range(slots or 0))) if mask is None else []
+        if mask is not None:
+            return []
+        return _number_devices(job.device_per_node or host.slots or 0)
+
+    gpu_count = _get_gpu_count(host, facts)
     if mask is None:
-        devices = list(map(str, range(gpus or host.slots or slots or 0)))
-    elif gpus and MASK_VARIABLE not in job.global_env:  # they were counted under this mask
-        devices = parse_mask(mask)[:gpus]
+        devices = _number_devices(gpu_count or host.slots or job.device_per_node or 0)
+    elif gpu_count and MASK_VARIABLE not in job.global_env:
+        devices = parse_mask(mask)[:gpu_count]  # The GPUs were counted under this mask.
     else:
         devices = parse_mask(mask)
     return devices[: host.slots][: job.device_per_node]
 
 
-def _picked(host: str, slots: Sequence[int], mask: str | None) -> list[str]:
-    """The devices of `--include host:0,2`, which counts within the host's mask."""
+def _number_devices(count: int) -> list[str]:
+    return [str(number) for number in range(count)]
+
+
+def _list_picked_devices(host: str, slots: Sequence[int], mask: str | None) -> list[str]:
+    """Return the devices of `--include host:0,2`, whose numbers count within the host's mask."""
     if mask is None:
-        return list(map(str, slots))
-    own = parse_mask(mask)
-    if max(slots) >= len(own):
+        return [str(slot) for slot in slots]
+    visible = parse_mask(mask)
+    if max(slots) >= len(visible):
         raise ConfigError(
-            f"{host} has no slot {max(slots)}: --include and --exclude count the {len(own)} devices of its "
-            f"{MASK_VARIABLE}={mask} from 0"
+            f"{host} has no slot {max(slots)}: --include and --exclude count the {len(visible)} "
+            f"devices of its {MASK_VARIABLE}={mask} from 0"
         )
-    return [own[slot] for slot in slots]
-
-
-def list_actors(job: JobSpec, placed: Mapping[str, Sequence[str]]) -> tuple[ActorInfo, ...]:
-    """Every instance of the job, by role and rank. `placed`: the host of each."""
-    return tuple(
-        a
-        for name, hosts in placed.items()
-        for a in build_actor_infos(name, hosts, job.roles.get(name))
-    )
+    return [visible[slot] for slot in slots]

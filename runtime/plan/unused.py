@@ -1,4 +1,4 @@
-"""Warns, once in a process, of the settings of a job that promise something and have no effect.
+"""Warn, once in a process, of a job's settings that promise something and have no effect.
 
 Labels such as `dl_type` promise nothing, and get no warning.
 """
@@ -14,12 +14,16 @@ from runtime.job import JobSpec
 log = logging.getLogger(__name__)
 
 _ONLY_RECORDED = ("cpu", "memory", "disk")
+"""The resources that a role may ask for, and that nothing reserves or limits."""
 
 
 def warn_of_resources(job: JobSpec) -> None:
     """Warn if a role asks for resources that are neither reserved nor limited."""
     resources = [role.resource for role in job.roles.values()]
-    asked = [kind for kind in _ONLY_RECORDED if any(getattr(one, kind) for one in resources)]
+    asked = []
+    for kind in _ONLY_RECORDED:
+        if any(getattr(resource, kind) for resource in resources):
+            asked.append(kind)
     if asked:
         _warn_once(
             f"resource {', '.join(asked)}: no effect. Workers are placed by slots and by "

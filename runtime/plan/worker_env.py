@@ -1,4 +1,8 @@
-"""Part of a plan."""
+"""Compute the environment variables of workers.
+
+The plan has the variables that are known in advance (`plan_worker_envs`). When an agent starts a
+worker, it adds the inherited ones and those of that start (`make_worker_env`).
+"""
 
 from __future__ import annotations
 
@@ -6,19 +10,37 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from runtime.job import (
-    IDENTITY_ENV,
-    ActorInfo,
-    JobSpec,
-    RoleSpec,
-)
+from runtime.job import IDENTITY_ENV, ActorInfo, JobSpec, RoleSpec
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Facts
 from runtime.processes.tunables import make_tunables
 
+_TASK_VARIABLES = {
+    "SLURM_PROCID",
+    "SLURM_LOCALID",
+    "SLURM_NODEID",
+    "SLURM_NTASKS",
+    "SLURM_NPROCS",
+    "SLURM_GTIDS",
+    "SLURM_TASK_PID",
+    "SLURM_STEP_NUM_TASKS",
+    "SLURM_STEP_TASKS_PER_NODE",
+    "OMPI_COMM_WORLD_RANK",
+    "OMPI_COMM_WORLD_SIZE",
+    "OMPI_COMM_WORLD_LOCAL_RANK",
+    "OMPI_COMM_WORLD_LOCAL_SIZE",
+    "PMI_RANK",
+    "PMI_SIZE",
+    "PMIX_RANK",
+}
+"""The variables that say which task of `srun` or `mpirun` the launcher or an agent is."""
+
+_NOT_INHERITED = IDENTITY_ENV | _TASK_VARIABLES | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY"}
+"""The variables that describe an outer job, or hold a secret. No worker inherits them."""
+
 
 class WorkerStart(NamedTuple):
-    """What is known about a worker only when it starts."""
+    """The facts about a worker that are known only when it starts."""
 
     incarnation: int = 0
     error_file: str = ""
@@ -27,43 +49,57 @@ class WorkerStart(NamedTuple):
 
 
 def plan_worker_envs(
-    job: JobSpec, actors: Sequence[ActorInfo], seen: Mapping[str, str | None], facts: Facts
+    job: JobSpec, actors: Sequence[ActorInfo], masks: Mapping[str, str | None], facts: Facts
 ) -> dict[str, dict[str, str]]:
-    """The variables that we set for some of the job's `actors`: those in `seen`, which has the mask of each."""
-    on_host = Counter(info.host for info in actors)
-    nodes = Counter(role for role, _ in {(info.role, info.node_rank) for info in actors})
-    inherited, envs = make_tunables(facts.env), {}
-    for number, info in enumerate(actors):
-        if info.name not in seen:
+    """Return, by name, the variables that we set for some of the job's `actors`.
+
+    `masks` selects those actors. It has the `CUDA_VISIBLE_DEVICES` of each, or None to set none.
+    """
+    workers_on_host = Counter(info.host for info in actors)
+    role_nodes = {(info.role, info.node_rank) for info in actors}
+    node_counts = Counter(role for role, _ in role_nodes)
+    inherited_tunables = make_tunables(facts.env)
+
+    envs = {}
+    for global_rank, info in enumerate(actors):
+        if info.name not in masks:
             continue
         role = job.roles[info.role]
-        mask = "" if role.resource.no_device and role.auto_visible_device else seen[info.name]
-        env = {
-            **_defaults(on_host[info.host], facts),
-            **inherited,
-            **job.global_env,
-            **({} if mask is None else {MASK_VARIABLE: mask}),
-            **role.env,
-            **_identity(role, info, nodes[info.role], facts.job_id),
-            "RUNTIME_GLOBAL_RANK": str(number),
-            "RUNTIME_GLOBAL_WORLD_SIZE": str(len(actors)),
-            **({"RUNTIME_ROLES": ",".join(job.roles)} if len(job.roles) > 1 else {}),
-        }
-        envs[info.name] = env | make_tunables(env)
+        mask = masks[info.name]
+        if role.resource.no_device and role.auto_visible_device:
+            mask = ""
+
+        # Each of these steps overrides the earlier ones.
+        env = _make_default_env(workers_on_host[info.host], facts)
+        env.update(inherited_tunables)
+        env.update(job.global_env)
+        if mask is not None:
+            env[MASK_VARIABLE] = mask
+        env.update(role.env)
+        env.update(_make_identity_env(role, info, node_counts[info.role], facts.job_id))
+        env["RUNTIME_GLOBAL_RANK"] = str(global_rank)
+        env["RUNTIME_GLOBAL_WORLD_SIZE"] = str(len(actors))
+        if len(job.roles) > 1:
+            env["RUNTIME_ROLES"] = ",".join(job.roles)
+        env.update(make_tunables(env))
+        envs[info.name] = env
     return envs
 
 
-def _defaults(on_host: int, facts: Facts) -> dict[str, str]:
-    """Variables that we set only where nobody else does."""
-    wanted = {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}
-    if on_host > 1:
-        # As under torchrun: each of several workers would else start a thread per core.
-        wanted["OMP_NUM_THREADS"] = "1"
-    return {name: value for name, value in wanted.items() if name not in facts.env}
+def _make_default_env(workers_on_host: int, facts: Facts) -> dict[str, str]:
+    """Return the variables that we set only if the launcher's environment lacks them."""
+    defaults = {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}
+    if workers_on_host > 1:
+        # torchrun does the same. Otherwise each worker would start a thread for each core.
+        defaults["OMP_NUM_THREADS"] = "1"
+    return {name: value for name, value in defaults.items() if name not in facts.env}
 
 
-def _identity(role: RoleSpec, info: ActorInfo, nodes: int, job_id: str) -> dict[str, str]:
-    """torchrun's variables, per role, and ours."""
+def _make_identity_env(
+    role: RoleSpec, info: ActorInfo, node_count: int, job_id: str
+) -> dict[str, str]:
+    """Return the variables that say who a worker is: torchrun's, counted per role, and ours."""
+    max_restarts = 0 if role.restart.policy == "never" else role.restart.max
     return {
         "RANK": str(info.rank),
         "LOCAL_RANK": str(info.local_rank),
@@ -71,11 +107,11 @@ def _identity(role: RoleSpec, info: ActorInfo, nodes: int, job_id: str) -> dict[
         "LOCAL_WORLD_SIZE": str(info.local_world_size),
         "NODE_RANK": str(info.node_rank),
         "GROUP_RANK": str(info.node_rank),
-        "GROUP_WORLD_SIZE": str(nodes),
+        "GROUP_WORLD_SIZE": str(node_count),
         "ROLE_NAME": role.name,
         "ROLE_RANK": str(info.rank),
         "ROLE_WORLD_SIZE": str(info.world_size),
-        "TORCHELASTIC_MAX_RESTARTS": str(role.restart.max if role.restart.policy != "never" else 0),
+        "TORCHELASTIC_MAX_RESTARTS": str(max_restarts),
         "TORCHELASTIC_RUN_ID": job_id,
         # Nobody but rank 0 itself serves the store at MASTER_PORT.
         "TORCHELASTIC_USE_AGENT_STORE": "False",
@@ -86,32 +122,20 @@ def _identity(role: RoleSpec, info: ActorInfo, nodes: int, job_id: str) -> dict[
     }
 
 
-_TASK_ENV = (
-    {f"SLURM_{what}" for what in ("PROCID", "LOCALID", "NODEID", "NTASKS", "NPROCS", "GTIDS")}
-    | {f"SLURM_{what}" for what in ("TASK_PID", "STEP_NUM_TASKS", "STEP_TASKS_PER_NODE")}
-    | {f"OMPI_COMM_WORLD_{what}" for what in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE")}
-    | {"PMI_RANK", "PMI_SIZE", "PMIX_RANK"}
-)
-"""Which task of `srun` or `mpirun` the launcher or an agent is."""
-
-
 def make_worker_env(
     planned: Mapping[str, str], inherited: Mapping[str, str], start: WorkerStart
 ) -> dict[str, str]:
-    """The whole environment of a worker: inherited, then planned, then what this start decides.
-
-    Who an outer job says we are (its RANK, MASTER_PORT and so on) is not inherited. A master address
-    or port in the plan is the user's choice and overrides the attempt's.
-    """
-    stale = IDENTITY_ENV | _TASK_ENV | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY"}
-    env = {name: value for name, value in inherited.items() if name not in stale}
-    env |= planned
+    """Return a worker's whole environment: the inherited, the planned, and that of this start."""
+    env = {name: value for name, value in inherited.items() if name not in _NOT_INHERITED}
+    env.update(planned)
     env["TORCHELASTIC_RESTART_COUNT"] = str(start.incarnation)
     env["RUNTIME_INCARNATION"] = str(start.incarnation)
     if start.error_file:
         env["TORCHELASTIC_ERROR_FILE"] = start.error_file
-    decided = {
-        "MASTER_ADDR": planned.get("MASTER_ADDR", start.master_addr),
-        "MASTER_PORT": planned.get("MASTER_PORT", start.master_port),
-    }
-    return env | {name: str(value) for name, value in decided.items() if value is not None}
+
+    # A master address or port in the plan is the user's choice, so it stays.
+    if start.master_addr is not None:
+        env.setdefault("MASTER_ADDR", str(start.master_addr))
+    if start.master_port is not None:
+        env.setdefault("MASTER_PORT", str(start.master_port))
+    return env

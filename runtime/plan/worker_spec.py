@@ -1,4 +1,4 @@
-"""Part of a plan."""
+"""Declare what an agent tells a worker process when it starts it."""
 
 from __future__ import annotations
 
@@ -6,58 +6,62 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from runtime.job import (
-    ActorInfo,
-    Entry,
-    JobSpec,
-)
+from runtime.job import ActorInfo, Entry, JobSpec
 
 
 @dataclass(frozen=True)
 class WorkerSpec:
-    """What the agent tells one worker process at its start; complete, plain data.
-
-    `env` is the whole environment of the worker (inherited ones included). `actors` are all planned
-    actors of the job. `peer` ("trainer-0.3f2a90c1") and `address` ("ipc:///…/t0.3f2a90c1") are where this
-    process must listen; `agent_peer`/`agent_address` is the control plane. `start_timeout_s` bounds the
-    start of the worker's node, and its `teardown`. `arena` is an `ArenaSpec` (`transport/arena.py`).
-
-    Of a job of several hosts: `host_address` is the IP address to listen on beside `address` ("": none),
-    `agent_host` the host of the control plane, `security` a `transport.security.Security`, `accept_from` the
-    addresses that may connect, `port_range` (low, high) where ports are to lie.
-    """
+    """Everything that one worker process needs to know, as plain data."""
 
     job_id: str
     job: JobSpec
     info: ActorInfo
     entry: Entry
     env: Mapping[str, str]
+    """The worker's whole environment, with the inherited variables."""
     actors: tuple[ActorInfo, ...]
+    """All actors of the job."""
     peer: str
+    """The name of this process, such as "trainer-0.00000001"."""
     address: str
+    """The unix socket on which this process must listen."""
     agent_peer: str
+    """The name of the agent that holds the control plane."""
     agent_address: str
+    """The address of that agent."""
     agent_pid: int
     incarnation: int
     workdir: str
     error_file: str
+    """Where the worker writes the error that it dies of."""
     preload: tuple[str, ...] = ()
+    """The modules that the zygote imports before it forks the worker."""
     init_process_group: bool = False
     node_check: bool = False
     transport: Literal["auto", "zmq"] = "auto"
     arena: tuple[str, int, int] | None = None
+    """The fields of the worker's `ArenaSpec` (`transport/arena.py`)."""
     shutdown_timeout_s: float = 10.0
     start_timeout_s: float = 600.0
+    """How long the start of the worker's node, and its `teardown`, may take."""
     host_address: str = ""
+    """In a job of several hosts, the IP address to listen on beside `address`."""
     agent_host: str = ""
+    """In a job of several hosts, the host of the control plane."""
     security: tuple[bytes, bytes, frozenset[bytes]] | None = field(default=None, repr=False)
+    """In a job of several hosts, the fields of its `transport.security.Security`."""
     accept_from: tuple[str, ...] = ()
+    """The IP addresses that may connect."""
     port_range: tuple[int, int] | None = None
+    """The lowest and the highest port that the worker may listen on."""
     path: tuple[str, ...] = ()
     """The `shipping.get_import_path` of the program that has started the job."""
     home: tuple[str, str, float] | None = None
-    """If the master can move: this host's agent, which tells where to, its address, and the heartbeat timeout."""
+    """The name and address of this host's agent, and the heartbeat timeout.
+
+    It is set only if the master can move. The worker then asks that agent where the master is.
+    """
     version: int = 0
-    """Of the control plane's news that `actors` are from."""
+    """The version of the membership update that `actors` come from."""
     lost: tuple[str, ...] = ()
     """The processes that had been declared lost by that version."""

@@ -1,0 +1,4 @@
+"""Help `plan/by_value.py` to send functions and classes that the receiver cannot import.
+
+Begin with `by_value.py`, and then read `arrivals.py`, which is the receiver's side.
+"""

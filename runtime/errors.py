@@ -227,6 +227,9 @@ class Timeout(RuntimeFault, TimeoutError):
 class Closed(RuntimeFault):
     """The queue, stream or node was closed."""
 
+    drained: bool = False
+    """True if a queue is closed and has no items left. False if, for example, the job has ended."""
+
 
 class Full(RuntimeFault):
     """`put_nowait` has found no room in the queue. `.taken` counts the items that got in."""

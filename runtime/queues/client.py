@@ -1,10 +1,13 @@
-"""Using a queue wherever its owner is: finding it, and asking it by plain calls.
+"""Send requests to a queue's owner, wherever it is, and go on with the next owner if it dies.
 
-Items of a `get` are handed to the caller when the owner has been told that they are here (`took`): as soon as the kernel has that message,
-where it goes by a unix socket, else when it is answered. If the caller gave up in that very moment, they are sent back.
+A plain get is at most once. So its caller receives the items only when the owner is sure to learn
+that they have arrived (`ConfirmDelivery`). Over a unix socket that is as soon as the kernel has the
+confirmation, and otherwise when it is answered. If the caller gives up at that very moment, the
+items are sent back.
 
-When the owner dies, what it had not answered goes to the next one. When only the connection breaks, a put fails: whether its items
-went in is not known. So such a put first waits for the master's verdict on the owner.
+When the owner dies, the requests that it had not answered go to the next owner. When only the
+connection breaks, a put fails, because nobody knows whether its items went in. To tell the two
+cases apart, such a put first waits for the master's verdict on the owner.
 """
 
 from __future__ import annotations
@@ -15,248 +18,336 @@ import logging
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Generic
 
+from runtime.base.messages import AnswerT, decode_answer, encode
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.outgoing import CallOptions, OutgoingCall
 from runtime.errors import LeaseLost, PeerLostError, RuntimeFault, Timeout
+from runtime.queues.messages import (
+    ConfirmDelivery,
+    GetItems,
+    GetResult,
+    GiveBack,
+    PutItems,
+    QueueRequest,
+    ReturnItems,
+    SettleLease,
+)
 from runtime.transport.base import Link
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
 logger = logging.getLogger(__name__)
 
-FIND_S = 2.0
-"""How long a request that must not wait for anything else may take to find the owner."""
-_LOOK_AGAIN_S = 0.05
-_FLUSH_S = 0.001
-_MOST_BREAKS = 3
-_PUT = CallOptions(raw=True, awaits_verdict=True)
-_TOLD = CallOptions(raw=True, parent="a queue")  # it is never held back
+_FIND_OWNER_TIMEOUT_S = 2.0
+"""How long a request with a timeout of 0 may still take to find the owner."""
+_LOOKUP_INTERVAL_S = 0.05
+"""The pause between look-ups while the directory still names an owner that is dead."""
+_FLUSH_INTERVAL_S = 0.001
+"""The pause between checks of whether a confirmation has reached the kernel."""
+_MAX_UNIX_BREAKS = 3
+"""A request fails when its unix socket has broken so many times."""
+_AWAITED_BY_REQUEST: dict[type, str] = {PutItems: "room", GetItems: "items"}
+"""What a request of each class waits for at the owner, in words."""
 
-Lookup = Callable[[], Awaitable[PeerAddress]]
-"""Finds the owner's process; waits until there is one."""
+_PUT_OPTIONS = CallOptions(raw=True, awaits_verdict=True)
+"""Puts wait for room in the send window."""
+_UNTHROTTLED_OPTIONS = CallOptions(raw=True, parent="a queue")
+"""Other requests are never held back, because it is they that make room in the queue."""
 
 
-class PendingRequest:
-    """One question to the owner; `future` gives the plain data and the items of its answer. `timeout`: seconds that finding the
-    owner and its answer may take."""
+class PendingRequest(Generic[AnswerT]):
+    """One request, from its creation until its `future` gives the answer and the items.
+
+    `timeout` bounds, in seconds, both finding the owner and waiting there.
+    """
 
     __slots__ = (
-        "__weakref__", "arguments", "breaks", "call", "client", "deadline", "future", "id",
-        "items", "timeout",
-    )  # fmt: skip
+        "__weakref__",
+        "answered_call_id",
+        "call",
+        "client",
+        "deadline",
+        "future",
+        "items",
+        "message",
+        "timeout",
+        "unix_breaks",
+    )
 
     def __init__(
         self,
         client: QueueClient,
-        arguments: list[Any],
+        message: QueueRequest[AnswerT],
         items: Sequence[Encoded],
         timeout: float | None,
     ) -> None:
-        self.client, self.arguments, self.items = client, arguments, items
-        self.timeout, self.deadline = timeout, 0.0
+        self.client = client
+        self.message = message
+        self.items = items
+        self.timeout = timeout
+        self.deadline = 0.0
+        """By the loop's clock. It is 0 until the request is first started."""
         self.call: OutgoingCall | None = None
-        self.breaks = 0
-        """How often its connection has broken with no network in between."""
-        self.id = 0
-        """Of the call that was answered."""
-        mailbox, what, me = client.endpoint.mailbox, arguments[0], weakref.ref(self)
-        self.future: Future[tuple[Any, list[Encoded]]] = Future(
-            mailbox, (), lambda: client.why(what), lambda _: client.withdraw(me())
+        """The call that carries the request now."""
+        self.answered_call_id = 0
+        """The id of the call that was answered. The owner knows a get's items by it."""
+        self.unix_breaks = 0
+
+        # The future must not refer to this request, or the two would keep large items alive.
+        weak_self = weakref.ref(self)
+        self.future: Future[tuple[AnswerT, list[Encoded]]] = Future(
+            client.endpoint.mailbox,
+            (),
+            partial(client.describe_wait, type(message)),
+            lambda _: client.withdraw(weak_self()),
         )
 
-    def told(self, call: OutgoingCall, value: Encoded, error: Exception | None) -> None:
+    def handle_call_end(self, call: OutgoingCall, value: Encoded, error: Exception | None) -> None:
+        """Pass the call's result or error to the client."""
         if error is None:
-            self.client.answered(self, call, value)
+            self.client.handle_answer(self, call, value)
         else:
-            self.client.failed(self, call, error)
+            self.client.handle_failure(self, call, error)
 
 
 class QueueClient:
-    """One process's way to the queue `name`, which is served as `method`. `ask` and `start` are for any thread, the rest for the loop."""
+    """One process's access to the queue `name`, which its owner serves as `method`.
 
-    def __init__(self, endpoint: Endpoint, name: str, method: str, lookup: Lookup) -> None:
+    `find_owner` waits until the queue has an owner, and returns it. Any thread may call `ask` and
+    `start`. All other methods run on the loop.
+    """
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        name: str,
+        method: str,
+        find_owner: Callable[[], Awaitable[PeerAddress]],
+    ) -> None:
         self.endpoint = endpoint
-        self._name, self._method, self._lookup = name, method, lookup
+        self._name = name
+        self._method = method
+        self._find_owner = find_owner
         self._loop = endpoint.mailbox.loop
         self._owner: PeerAddress | None = None
-        self._lost = ""
-        """The owner before."""
-        self._finding: asyncio.Task[None] | None = None
-        self._waiting: dict[PendingRequest, None] = {}
-        """For an owner."""
+        self._dead_owner = ""
+        """The last owner that is known to be dead."""
+        self._lookup_task: asyncio.Task[None] | None = None
+        self._waiting_for_owner: dict[PendingRequest[Any], None] = {}
 
     def ask(
-        self, arguments: list[Any], items: Sequence[Encoded] = (), timeout: float | None = None
-    ) -> PendingRequest:
-        """Begin a request."""
-        request = PendingRequest(self, arguments, items, timeout)
+        self,
+        message: QueueRequest[AnswerT],
+        items: Sequence[Encoded] = (),
+        timeout: float | None = None,
+    ) -> PendingRequest[AnswerT]:
+        """Create a request and start it."""
+        request = PendingRequest(self, message, items, timeout)
         self.start(request)
         return request
 
-    def start(self, request: PendingRequest) -> None:
-        """Begin a request that the caller holds already, and so can cancel whatever happens."""
-        self.endpoint.mailbox.run(self._begin, request)
+    def start(self, request: PendingRequest[Any]) -> None:
+        """Start a request that the caller holds already, and so can cancel whatever happens."""
+        self.endpoint.mailbox.run(self._send_or_wait, request)
 
-    def why(self, operation: str) -> str:
-        """In words, what a request waits for."""
+    def describe_wait(self, message_class: type) -> str:
+        """Say in words what a request of this class waits for."""
         if self._owner is None:
             return f"queue {self._name!r}: it has no owner (is_master=True) yet, or none any more"
-        what = {"put": "room", "get": "items"}.get(operation, "an answer")
-        return f"queue {self._name!r} of {self._owner.peer}: waiting for {what}"
+        awaited = _AWAITED_BY_REQUEST.get(message_class, "an answer")
+        return f"queue {self._name!r} of {self._owner.peer}: waiting for {awaited}"
 
-    # -- asking -------------------------------------------------------------------------------
+    # -- sending ----------------------------------------------------------------------------------
 
-    def _begin(self, request: PendingRequest) -> None:
+    def _send_or_wait(self, request: PendingRequest[Any]) -> None:
+        """Send a request to the owner, or keep it until one is found."""
         now = self._loop.time()
         if request.timeout is not None and not request.deadline:
             request.deadline = now + request.timeout
         if self._owner is not None:
             self._send(request)
             return
-        self._waiting[request] = None
-        if self._finding is None:
-            self._finding = self.endpoint.spawn(self._find(), f"owner of queue {self._name}")
+
+        self._waiting_for_owner[request] = None
+        if self._lookup_task is None:
+            lookup = self._find_owner_and_send()
+            self._lookup_task = self.endpoint.spawn(lookup, f"owner of queue {self._name}")
         if request.timeout is not None:
-            # Asking without waiting still takes the way to the owner, and finding it.
-            left = request.deadline - now if request.timeout else FIND_S
-            self._loop.call_later(max(0.0, left), self._late, request)
+            # Even a request that must not wait for the queue needs time to find it.
+            left_s = request.deadline - now if request.timeout else _FIND_OWNER_TIMEOUT_S
+            self._loop.call_later(max(0.0, left_s), self._time_out_if_waiting, request)
 
-    def _late(self, request: PendingRequest) -> None:
-        if self._waiting.pop(request, self) is None:
-            waited = request.timeout or FIND_S
-            text = f"nothing within {waited:g} s: {self.why(request.arguments[0])}"
-            request.future.settle(error=Timeout(text, waited))
+    def _time_out_if_waiting(self, request: PendingRequest[Any]) -> None:
+        if request not in self._waiting_for_owner:
+            return
+        del self._waiting_for_owner[request]
+        waited_s = request.timeout or _FIND_OWNER_TIMEOUT_S
+        text = f"nothing within {waited_s:g} s: {self.describe_wait(type(request.message))}"
+        request.future.settle(error=Timeout(text, waited_s))
 
-    def _send(self, request: PendingRequest) -> None:
-        operation, *rest = request.arguments
-        if operation in ("put", "get"):
-            left = request.deadline - self._loop.time() if request.timeout else request.timeout
-            rest.append(left and max(0.0, left))
+    async def _find_owner_and_send(self) -> None:
+        """Find a living owner and send it the waiting requests, or fail them all."""
+        failure: RuntimeFault | None = None
         try:
-            parcel = codec.join_payloads([operation, *rest], request.items)
-            caller, owner = self.endpoint.caller, self._owner
-            assert owner is not None
-            # Only puts wait for room: it is gets that make some.
-            options = _PUT if operation == "put" else _TOLD
-            request.call = caller.call(owner, self._method, parcel, request.told, options)
+            owner = await self._find_owner()
+            # The directory may not know yet that the last owner is dead.
+            while owner.peer == self._dead_owner:
+                await asyncio.sleep(_LOOKUP_INTERVAL_S)
+                owner = await self._find_owner()
+            self._owner = owner
+        except RuntimeFault as error:
+            failure = error
+
+        self._lookup_task = None
+        requests = self._waiting_for_owner
+        self._waiting_for_owner = {}
+        for request in requests:
+            if failure is None:
+                self._send(request)
+            else:
+                request.future.settle(error=failure)
+
+    def _send(self, request: PendingRequest[Any]) -> None:
+        """Call the owner with a request, and tell it how much of the timeout is left."""
+        assert self._owner is not None
+        message = request.message
+        if request.timeout is not None and isinstance(message, PutItems | GetItems):
+            message.timeout = float(max(0.0, request.deadline - self._loop.time()))
+        options = _PUT_OPTIONS if isinstance(message, PutItems) else _UNTHROTTLED_OPTIONS
+        try:
+            payload = codec.join_payloads(encode(message), request.items)
+            request.call = self.endpoint.caller.call(
+                self._owner, self._method, payload, request.handle_call_end, options
+            )
         except RuntimeFault as error:
             request.future.settle(error=error)
 
-    def tell(
+    def _notify(
         self,
         owner: PeerAddress,
-        *arguments: Any,
+        message: ConfirmDelivery | GiveBack | ReturnItems,
         items: Sequence[Encoded] = (),
-        then: Callable[[], None] = lambda: None,
+        on_done: Callable[[], None] = lambda: None,
     ) -> None:
-        """Something that the owner is to know, although the connection breaks. `then`: it does, or is dead."""
+        """Send a message until the owner has it or is dead, and then call `on_done`."""
 
-        def told(call: OutgoingCall, value: Any, error: Exception | None) -> None:
-            alive = not self.endpoint.caller.is_dead(owner.peer)
-            if isinstance(error, PeerLostError) and alive and arguments[0] != "unused":
-                self.tell(owner, *arguments, then=then)
+        def handle_call_end(call: OutgoingCall, value: Any, error: Exception | None) -> None:
+            is_cut_off = isinstance(error, PeerLostError)
+            is_alive = not self.endpoint.caller.is_dead(owner.peer)
+            # Sending items a second time could put them into the queue twice.
+            if is_cut_off and is_alive and not isinstance(message, ReturnItems):
+                self._notify(owner, message, on_done=on_done)
             else:
-                then()
+                on_done()
 
-        with contextlib.suppress(RuntimeFault):  # our endpoint is closed
-            parcel = codec.join_payloads(arguments, items)
-            self.endpoint.caller.call(owner, self._method, parcel, told, _TOLD)
+        # The call is refused if this process's endpoint is closed.
+        with contextlib.suppress(RuntimeFault):
+            payload = codec.join_payloads(encode(message), items)
+            self.endpoint.caller.call(
+                owner, self._method, payload, handle_call_end, _UNTHROTTLED_OPTIONS
+            )
 
-    async def _find(self) -> None:
-        owner: PeerAddress | None = None
-        try:
-            while owner is None or owner.peer == self._lost:
-                if owner is not None:  # the directory does not know yet that it is dead
-                    await asyncio.sleep(_LOOK_AGAIN_S)
-                owner = await self._lookup()
-        except RuntimeFault as error:
-            owner, fault = None, error
-        self._finding, self._owner = None, owner
-        waiting, self._waiting = self._waiting, {}
-        for request in waiting:
-            if owner is None:
-                request.future.settle(error=fault)
-            else:
-                self._send(request)
+    # -- answers ----------------------------------------------------------------------------------
 
-    # -- answers ------------------------------------------------------------------------------
+    def handle_answer(
+        self, request: PendingRequest[Any], call: OutgoingCall, value: Encoded
+    ) -> None:
+        """Settle a request with the owner's answer. For a plain get, confirm the delivery first."""
+        request.call = None
+        request.answered_call_id = call.id
+        request.items = ()
+        message = request.message
+        head, items = codec.split_payloads(value)
+        reply = (decode_answer(message, head), items)
 
-    def answered(self, request: PendingRequest, call: OutgoingCall, value: Encoded) -> None:
-        """The owner has answered."""
-        request.call, request.id, request.items = None, call.id, ()
-        answer = codec.split_payloads(value)
-        if request.arguments[0] != "get" or not answer[1] or request.arguments[-1]:
-            self._settle(request, answer)  # what is leased comes back by itself
+        # Leased items need no confirmation, because they come back by themselves.
+        if not (isinstance(message, GetItems) and items and not message.lease):
+            self._settle(request, reply)
         elif call.link is not None and call.link.delivers_after_death:
-            self.tell(call.route.address, "took", call.id)
-            self._settle_when_sent(call.link, request, answer, 0.0)
+            self._notify(call.route.address, ConfirmDelivery(call.id))
+            self._settle_when_flushed(call.link, request, reply, 0.0)
         else:
-            then = partial(self._settle, request, answer)
-            self.tell(call.route.address, "took", call.id, then=then)
+            settle = partial(self._settle, request, reply)
+            self._notify(call.route.address, ConfirmDelivery(call.id), on_done=settle)
 
-    def _settle_when_sent(
-        self, link: Link, request: PendingRequest, answer: Any, again_s: float
+    def _settle_when_flushed(
+        self, link: Link, request: PendingRequest[Any], reply: Any, delay_s: float
     ) -> None:
+        """Settle a request as soon as the kernel has all that was sent over `link`."""
         if link.count_queued_bytes():
-            self._loop.call_later(again_s, self._settle_when_sent, link, request, answer, _FLUSH_S)
+            self._loop.call_later(
+                delay_s, self._settle_when_flushed, link, request, reply, _FLUSH_INTERVAL_S
+            )
         else:
-            self._settle(request, answer)
+            self._settle(request, reply)
 
-    def _settle(self, request: PendingRequest, answer: Any) -> None:
-        if not request.future.settle(answer):
-            self.unused(request, answer)
+    def _settle(self, request: PendingRequest[Any], reply: Any) -> None:
+        is_accepted = request.future.settle(reply)
+        if not is_accepted:
+            self.return_unused(request, reply)
 
-    def unused(self, request: PendingRequest, answer: tuple[Any, list[Encoded]]) -> None:
-        """Nobody has got what a get was answered with."""
-        head, items = answer
-        if request.arguments[0] == "get" and items and self._owner is not None:
-            if request.arguments[-1]:
-                self.tell(self._owner, "back", request.id)
-            else:
-                self.tell(self._owner, "unused", head[0], items=items)
+    def return_unused(
+        self, request: PendingRequest[Any], reply: tuple[GetResult, list[Encoded]]
+    ) -> None:
+        """Send the items of a get back to the owner, because its caller has given up."""
+        result, items = reply
+        if not isinstance(request.message, GetItems) or not items or self._owner is None:
+            return
+        if request.message.lease:
+            self._notify(self._owner, GiveBack(request.answered_call_id))
+        else:
+            self._notify(self._owner, ReturnItems(result.groups), items)
 
-    def withdraw(self, request: PendingRequest | None) -> None:
-        """The caller gave up."""
+    def withdraw(self, request: PendingRequest[Any] | None) -> None:
+        """Stop a request whose caller has given up."""
         if request is None:
             return
-        self._waiting.pop(request, None)
+        self._waiting_for_owner.pop(request, None)
         call = request.call
         if call is not None:
             self.endpoint.caller.abandon(call)
-            if request.arguments[0] == "get":
-                # It may have been answered meanwhile.
-                self.tell(call.route.address, "back", call.id)
+            if isinstance(request.message, GetItems):
+                # The owner may have served it meanwhile.
+                self._notify(call.route.address, GiveBack(call.id))
 
-    def failed(self, request: PendingRequest, call: OutgoingCall, error: Exception) -> None:
-        """The owner has refused, or is lost."""
-        operation, owner = request.arguments[0], call.route.address
+    def handle_failure(
+        self, request: PendingRequest[Any], call: OutgoingCall, error: Exception
+    ) -> None:
+        """Fail a request that the owner has refused. If the owner is lost, repeat it where safe."""
+        message = request.message
+        owner = call.route.address
         if not isinstance(error, PeerLostError) or request.future.done():
-            if operation == "get":
-                self.tell(owner, "back", call.id)  # what it was given could perhaps not be sent
+            if isinstance(message, GetItems):
+                # The owner may have taken items for it that it then could not send.
+                self._notify(owner, GiveBack(call.id))
             request.future.settle(error=error)
             return
+
         if self._owner == owner:
             logger.info("queue %s: its owner is lost: %s", self._name, error)
             self._owner = None
         if self.endpoint.caller.is_dead(owner.peer):
-            self._lost = owner.peer
-            if operation == "settle":
+            self._dead_owner = owner.peer
+            if isinstance(message, SettleLease):
                 text = f"queue {self._name!r} has lost its owner {owner.peer}, and what it held"
                 request.future.settle(error=LeaseLost(text))
                 return
-        elif call.link is not None and operation == "put":
+        elif call.link is not None and isinstance(message, PutItems):
+            # The owner lives and may have the items, so a repeat could double them.
             request.future.settle(error=error)
             return
-        elif operation == "get":
-            self.tell(owner, "back", call.id)
+        elif isinstance(message, GetItems):
+            self._notify(owner, GiveBack(call.id))
+
         # A network may heal. A unix socket that breaks again and again has met a limit of Linux.
-        if call.link is not None and call.link.delivers_after_death and self._lost != owner.peer:
-            request.breaks += 1
-        if request.breaks == _MOST_BREAKS:
+        is_unix = call.link is not None and call.link.delivers_after_death
+        if is_unix and self._dead_owner != owner.peer:
+            request.unix_breaks += 1
+        if request.unix_breaks == _MAX_UNIX_BREAKS:
             request.future.settle(error=error)
         else:
-            self._begin(request)
+            self._send_or_wait(request)

@@ -1,61 +1,71 @@
-"""Where a queue is: one living process owns its name, which the job's directory keeps."""
+"""Register and look up the owner of a queue in the job's name directory."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
 
 from runtime.calls.context import Context
 from runtime.calls.directory import PeerAddress
-from runtime.errors import Closed, MisuseError
-from runtime.queues.owner import QueueServer
+from runtime.control.client import ControlClient
+from runtime.control.directory import LookUpName, RegisterName
+from runtime.errors import MisuseError
+from runtime.queues.messages import build_drained_error
+from runtime.queues.server import QueueServer
 
 logger = logging.getLogger(__name__)
 
 
 class QueueName:
-    """The name of one queue, which its owner serves as `method`. On the loop."""
+    """The directory entry of one queue, which its owner serves as `method`. Use it on the loop."""
 
     def __init__(self, context: Context, name: str, method: str) -> None:
-        self._context, self._name, self._method = context, name, method
+        self._context = context
+        self._name = name
+        self._directory_name = f"queue:{name}"
+        self._method = method
 
-    async def find(self) -> PeerAddress:
-        """Its owner; waits until there is one. Raises `Closed` where there will be none."""
-        found = await self._ask("lookup")
-        if found["value"] is None:
-            raise Closed(f"queue {self._name!r} is closed and empty, and its owner has returned")
-        return PeerAddress(*found["value"])
+    async def find_owner(self) -> PeerAddress:
+        """Wait until the queue has an owner, and return it. Raise `Closed` if it has returned."""
+        record = await self._get_client().ask(LookUpName(self._directory_name))
+        if record.value is None:
+            text = f"queue {self._name!r} is closed and empty, and its owner has returned"
+            raise build_drained_error(text)
+        return PeerAddress(*record.value)
 
-    async def own(self) -> None:
-        """Make this process its owner. Raises `MisuseError` if another living one is."""
+    async def register(self) -> None:
+        """Make this process the owner. Raise `MisuseError` if another living process is."""
         endpoint = self._context.endpoint
         try:
-            await self._ask("register", value=list(endpoint.address))
+            await self._get_client().ask(RegisterName(self._directory_name, list(endpoint.address)))
         except MisuseError:
-            endpoint.unexport(self._method)  # so that this one may be when that is dead
+            # Free the method, so that this process can try again when the other owner is dead.
+            endpoint.unexport(self._method)
             raise
 
-    async def hand_over(self, served: QueueServer) -> None:
-        """The program that owns it has returned: nobody may put any more, and what is there is still given to consumers. Who
-        asks later hears of the end."""
-        owner = served.owner
+    async def drain_and_release(self, server: QueueServer) -> None:
+        """Close the queue, wait until consumers have taken what is left, and give the name up.
+
+        This runs when the owner's program has returned. Later look-ups learn of the queue's end.
+        """
+        owner = server.owner
         owner.close("is closed: the program that owned it has returned")
         try:
             await owner.drained.wait()
-            await self._ask("register", value=None, last=True)
+            await self._get_client().ask(RegisterName(self._directory_name, None, last=True))
         except asyncio.CancelledError:
-            # An owner that reads from its queue has chosen to leave the rest.
-            if not served.read_here and (left := owner.statistics()["depth"]):
+            lost_count = owner.compute_statistics().depth
+            # An owner that reads from its own queue has chosen to leave the rest.
+            if lost_count and not server.is_read_by_owner:
                 logger.warning(
-                    "%d items of queue %r are lost: nobody has got them", left, self._name
+                    "%d items of queue %r are lost: nobody has got them", lost_count, self._name
                 )
             raise
 
-    async def _ask(self, op: str, **more: Any) -> Any:
-        control = self._context.control
-        if control is None:
+    def _get_client(self) -> ControlClient:
+        client: ControlClient | None = self._context.control
+        if client is None:
             raise MisuseError(
                 "this process has no control plane: it was not started as part of a job"
             )
-        return await control.ask("directory", {"op": op, "name": f"queue:{self._name}", **more})
+        return client

@@ -1,7 +1,8 @@
-"""The owner's side of a queue: an ordinary object on the loop of the process that owns it, reached by plain calls.
+"""Hold a queue's items, and decide who gets which of them, who waits, and what comes back.
 
-Items stay encoded: only the consumer decodes them. What a `get` was given is kept until its consumer says that it has it (`took`);
-what it gives up, and what it had when it died, comes back first and in order. Leased items are kept until `ack`.
+Items stay encoded: only their consumer decodes them. The owner keeps what it has given to a get
+until the consumer confirms the delivery or, for a lease, acknowledges each item. If the consumer
+gives up or dies before that, the items come back to the front of the queue, in order.
 """
 
 from __future__ import annotations
@@ -11,430 +12,479 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from runtime.calls.endpoint import Endpoint
-from runtime.calls.execution import CallRefused
-from runtime.calls.handler_context import get_current_call
-from runtime.errors import Closed, LeaseLost, MisuseError, RuntimeFault
-from runtime.wire import codec
+from runtime.errors import Closed, LeaseLost, MisuseError
+from runtime.queues.messages import (
+    GetItems,
+    GetResult,
+    GroupHeader,
+    PutItems,
+    PutResult,
+    QueueStatistics,
+    build_drained_error,
+)
 from runtime.wire.codec import Encoded
 from runtime.wire.frames import LIMITS
 
-_RATE_S = 10.0
+_RATE_WINDOW_S = 10.0
+"""The time over which rates are averaged."""
+_MAX_REMEMBERED = 4096
+"""How many dead consumers, and how many settled leases, an owner remembers."""
+
+_GetId = tuple[str, int]
+"""Identifies a get by the consumer's process and the id of its call."""
 
 
 class ItemGroup:
-    """One item, or a group, which leaves as a whole. `number`: the place of its first item among all of the queue."""
+    """Items that enter and leave the queue together. Most groups have one item."""
 
     __slots__ = ("items", "number", "size", "version")
 
     def __init__(self, number: int, items: list[Encoded], version: int | None) -> None:
-        self.number, self.items, self.version = number, items, version
-        self.size = sum(map(_size, items))
+        self.number = number
+        """The place of the first item among all items that were ever put into the queue."""
+        self.items = items
+        self.version = version
+        self.size = sum(map(_count_bytes, items))
 
 
-class _Put:
-    """What of a put is not in yet."""
+class _WaitingPut:
+    """A put, with those of its groups that have not gone in yet."""
 
-    __slots__ = ("done", "entries", "taken")
+    __slots__ = ("done", "groups", "taken")
 
-    def __init__(self, entries: Iterable[ItemGroup]) -> None:
-        self.entries, self.taken = deque(entries), 0
+    def __init__(self, groups: Iterable[ItemGroup]) -> None:
+        self.groups = deque(groups)
+        self.taken = 0
+        """How many items have gone in."""
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
 
-class _Get:
-    """`call`: the consumer's process, and the id of its call."""
+class _WaitingGet:
+    """A get that has not been served yet."""
 
-    def __init__(
-        self, call: tuple[str, int], most: int, least: int, min_version: int | None, lease: bool
-    ) -> None:
-        self.call, self.most, self.least, self.min_version = call, most, least, min_version
-        self.lease = lease
+    __slots__ = ("call_id", "done", "peer", "request")
+
+    def __init__(self, request: GetItems, peer: str, call_id: int) -> None:
+        self.request = request
+        self.peer = peer
+        self.call_id = call_id
         self.done: asyncio.Future[list[ItemGroup]] = asyncio.get_running_loop().create_future()
 
 
-class _Held:
-    """What a get was given. `leased`: its items by place; None if it has to be `took`."""
+class _Delivery:
+    """The items that a get was given and that may still come back."""
 
-    __slots__ = ("entries", "leased", "timer")
+    __slots__ = ("expiry", "groups", "leased")
 
-    def __init__(self, entries: list[ItemGroup], leased: dict[int, ItemGroup] | None) -> None:
-        self.entries, self.leased = entries, leased
-        self.timer: asyncio.TimerHandle | None = None
+    def __init__(self, groups: list[ItemGroup], leased: dict[int, ItemGroup] | None) -> None:
+        self.groups = groups
+        self.leased = leased
+        """For a lease, the unsettled items by their place in the answer. None for a plain get."""
+        self.expiry: asyncio.TimerHandle | None = None
 
-    def rest(self) -> list[ItemGroup]:
-        """What comes back if nobody has it."""
-        return self.entries if self.leased is None else list(self.leased.values())
+    def list_unsettled(self) -> list[ItemGroup]:
+        """Return what comes back if the consumer gives up or dies now."""
+        if self.leased is None:
+            return self.groups
+        return list(self.leased.values())
 
 
-class _Rate:
-    """How fast a count grew over the last ten seconds."""
+class _RateMeter:
+    """Measures how fast a count has grown lately."""
 
     def __init__(self) -> None:
-        self._marks: list[tuple[float, int]] = []
+        self._samples: list[tuple[float, int]] = []
+        """Pairs of a time and the count at that time, at least a second apart."""
 
-    def note(self, count: int) -> None:
-        """Remember the count from time to time, before it grows."""
+    def sample(self, count: int) -> None:
+        """Record the count, at most once a second. Call this before the count grows."""
         now = asyncio.get_running_loop().time()
-        if not self._marks or now - self._marks[-1][0] >= 1.0:
-            self._marks = [mark for mark in self._marks if now - mark[0] <= _RATE_S]
-            self._marks.append((now, count))
+        if not self._samples or now - self._samples[-1][0] >= 1.0:
+            self._samples = [*self._list_recent(now), (now, count)]
 
-    def per_second(self, count: int) -> float:
+    def compute_rate(self, count: int) -> float:
+        """Return the growth per second from the oldest recent sample to `count`."""
         now = asyncio.get_running_loop().time()
-        recent = [mark for mark in self._marks if now - mark[0] <= _RATE_S]
-        return (count - recent[0][1]) / max(1.0, now - recent[0][0]) if recent else 0.0
+        recent = self._list_recent(now)
+        if not recent:
+            return 0.0
+        oldest_time, oldest_count = recent[0]
+        return (count - oldest_count) / max(1.0, now - oldest_time)
+
+    def _list_recent(self, now: float) -> list[tuple[float, int]]:
+        return [(time, count) for time, count in self._samples if now - time <= _RATE_WINDOW_S]
 
 
 class QueueOwner:
-    """A queue of at most `size` items and `max_bytes` bytes (None: no bound). `lease_s`: how long a lease lasts (None: as
-    long as its holder lives). Used on the loop's thread."""
+    """The items and the waiting requests of one queue. Use it only on the loop's thread.
+
+    It holds at most `size` items and `max_bytes` bytes (None: no bound). A lease lasts `lease_s`
+    seconds (None: as long as its holder lives).
+    """
 
     def __init__(
         self, name: str, size: int, max_bytes: int | None = None, lease_s: float | None = None
     ) -> None:
-        self._name, self._size, self._max_bytes, self._lease_s = name, size, max_bytes, lease_s
-        self._entries: deque[ItemGroup] = deque()
-        self._depth = self._bytes = 0
-        self._puts: dict[_Put, None] = {}
-        self._gets: dict[_Get, None] = {}
-        self._held: dict[tuple[str, int], _Held] = {}
-        """By the consumer's process and the id of its call."""
-        self._dead: dict[Any, None] = {}
-        self._settled: dict[Any, None] = {}
-        """Leased items that are dealt with or were given back, lately."""
         self.closed = False
-        self._in = self._out = self._dropped = self._came_back = 0
-        self._put_rate, self._get_rate = _Rate(), _Rate()
         self.drained = asyncio.Event()
-        """There is nothing in it, and nothing may come back."""
+        """Set while the queue is empty and nothing can come back to it."""
         self.drained.set()
+        self._name = name
+        self._size = size
+        self._max_bytes = max_bytes
+        self._lease_s = lease_s
 
-    # -- putting ------------------------------------------------------------------------------
+        self._groups: deque[ItemGroup] = deque()
+        self._depth = 0
+        """The number of items in `_groups`."""
+        self._bytes = 0
+        self._deliveries: dict[_GetId, _Delivery] = {}
 
-    async def put(
-        self, items: list[Encoded], version: int | None, whole: bool, timeout: float | None
-    ) -> list[Any]:
-        """Let items in as there is room: how many went in, and why not all in `timeout` seconds. Raises `Closed`, and
-        `MisuseError` for what never fits."""
+        # These four dicts serve as ordered sets.
+        self._puts: dict[_WaitingPut, None] = {}
+        self._gets: dict[_WaitingGet, None] = {}
+        self._dead_peers: dict[str, None] = {}
+        self._settlements: dict[tuple[str, int, int, bool], None] = {}
+        """The latest calls of `settle_lease`, so that a repeated one is recognized."""
+
+        self._put_total = 0
+        self._got_total = 0
+        self._dropped_total = 0
+        self._came_back_total = 0
+        self._put_rate = _RateMeter()
+        self._get_rate = _RateMeter()
+
+    # -- putting ----------------------------------------------------------------------------------
+
+    async def put(self, request: PutItems, items: list[Encoded]) -> PutResult:
+        """Let items in as there is room, until all are in or the request's time is up.
+
+        Raise `Closed`, or `MisuseError` for what can never fit.
+        """
         if self.closed:
             raise Closed(f"queue {self._name!r} is closed")
-        groups = [items] if whole else [[item] for item in items]
-        put = _Put(ItemGroup(0, group, version) for group in groups)
-        self._check(put, whole)
-        self._put_rate.note(self._in)
+        item_lists = [items] if request.is_group else [[item] for item in items]
+        # A group gets its number when it goes in.
+        put = _WaitingPut(ItemGroup(0, each, request.version) for each in item_lists)
+        self._check_can_fit(put, request.is_group)
+
+        self._put_rate.sample(self._put_total)
         self._puts[put] = None
-        self._flow()
+        self._move_items()
         try:
             if not put.done.done():
-                await asyncio.wait([put.done], timeout=timeout)
+                await asyncio.wait([put.done], timeout=request.timeout)
         finally:
-            if self._puts.pop(put, self) is None:
-                self._flow()
-        if not put.done.done():
-            return [put.taken, f"{self._full()}; {put.taken} of {len(items)} went in"]
-        put.done.result()
-        return [put.taken, None]
+            if put in self._puts:
+                # It has timed out or was cancelled. A smaller put behind it may fit.
+                del self._puts[put]
+                self._move_items()
 
-    def _check(self, put: _Put, whole: bool) -> None:
-        what = "a group" if whole else "an item"
-        count, size = len(put.entries[0].items), max(entry.size for entry in put.entries)
+        if not put.done.done():
+            why = f"{self._describe_fullness()}; {put.taken} of {len(items)} went in"
+            return PutResult(put.taken, why)
+        put.done.result()  # This raises if the queue was closed meanwhile.
+        return PutResult(put.taken, None)
+
+    def _check_can_fit(self, put: _WaitingPut, is_group: bool) -> None:
+        """Raise `MisuseError` if a group or an item would not fit even into the empty queue."""
+        count = len(put.groups[0].items)
         if count > self._size:
             raise MisuseError(
                 f"a group of {count} items never fits into queue {self._name!r}, whose size "
                 f"is {self._size}"
             )
+        size = max(group.size for group in put.groups)
         if self._max_bytes is not None and size > self._max_bytes:
+            what = "a group" if is_group else "an item"
             raise MisuseError(
                 f"{what} of {size} bytes never fits into queue {self._name!r}, whose max_bytes "
                 f"is {self._max_bytes}"
             )
 
-    def _full(self) -> str:
-        size = "" if self._max_bytes is None else f", {self._bytes} of {self._max_bytes} bytes"
-        return f"queue {self._name!r} has no room: {self._depth} of {self._size} items{size}"
+    def _describe_fullness(self) -> str:
+        text = f"queue {self._name!r} has no room: {self._depth} of {self._size} items"
+        if self._max_bytes is not None:
+            text += f", {self._bytes} of {self._max_bytes} bytes"
+        return text
 
-    # -- getting ------------------------------------------------------------------------------
+    # -- getting ----------------------------------------------------------------------------------
 
     async def get(
-        self,
-        call: tuple[str, int],
-        least: int,
-        most: int,
-        min_version: int | None,
-        lease: bool,
-        timeout: float | None,
-    ) -> tuple[list[Any], list[Encoded]]:
-        """Answer a consumer's `call` (its process and id): wait for `least` items, then give up to `most`. Their runs (number,
-        count, version) and the items; or why there are not so many in `timeout` seconds. Raises `Closed`."""
-        if least > self._size:
+        self, request: GetItems, peer: str, call_id: int
+    ) -> tuple[GetResult, list[Encoded]]:
+        """Wait for items for the call `call_id` of the process `peer`, and return them.
+
+        Raise `Closed` once the queue is closed and empty.
+        """
+        if request.min_size > self._size:
             raise MisuseError(
-                f"min_size={least}: queue {self._name!r} never has more than {self._size} items"
+                f"min_size={request.min_size}: "
+                f"queue {self._name!r} never has more than {self._size} items"
             )
-        peer, _ = call
-        if peer in self._dead:
+        if peer in self._dead_peers:
             raise Closed(f"{peer} is dead")
-        get = _Get(call, most, least, min_version, lease)
-        self._get_rate.note(self._out)
+
+        get = _WaitingGet(request, peer, call_id)
+        self._get_rate.sample(self._got_total)
         self._gets[get] = None
-        self._flow()
+        self._move_items()
         try:
             if not get.done.done():
-                await asyncio.wait([get.done], timeout=timeout)
-            if peer in self._dead:
+                await asyncio.wait([get.done], timeout=request.timeout)
+            if peer in self._dead_peers:
                 raise asyncio.CancelledError
         except asyncio.CancelledError:
+            # The get may have been served just before.
             self._gets.pop(get, None)
-            self.give_back(*call)
+            self.give_back(peer, call_id)
             raise
-        if self._gets.pop(get, self) is None:
-            return [None, self._why(get)], []
-        entries = get.done.result()
-        runs = [[entry.number, len(entry.items), entry.version] for entry in entries]
-        return [runs, None], [item for entry in entries for item in entry.items]
 
-    def _hold(self, key: tuple[str, int], entries: list[ItemGroup], lease: bool) -> None:
-        leased = None
-        if lease:
-            singles = (
-                ItemGroup(entry.number + place, [item], entry.version)
-                for entry in entries
-                for place, item in enumerate(entry.items)
-            )
-            leased = dict(enumerate(singles))
-        held = self._held[key] = _Held(entries, leased)
-        if lease and self._lease_s is not None:
-            loop = asyncio.get_running_loop()
-            held.timer = loop.call_later(self._lease_s, self.give_back, *key)
+        if get in self._gets:
+            del self._gets[get]
+            return GetResult([], self._describe_wait(request)), []
+        headers: list[GroupHeader] = []
+        items: list[Encoded] = []
+        for group in get.done.result():
+            headers.append(GroupHeader(group.number, len(group.items), group.version))
+            items += group.items
+        return GetResult(headers, None), items
 
-    def _why(self, get: _Get) -> str:
-        versions = "" if get.min_version is None else f" of version {get.min_version} or newer"
-        leased = self._leased()
-        more = f", {leased} on lease" if leased else ""
-        wanted = f"{get.least} item{'s' * (get.least > 1)}{versions}"
-        return f"queue {self._name!r}: waiting for {wanted}; {self._depth} there{more}"
+    def _describe_wait(self, request: GetItems) -> str:
+        """Say what a get waits for, and what the queue has."""
+        awaited = f"{request.min_size} items" if request.min_size > 1 else "1 item"
+        if request.min_version is not None:
+            awaited += f" of version {request.min_version} or newer"
+        text = f"queue {self._name!r}: waiting for {awaited}; {self._depth} there"
+        leased_count = self._count_leased()
+        if leased_count:
+            text += f", {leased_count} on lease"
+        return text
 
-    def took(self, peer: str, id: int) -> None:
-        """The consumer has what its call `id` was given."""
-        self._held.pop((peer, id), None)
-        self._flow()
+    def confirm_delivery(self, peer: str, call_id: int) -> None:
+        """Forget the items of a get, because its consumer has them."""
+        self._deliveries.pop((peer, call_id), None)
+        self._move_items()
 
-    def give_back(self, peer: str, id: int) -> None:
-        """What call `id` was given has not reached anybody, or its lease is over."""
-        held = self._held.pop((peer, id), None)
-        if held is not None:
-            self._return(held.rest())
+    def give_back(self, peer: str, call_id: int) -> None:
+        """Requeue the items of a get that have reached nobody, or whose lease is over."""
+        delivery = self._deliveries.pop((peer, call_id), None)
+        if delivery is not None:
+            self._requeue(delivery.list_unsettled())
 
-    def put_back(self, runs: list[tuple[int, int, int | None]], items: list[Encoded]) -> None:
-        """A consumer that had them could not use them."""
-        at, entries = 0, []
-        for number, count, version in runs:
-            entries.append(ItemGroup(number, items[at : at + count], version))
-            at += count
-        self._return(entries)
+    def return_items(self, headers: list[GroupHeader], items: list[Encoded]) -> None:
+        """Requeue items that a consumer has sent back after it had confirmed their delivery."""
+        groups = []
+        start = 0
+        for header in headers:
+            end = start + header.count
+            groups.append(ItemGroup(header.number, items[start:end], header.version))
+            start = end
+        self._requeue(groups)
 
-    def settle(self, peer: str, id: int, place: int, done: bool) -> None:
-        """One leased item is dealt with, or comes back. The same once more is fine: the answer may have got lost. Raises
-        `LeaseLost`."""
-        told = (peer, id, place, done)
-        if told in self._settled:
-            return
-        held = self._held.get((peer, id))
-        entry = held.leased.pop(place, None) if held is not None and held.leased else None
-        if held is None or entry is None:
+    def settle_lease(self, peer: str, call_id: int, place: int, is_acknowledged: bool) -> None:
+        """Forget or requeue one leased item. Raise `LeaseLost` if it has come back already."""
+        settlement = (peer, call_id, place, is_acknowledged)
+        if settlement in self._settlements:
+            return  # The answer to the first request may have been lost.
+        delivery = self._deliveries.get((peer, call_id))
+        if delivery is None or delivery.leased is None or place not in delivery.leased:
             raise LeaseLost(
                 f"queue {self._name!r}: the lease had expired or was given back; its item goes "
                 "(or went) to another consumer"
             )
-        _remember(self._settled, told)
-        if not held.leased:
-            del self._held[peer, id]
-            if held.timer is not None:
-                held.timer.cancel()
-        if done:
-            self._flow()
+        group = delivery.leased.pop(place)
+        _remember(self._settlements, settlement)
+        if not delivery.leased:
+            del self._deliveries[peer, call_id]
+            if delivery.expiry is not None:
+                delivery.expiry.cancel()
+        if is_acknowledged:
+            self._move_items()
         else:
-            self._return([entry])
+            self._requeue([group])
 
-    # -- the rest -----------------------------------------------------------------------------
+    # -- the queue as a whole ---------------------------------------------------------------------
 
     def close(self, why: str = "was closed") -> None:
-        """No more puts; gets give what is left."""
+        """Refuse all puts from now on, including the waiting ones. Gets take what is left."""
         self.closed = True
         for put in self._puts:
-            total = put.taken + sum(len(entry.items) for entry in put.entries)
-            went = f"; {put.taken} of {total} items went in" if put.taken else ""
-            put.done.set_exception(Closed(f"queue {self._name!r} {why}{went}"))
+            text = f"queue {self._name!r} {why}"
+            if put.taken:
+                total = put.taken + sum(len(group.items) for group in put.groups)
+                text += f"; {put.taken} of {total} items went in"
+            put.done.set_exception(Closed(text))
         self._puts.clear()
-        self._flow()
+        self._move_items()
 
-    def lost(self, peer: str, cause: str) -> None:
-        """A process is dead: what it was given and has not taken for good comes back."""
-        _remember(self._dead, peer)
-        for key in [key for key in self._held if key[0] == peer]:
-            self.give_back(*key)
+    def handle_loss(self, peer: str, cause: str) -> None:
+        """Requeue what a dead process was given and has not confirmed or acknowledged."""
+        _remember(self._dead_peers, peer)
+        call_ids = [call_id for holder, call_id in self._deliveries if holder == peer]
+        for call_id in call_ids:
+            self.give_back(peer, call_id)
 
-    def statistics(self) -> dict[str, Any]:
-        """See `queue.QueueStatistics`."""
-        return {
-            "depth": self._depth,
-            "bytes": self._bytes,
-            "leased": self._leased(),
-            "waiting_producers": len(self._puts),
-            "waiting_consumers": len(self._gets),
-            "put_rate": self._put_rate.per_second(self._in),
-            "get_rate": self._get_rate.per_second(self._out),
-            "put_total": self._in,
-            "got_total": self._out,
-            "dropped": self._dropped,
-            "came_back": self._came_back,
-            "closed": self.closed,
-        }
+    def compute_statistics(self) -> QueueStatistics:
+        """Return what the queue holds, who waits, and how fast items pass."""
+        return QueueStatistics(
+            depth=self._depth,
+            bytes=self._bytes,
+            leased=self._count_leased(),
+            waiting_producers=len(self._puts),
+            waiting_consumers=len(self._gets),
+            put_rate=self._put_rate.compute_rate(self._put_total),
+            get_rate=self._get_rate.compute_rate(self._got_total),
+            put_total=self._put_total,
+            got_total=self._got_total,
+            dropped=self._dropped_total,
+            came_back=self._came_back_total,
+            closed=self.closed,
+        )
 
-    def _leased(self) -> int:
-        return sum(len(held.leased or ()) for held in self._held.values())
+    def _count_leased(self) -> int:
+        return sum(len(delivery.leased or ()) for delivery in self._deliveries.values())
 
-    # -- inside -------------------------------------------------------------------------------
+    # -- moving items -----------------------------------------------------------------------------
 
-    def _flow(self) -> None:
-        """Give and let in until neither goes on."""
-        while self._serve() or self._admit():
+    def _move_items(self) -> None:
+        """Serve gets and admit puts until neither can go on. Every change ends with this."""
+        while self._serve_gets() or self._admit_puts():
             pass
-        if self.closed and not self._entries:
-            holders = {peer for peer, _ in self._held}
-            for get in [get for get in self._gets if holders <= {get.call[0]}]:
-                del self._gets[get]
-                if not get.done.done():
-                    get.done.set_exception(Closed(f"queue {self._name!r} is closed and empty"))
-        if self._entries or self._held or self._puts:
+        if self.closed and not self._groups:
+            self._fail_hopeless_gets()
+        if self._groups or self._deliveries or self._puts:
             self.drained.clear()
         else:
             self.drained.set()
 
-    def _admit(self) -> bool:
-        """Let in what there is room for, in the order in which it came. Whether anything went in."""
-        before = self._in
+    def _fail_hopeless_gets(self) -> None:
+        """Fail the gets at a closed and empty queue, unless items may come back to them."""
+        holders = {peer for peer, _ in self._deliveries}
+        # A consumer does not wait for the items that it holds itself.
+        hopeless = [get for get in self._gets if holders <= {get.peer}]
+        for get in hopeless:
+            del self._gets[get]
+            if not get.done.done():
+                error = build_drained_error(f"queue {self._name!r} is closed and empty")
+                get.done.set_exception(error)
+
+    def _admit_puts(self) -> bool:
+        """Let groups in, in order of arrival, while there is room. Return whether any went in."""
+        total_before = self._put_total
         for put in list(self._puts):
-            while put.entries and self._has_room(put.entries[0]):
-                entry = put.entries.popleft()
-                entry.number, count = self._in, len(entry.items)
-                self._in += count
-                put.taken += count
-                self._add(entry)
-            if put.entries:
+            while put.groups and self._has_room_for(put.groups[0]):
+                group = put.groups.popleft()
+                group.number = self._put_total
+                self._put_total += len(group.items)
+                put.taken += len(group.items)
+                self._append(group)
+            if put.groups:
                 break
             del self._puts[put]
             if not put.done.done():
                 put.done.set_result(None)
-        return self._in > before
+        return self._put_total > total_before
 
-    def _has_room(self, entry: ItemGroup) -> bool:
-        if self._depth + len(entry.items) > self._size:
+    def _has_room_for(self, group: ItemGroup) -> bool:
+        if self._depth + len(group.items) > self._size:
             return False
-        return self._max_bytes is None or self._bytes + entry.size <= self._max_bytes
+        return self._max_bytes is None or self._bytes + group.size <= self._max_bytes
 
-    def _serve(self) -> bool:
-        """Give waiting gets what there is, in their order; one that wants more than there is lets others pass. Whether any
-        was served."""
-        served = False
-        for get in list(self._gets) if self._entries else ():
-            if get.min_version is not None:
-                self._drop_older(get.min_version)
-            if not get.done.done() and self._entries and (self._depth >= get.least or self.closed):
+    def _serve_gets(self) -> bool:
+        """Serve the waiting gets in order, and return whether any was served.
+
+        A get that needs more items than there are lets later ones pass.
+        """
+        if not self._groups:
+            return False
+        is_any_served = False
+        for get in list(self._gets):
+            request = get.request
+            if request.min_version is not None:
+                self._drop_older_than(request.min_version)
+            has_enough = self._depth >= request.min_size or self.closed
+            if self._groups and has_enough and not get.done.done():
                 del self._gets[get]
-                entries = self._take(get.most, get.least)
-                self._hold(get.call, entries, get.lease)
-                get.done.set_result(entries)
-                served = True
-        return served
+                groups = self._take_groups(request.min_size, request.max_size)
+                self._record_delivery(get, groups)
+                get.done.set_result(groups)
+                is_any_served = True
+        return is_any_served
 
-    def _take(self, most: int, least: int) -> list[ItemGroup]:
-        """Up to `most` items, as far as one answer takes them. A group that does not fit any more is left, unless fewer than
-        `least` are taken by then: rather too many than a part of it."""
-        taken, got, buffers = [], 0, 0
-        while self._entries and got < most:
-            entry = self._entries[0]
-            buffers += sum(len(item.buffers) for item in entry.items)
-            if got >= least and (len(entry.items) > most - got or buffers > LIMITS.record_buffers):
+    def _take_groups(self, min_size: int, max_size: int) -> list[ItemGroup]:
+        """Take up to `max_size` items from the front, as far as one answer can carry them.
+
+        A group is never cut. One that does not fit is left for the next get, unless it is needed to
+        reach `min_size`. Then the answer has more than `max_size` items.
+        """
+        groups = []
+        item_count = 0
+        buffer_count = 0
+        while self._groups and item_count < max_size:
+            group = self._groups[0]
+            buffer_count += sum(len(item.buffers) for item in group.items)
+            has_too_many_items = item_count + len(group.items) > max_size
+            has_too_many_buffers = buffer_count > LIMITS.record_buffers
+            if item_count >= min_size and (has_too_many_items or has_too_many_buffers):
                 break
-            taken.append(self._entries.popleft())
-            got += len(entry.items)
-            self._bytes -= entry.size
-        self._depth -= got
-        self._out += got
-        return taken
+            groups.append(self._groups.popleft())
+            item_count += len(group.items)
+            self._bytes -= group.size
+        self._depth -= item_count
+        self._got_total += item_count
+        return groups
 
-    def _drop_older(self, version: int) -> None:
-        if all(entry.version is None or entry.version >= version for entry in self._entries):
+    def _record_delivery(self, get: _WaitingGet, groups: list[ItemGroup]) -> None:
+        """Keep the items of a get until they are confirmed, and start the clock of a lease."""
+        if not get.request.lease:
+            self._deliveries[get.peer, get.call_id] = _Delivery(groups, None)
             return
-        entries, self._entries, before = self._entries, deque(), self._depth
-        self._depth = self._bytes = 0
-        for entry in entries:
-            if entry.version is None or entry.version >= version:
-                self._add(entry)
-        self._dropped += before - self._depth
+        # Each leased item is settled by itself, so each becomes a group of its own.
+        leased: dict[int, ItemGroup] = {}
+        for group in groups:
+            for offset, item in enumerate(group.items):
+                leased[len(leased)] = ItemGroup(group.number + offset, [item], group.version)
+        delivery = _Delivery(groups, leased)
+        self._deliveries[get.peer, get.call_id] = delivery
+        if self._lease_s is not None:
+            loop = asyncio.get_running_loop()
+            delivery.expiry = loop.call_later(self._lease_s, self.give_back, get.peer, get.call_id)
 
-    def _add(self, entry: ItemGroup) -> None:
-        self._entries.append(entry)
-        self._depth += len(entry.items)
-        self._bytes += entry.size
+    def _drop_older_than(self, version: int) -> None:
+        """Drop the items of older versions. Items without a version stay."""
+        if all(group.version is None or group.version >= version for group in self._groups):
+            return
+        old_groups = self._groups
+        old_depth = self._depth
+        self._groups = deque()
+        self._depth = 0
+        self._bytes = 0
+        for group in old_groups:
+            if group.version is None or group.version >= version:
+                self._append(group)
+        self._dropped_total += old_depth - self._depth
 
-    def _return(self, entries: list[ItemGroup]) -> None:
-        """These are given again, before all that was not yet."""
-        for entry in entries:
-            self._add(entry)
-            self._came_back += len(entry.items)
-        self._entries = deque(sorted(self._entries, key=lambda entry: entry.number))
-        self._flow()
+    def _append(self, group: ItemGroup) -> None:
+        self._groups.append(group)
+        self._depth += len(group.items)
+        self._bytes += group.size
+
+    def _requeue(self, groups: list[ItemGroup]) -> None:
+        """Put groups back in their original order, ahead of all that were never given out."""
+        for group in groups:
+            self._append(group)
+            self._came_back_total += len(group.items)
+        self._groups = deque(sorted(self._groups, key=lambda group: group.number))
+        self._move_items()
 
 
-def _remember(some: dict[Any, None], thing: Any) -> None:
-    some[thing] = None
-    if len(some) > 4096:
-        del some[next(iter(some))]
+def _remember(recent: dict[Any, None], key: object) -> None:
+    """Add a key to an ordered set of bounded size, and drop the oldest if it is full."""
+    recent[key] = None
+    if len(recent) > _MAX_REMEMBERED:
+        del recent[next(iter(recent))]
 
 
-def _size(item: Encoded) -> int:
+def _count_bytes(item: Encoded) -> int:
     return len(item.body) + sum(map(len, item.buffers))
-
-
-class QueueServer:
-    """Serves an owner as the RPC `method` of `endpoint`: what is asked is [operation, *arguments], and items."""
-
-    def __init__(self, endpoint: Endpoint, method: str, owner: QueueOwner) -> None:
-        """Raises `MisuseError` where this process has one by that name."""
-        self.owner, self._peer = owner, endpoint.peer
-        self.read_here = False
-        """The owner's own process has asked for items."""
-        endpoint.export(method, self._asked, raw=True)
-        endpoint.add_death_callback(owner.lost)
-
-    async def _asked(self, request: Encoded) -> Encoded:
-        (operation, *arguments), items = codec.split_payloads(request)
-        owner, call = self.owner, get_current_call()
-        answer: Any = None
-        given: list[Encoded] = []
-        try:
-            match operation:
-                case "put":
-                    answer = await owner.put(items, *arguments)
-                case "get":
-                    self.read_here |= call.peer == self._peer
-                    answer, given = await owner.get((call.peer, call.id), *arguments)
-                case "took":
-                    owner.took(call.peer, *arguments)
-                case "back":
-                    owner.give_back(call.peer, *arguments)
-                case "unused":
-                    owner.put_back(arguments[0], items)
-                case "settle":
-                    owner.settle(call.peer, *arguments)
-                case "close":
-                    owner.close()
-                case "statistics":
-                    answer = owner.statistics()
-                case _:
-                    raise MisuseError(f"a queue has no operation {operation!r}")
-        except RuntimeFault as error:
-            raise CallRefused(error) from None
-        return codec.join_payloads(answer, given)

@@ -1,7 +1,4 @@
-"""`DataQueue`: a queue that the processes of a job share, by name.
-
-What is promised stands at the class. `owner` decides, in the process that owns the queue; `client` reaches it.
-"""
+"""Define `DataQueue`, the queue that users create, and `Leased`, an item that they hold on lease."""
 
 from __future__ import annotations
 
@@ -9,18 +6,31 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, TypeVar
 
-from runtime.base import futures
 from runtime.base.checks import check_int, check_seconds
+from runtime.base.messages import AnswerT
+from runtime.calls import peer_loop
 from runtime.calls.context import get_current
 from runtime.calls.future import Future
 from runtime.calls.gpu_staging import is_in_event_loop
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.errors import Closed, Empty, Full, MisuseError, RuntimeFault, Timeout, WireError
 from runtime.queues.client import PendingRequest, QueueClient
+from runtime.queues.messages import (
+    CloseQueue,
+    GetItems,
+    GetQueueStatistics,
+    GetResult,
+    PutItems,
+    PutResult,
+    QueueRequest,
+    QueueStatistics,
+    SettleLease,
+)
 from runtime.queues.naming import QueueName
-from runtime.queues.owner import QueueOwner, QueueServer
+from runtime.queues.owner import QueueOwner
+from runtime.queues.server import QueueServer
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
@@ -28,84 +38,70 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-
-class QueueStatistics(NamedTuple):
-    """A queue at one moment. Rates are items per second over the last ten seconds."""
-
-    depth: int
-    """Items that can be got."""
-    bytes: int
-    """Their size."""
-    leased: int
-    """Items that consumers hold on lease."""
-    waiting_producers: int
-    """Puts that wait for room."""
-    waiting_consumers: int
-    """Gets that wait for items."""
-    put_rate: float
-    get_rate: float
-    put_total: int
-    """Items put since the queue began."""
-    got_total: int
-    """Items given to consumers; one that came back and was given again counts twice."""
-    dropped: int
-    """Items that were older than a `min_version`."""
-    came_back: int
-    """Items of leases that were given back, expired, or whose consumer died."""
-    closed: bool
+_MAX_NAME_LENGTH = 200
 
 
 class Leased(Generic[T]):
     """An item that comes back unless it is acknowledged. The item itself is in `.value`."""
 
-    __slots__ = ("_lease", "_queue", "value")
+    __slots__ = ("_call_id", "_place", "_queue", "value")
 
     def __init__(self, queue: DataQueue[T], lease: tuple[int, int], value: T) -> None:
-        self._queue, self._lease = queue, lease
         self.value = value
+        self._queue = queue
+        self._call_id, self._place = lease
 
     def ack(self, timeout: float | None = None) -> None:
-        """The item is dealt with: it is gone for good when this returns. Raises `LeaseLost` when it had come
-        back before (the lease expired, or the queue has lost its owner)."""
-        self._queue._blocking("ack_async", ["settle", *self._lease, True], timeout)
+        """Acknowledge the item. It is gone for good when this returns.
+
+        Raise `LeaseLost` if the lease has expired, or the queue has lost its owner.
+        """
+        self._queue._ask_sync(self._build_settlement(True), timeout, "ack_async")
 
     async def ack_async(self) -> None:
-        """As `ack`."""
-        await self._queue._client.ask(["settle", *self._lease, True]).future
+        """Acknowledge the item as `ack` does, in async code."""
+        await self._queue._client.ask(self._build_settlement(True)).future
 
     def nack(self, timeout: float | None = None) -> None:
-        """Give the item back now: the next get has it, before all others. Raises as `ack` does."""
-        self._queue._blocking("nack_async", ["settle", *self._lease, False], timeout)
+        """Give the item back now, so that the next get has it first. Raise as `ack` does."""
+        self._queue._ask_sync(self._build_settlement(False), timeout, "nack_async")
 
     async def nack_async(self) -> None:
-        """As `nack`."""
-        await self._queue._client.ask(["settle", *self._lease, False]).future
+        """Give the item back as `nack` does, in async code."""
+        await self._queue._client.ask(self._build_settlement(False)).future
+
+    def _build_settlement(self, is_acknowledged: bool) -> SettleLease:
+        return SettleLease(self._call_id, self._place, is_acknowledged)
 
     def __repr__(self) -> str:
         return f"Leased({self.value!r})"
 
 
 class DataQueue(Generic[T]):
-    """A queue of the job, by name. One process owns it (`is_master=True`) and holds its items; any
-    number of others put and get, and may be created before it: they wait for the name.
+    """A queue that the processes of a job share by name.
 
-    - Items leave in the order in which they came; those of one `DataQueue` object in the order in which it put them.
-    - `put` returns when the items lie with the owner. Its process may die right after.
-    - A plain `get` is at most once: items that were returned by it are never given to anybody again.
-      Those of a get that was cancelled, timed out, or whose process died before it had them, come back first
-      and in order. What a process had been given is lost with it.
+    One process owns it (`is_master=True`) and holds its items. Any number of others put and get.
+    They may be created before the owner, and then wait for it.
+
+    - Items leave in the order in which they came. Those of one `DataQueue` object come in the order
+      in which it put them.
+    - `put` returns when the owner has the items. The producer may die right after that.
+    - A plain `get` is at most once: items that it has returned are never given to anybody again,
+      even if the process then dies. The items of a get that was cancelled, timed out, or whose
+      process died before it had them, come back first and in order.
     - A leased item is given again, first and in order, until somebody has acknowledged it.
-    - When the owner dies its items are lost. Another process may then own the name; waiting puts and gets
-      go on there, and what was on its way to the old owner is put again (an item may come twice
-      then, if the old owner had just given it away). If only the connection to it breaks, a `put` raises `PeerLostError`:
-      whether its items went in is not known.
+    - When the owner dies its items are lost, and another process may own the name. Waiting puts and
+      gets go on there. What was on its way to the old owner is put again, so an item may come twice
+      if the old owner had just given it away.
+    - If only the connection to the owner breaks, a `put` raises `PeerLostError`. Nobody knows then
+      whether its items went in.
 
-    `size` bounds the items and `max_bytes` (None: no bound) their encoded bytes; both, and `lease_s`, the seconds
-    that a lease lasts (None: as long as its consumer lives), are the owner's to say. What comes back may exceed
-    the bounds for a while.
+    Only the owner's `size`, `max_bytes` and `lease_s` count. `size` bounds the number of items, and
+    `max_bytes` (None: no bound) their encoded size. Items that come back may exceed the bounds for
+    a while. A lease lasts `lease_s` seconds (None: as long as its consumer lives).
 
-    Every blocking method takes `timeout` in seconds (None: no limit) and raises `Timeout`.
-    In async code, use the `_async` forms: a blocking one would stop that code's loop, and on the
+    Every blocking method takes a `timeout` in seconds (None: no limit) and raises `Timeout`. In
+    async code use the `_async` variants: a blocking method would stop that code's loop, and on the
     peer loop it raises `MisuseError`.
     """
 
@@ -118,33 +114,36 @@ class DataQueue(Generic[T]):
         max_bytes: int | None = None,
         lease_s: float | None = None,
     ) -> None:
-        """Raises `MisuseError` when a living process owns the name already."""
+        """Raise `MisuseError` if `is_master` is set and a living process owns the name already."""
         _check_name(name)
         size = check_int("size", size, 1)
         if max_bytes is not None:
             max_bytes = check_int("max_bytes", max_bytes, 1)
         self._name = name
-        self._lease_s = lease_s = check_seconds("lease_s", lease_s, above_0=True)
+        self._lease_s = check_seconds("lease_s", lease_s, above_0=True)
         self._context = get_current()
-        self._refused: RuntimeFault | None = None
-        endpoint, method = self._context.endpoint, f"{RESERVED_PREFIX}queue:{name}"
-        self._place = QueueName(self._context, name, method)
-        self._client = QueueClient(endpoint, name, method, self._place.find)
+        self._registration_error: RuntimeFault | None = None
+        """Why the name was refused, if that became known only after the constructor returned."""
+
+        endpoint = self._context.endpoint
+        method = f"{RESERVED_PREFIX}queue:{name}"
+        self._queue_name = QueueName(self._context, name, method)
+        self._client = QueueClient(endpoint, name, method, self._queue_name.find_owner)
         if is_master:
-            owner = QueueOwner(name, size, max_bytes, lease_s)
+            owner = QueueOwner(name, size, max_bytes, self._lease_s)
             try:
-                served = QueueServer(endpoint, method, owner)
+                server = QueueServer(endpoint, method, owner)
             except MisuseError:
                 raise MisuseError(f"queue {name!r} is owned by this process already") from None
-            self._register()
-            self._context.before_leaving.append(partial(self._place.hand_over, served))
+            self._register_name()
+            self._context.before_leaving.append(partial(self._queue_name.drain_and_release, server))
 
     @property
     def name(self) -> str:
-        """The queue's name."""
+        """Return the queue's name."""
         return self._name
 
-    # -- putting ------------------------------------------------------------------------------
+    # -- putting ----------------------------------------------------------------------------------
 
     def put(
         self,
@@ -153,15 +152,19 @@ class DataQueue(Generic[T]):
         version: int | None = None,
         group: object = None,
     ) -> None:
-        """Put items, one after the other as there is room. Returns when all are in.
+        """Put items, one after the other as there is room, and return when all are in.
 
-        `version`: see `get`'s `min_version`. `group` (anything but None): these items are a group, which
-        goes in whole or not at all, and comes out whole. Raises `Timeout` with `.taken` after `timeout` seconds: so many
-        went in and stay in; `Closed`; `MisuseError` for what can never fit or cannot be sent.
+        `version` is compared with the `min_version` of `get`. If `group` is not None, the items go
+        in all at once or not at all, and come out together.
+
+        After `timeout` seconds raise `Timeout`, whose `.taken` says how many items went in and
+        stay in. Raise `Closed` if the queue is closed, and `MisuseError` for what can never fit or
+        cannot be sent.
         """
-        self._not_on_loop("put_async")
+        self._refuse_on_peer_loop("put_async")
         if objs:
-            _taken(timeout, self._wait(self._put(objs, timeout, version, group)))
+            reply = peer_loop.wait_or_cancel(self._start_put(objs, timeout, version, group))
+            _raise_unless_all_taken(timeout, reply)
 
     def put_async(
         self,
@@ -170,40 +173,51 @@ class DataQueue(Generic[T]):
         version: int | None = None,
         group: object = None,
     ) -> Future[None]:
-        """As `put`, at once: the future is done when all are in. Puts keep their order. Cancelling it
-        takes back what has not gone in yet."""
+        """Start a `put` at once, and return a future that is done when all items are in.
+
+        Puts keep their order. Cancelling the future takes back what has not gone in yet.
+        """
         if not objs:
             raise MisuseError("put_async() needs at least one item")
-        return self._put(objs, timeout, version, group).then(partial(_taken, timeout))
+        check_reply = partial(_raise_unless_all_taken, timeout)
+        return self._start_put(objs, timeout, version, group).then(check_reply)
 
     def put_nowait(self, *objs: T, version: int | None = None, group: object = None) -> None:
-        """Put what there is room for now. Raises `Full` with `.taken` when that was not all."""
-        self._not_on_loop("put_async")
+        """Put what there is room for now. Raise `Full`, with `.taken`, if that was not all."""
+        self._refuse_on_peer_loop("put_async")
         if objs:
-            _taken(0, self._wait(self._put(objs, 0, version, group)))
+            reply = peer_loop.wait_or_cancel(self._start_put(objs, 0, version, group))
+            _raise_unless_all_taken(0, reply)
 
-    def _put(
+    def _start_put(
         self, objs: tuple[T, ...], timeout: float | None, version: int | None, group: object
-    ) -> Future[tuple[Any, list[Encoded]]]:
-        """The answer is for `_taken`."""
+    ) -> Future[tuple[PutResult, list[Encoded]]]:
+        """Check the arguments, encode the items, and send them to the owner."""
         timeout = check_seconds("timeout", timeout)
         if version is not None:
             version = check_int("version", version, 0)
         wait_for_gpu = not is_in_event_loop()
-        encoded = [
-            codec.encode(item, what=f"item {place}", wait_for_gpu=wait_for_gpu)
-            for place, item in enumerate(objs)
+        items = [
+            codec.encode(obj, what=f"item {place}", wait_for_gpu=wait_for_gpu)
+            for place, obj in enumerate(objs)
         ]
-        if any(item.buffers for item in encoded):
-            stage = self._context.endpoint.stage
-            staged = iter(
-                stage(Encoded(b"", [b for item in encoded for b in item.buffers])).buffers
-            )
-            encoded = [Encoded(body, [next(staged) for _ in own]) for body, own in encoded]
-        arguments = ["put", version, group is not None]
-        return self._ask(arguments, encoded, timeout).future
+        if any(item.buffers for item in items):
+            items = self._stage_buffers(items)
+        return self._ask(PutItems(version, is_group=group is not None), items, timeout).future
 
-    # -- getting ------------------------------------------------------------------------------
+    def _stage_buffers(self, items: list[Encoded]) -> list[Encoded]:
+        """Copy the buffers of all items in one step, so that the caller may change the originals."""
+        buffers = []
+        for item in items:
+            buffers.extend(item.buffers)
+        copies = iter(self._context.endpoint.stage(Encoded(b"", buffers)).buffers)
+        staged_items = []
+        for item in items:
+            own_copies = [next(copies) for _ in item.buffers]
+            staged_items.append(Encoded(item.body, own_copies))
+        return staged_items
+
+    # -- getting ----------------------------------------------------------------------------------
 
     def get(
         self,
@@ -216,14 +230,18 @@ class DataQueue(Generic[T]):
     ) -> list[Any]:
         """Wait until `min_size` items are there, then take up to `batch_size`.
 
-        `lease`: gives `Leased` objects, whose items come back unless acknowledged. `min_version`: items put with
-        an older version are dropped (for everybody) and counted; items without one are not. A group is
-        never cut: it is left for the next get when it does not fit any more, or, where fewer than `min_size`
-        are taken, makes this one larger. Raises `Timeout`; `Closed` once the queue is closed and empty (of
-        what is left after closing, less than `min_size` is given).
+        With `lease`, return `Leased` objects, whose items come back unless they are acknowledged.
+        With `min_version`, items that were put with an older version are dropped for everybody, and
+        counted. Items without a version are kept.
+
+        A group is never cut. One that does not fit is left for the next get, unless it is needed to
+        reach `min_size`. Then more than `batch_size` items are returned.
+
+        Raise `Timeout`, or `Closed` once the queue is closed and empty. A closed queue gives what
+        is left even if that is less than `min_size`.
         """
-        self._not_on_loop("get_async")
-        return self._got(self._get(batch_size, timeout, min_size, lease, min_version))
+        self._refuse_on_peer_loop("get_async")
+        return self._run_get(self._build_get(batch_size, timeout, min_size, lease, min_version))
 
     async def get_async(
         self,
@@ -234,215 +252,237 @@ class DataQueue(Generic[T]):
         lease: bool = False,
         min_version: int | None = None,
     ) -> list[Any]:
-        """As `get`."""
-        request = self._get(batch_size, timeout, min_size, lease, min_version)
+        """Take items as `get` does, in async code."""
+        request = self._build_get(batch_size, timeout, min_size, lease, min_version)
         try:
             self._client.start(request)
-            return self._given(request, await request.future)
+            return self._decode_items(request, await request.future)
         except asyncio.CancelledError:
             self._give_back(request)
             raise
         finally:
-            del request  # or an error, by its traceback, would hold on to itself
+            # An error's traceback holds this frame, so the name would close a reference cycle.
+            del request
 
     def get_nowait(self, max_size: int = 1) -> list[T]:
-        """What is there now, up to `max_size` items; [] when there is none. Raises `Empty` when the queue is
-        closed and nothing will come any more."""
-        self._not_on_loop("get_async(timeout=0)")
+        """Take up to `max_size` of the items that are there now, which may be none.
+
+        Raise `Empty` if the queue is closed and nothing will come any more.
+        """
+        self._refuse_on_peer_loop("get_async(timeout=0)")
         try:
-            return self._got(self._get(max_size, 0, 1, False, None))
+            return self._run_get(
+                self._build_get(max_size, timeout=0, min_size=1, lease=False, min_version=None)
+            )
         except TimeoutError:
             return []
         except Closed as error:
-            _raise_unless_drained(error)
-            raise Empty(str(error)) from None
+            if error.drained:
+                raise Empty(str(error)) from None
+            raise
 
-    def _get(
+    def __iter__(self) -> Iterator[T]:
+        """Yield items one by one until the queue is closed and empty."""
+        while True:
+            try:
+                items = self.get()
+            except Closed as error:
+                # The end of the job also raises `Closed`, and must not look like the last item.
+                if error.drained:
+                    return
+                raise
+            yield from items
+
+    async def __aiter__(self) -> AsyncIterator[T]:
+        """Yield items as `__iter__` does, with `async for`."""
+        while True:
+            try:
+                items = await self.get_async()
+            except Closed as error:
+                if error.drained:
+                    return
+                raise
+            for item in items:
+                yield item
+
+    def _build_get(
         self,
         batch_size: int,
         timeout: float | None,
         min_size: int,
         lease: bool,
         min_version: int | None,
-    ) -> PendingRequest:
-        """Return the request of a get. It is still to be started."""
-        batch_size, min_size = (
-            check_int("batch_size", batch_size, 1),
-            check_int("min_size", min_size, 1),
-        )
+    ) -> PendingRequest[GetResult]:
+        """Check the arguments of a get, and return its request, which is still to be started."""
+        batch_size = check_int("batch_size", batch_size, 1)
+        min_size = check_int("min_size", min_size, 1)
         timeout = check_seconds("timeout", timeout)
         if min_size > batch_size:
             raise MisuseError(f"min_size={min_size} is more than batch_size={batch_size}")
         if min_version is not None:
-            min_version = check_int("min_version", min_version, -(2**63))  # below 0: any
-        arguments = ["get", min_size, batch_size, min_version, lease]
-        if self._refused is not None:
-            raise self._refused
-        return PendingRequest(self._client, arguments, (), timeout)
+            # A negative one is allowed, and drops nothing.
+            min_version = check_int("min_version", min_version, -(2**63))
+        if self._registration_error is not None:
+            raise self._registration_error
+        message = GetItems(min_size, batch_size, min_version, bool(lease))
+        return PendingRequest(self._client, message, (), timeout)
 
-    def _got(self, request: PendingRequest) -> list[Any]:
-        """Start a get and return its items. If a signal interrupts that, they go back."""
+    def _run_get(self, request: PendingRequest[GetResult]) -> list[Any]:
+        """Start a get and return its items. If a signal interrupts that, the items go back."""
         try:
             self._client.start(request)
-            return self._given(request, request.future.result())
+            return self._decode_items(request, request.future.result())
         except BaseException as error:
             is_answer_refused = isinstance(error, RuntimeFault)
             if not request.future.cancel() and not is_answer_refused:
                 self._give_back(request)
             raise
         finally:
-            del request  # as above
+            # An error's traceback holds this frame, so the name would close a reference cycle.
+            del request
 
-    def _given(self, request: PendingRequest, answer: tuple[Any, list[Encoded]]) -> list[Any]:
-        """The items of an answer. One that cannot be read here costs no other."""
-        (_, why), encoded = answer
-        if why is not None:
-            waited = request.timeout or 0.0
-            raise Timeout(f"no items within {waited:g} s: {why}", waited)
-        items, unreadable = [], []
-        for place, item in enumerate(encoded):
-            lease = (request.id, place)
+    def _decode_items(
+        self, request: PendingRequest[GetResult], reply: tuple[GetResult, list[Encoded]]
+    ) -> list[Any]:
+        """Decode the items of an answer. One that cannot be decoded is lost, but no other is."""
+        result, items = reply
+        if result.why is not None:
+            waited_s = request.timeout or 0.0
+            raise Timeout(f"no items within {waited_s:g} s: {result.why}", waited_s)
+
+        is_leased = isinstance(request.message, GetItems) and request.message.lease
+        call_id = request.answered_call_id
+        values = []
+        errors = []
+        for place, item in enumerate(items):
             try:
                 value = codec.decode(*item)
             except WireError as error:
-                unreadable.append(error)
-                if request.arguments[-1]:  # who waited for it again would be given the same
-                    self._client.ask(["settle", *lease, True])
+                errors.append(error)
+                if is_leased:
+                    # Acknowledge it, or the undecodable item would be delivered again for ever.
+                    self._client.ask(SettleLease(call_id, place, is_acknowledged=True))
             else:
-                items.append(Leased(self, lease, value) if request.arguments[-1] else value)
-        if unreadable:
-            counts = f"{len(unreadable)} of {len(encoded)}"
-            text = f"queue {self._name!r}: {counts} items cannot be read here and are lost: {unreadable[0]}"
-            if not items:
+                values.append(Leased(self, (call_id, place), value) if is_leased else value)
+
+        if errors:
+            text = (
+                f"queue {self._name!r}: {len(errors)} of {len(items)} items cannot be read here "
+                f"and are lost: {errors[0]}"
+            )
+            if not values:
                 raise MisuseError(text)
             logger.error(text)
-        return items
+        return values
 
-    def __iter__(self) -> Iterator[T]:
-        """Items one by one until the queue is closed and empty."""
-        while True:
-            try:
-                items = self.get()
-            except Closed as error:
-                return _raise_unless_drained(error)
-            yield from items
+    def _give_back(self, request: PendingRequest[GetResult]) -> None:
+        """Send the items of an interrupted get back, if it has been answered."""
+        future = request.future
+        if future.done() and not future.cancelled() and future.exception() is None:
+            mailbox = self._context.endpoint.mailbox
+            mailbox.run(self._client.return_unused, request, future.result())
 
-    async def __aiter__(self) -> AsyncIterator[T]:
-        """As `__iter__`."""
-        while True:
-            try:
-                items = await self.get_async()
-            except Closed as error:
-                _raise_unless_drained(error)
-                return
-            for item in items:
-                yield item
-
-    # -- the rest -----------------------------------------------------------------------------
+    # -- the queue as a whole ---------------------------------------------------------------------
 
     def close(self, timeout: float | None = None) -> None:
-        """End the queue for everybody: puts raise `Closed` at once, gets give what is left, then `Closed`.
-        Again: nothing."""
-        self._blocking("close_async", ["close"], timeout)
+        """Close the queue for everybody. Closing it again does nothing.
+
+        Puts raise `Closed` at once. Gets take what is left, and then raise `Closed`.
+        """
+        self._ask_sync(CloseQueue(), timeout, "close_async")
 
     async def close_async(self) -> None:
-        """As `close`."""
-        await self._ask(["close"]).future
+        """Close the queue as `close` does, in async code."""
+        await self._ask(CloseQueue()).future
 
     def qsize(self, timeout: float | None = None) -> int:
-        """Items that can be got at this moment."""
-        return int(self._blocking("qsize_async", ["statistics"], timeout)["depth"])
+        """Return the number of items that a get could take now."""
+        return self._ask_sync(GetQueueStatistics(), timeout, "qsize_async").depth
 
     async def qsize_async(self) -> int:
-        """As `qsize`."""
-        return (await self.statistics_async()).depth
+        """Return the number of items as `qsize` does, in async code."""
+        statistics = await self.statistics_async()
+        return statistics.depth
 
     def statistics(self, timeout: float | None = None) -> QueueStatistics:
-        """What is in the queue, who waits, and what goes through it."""
-        return QueueStatistics(**self._blocking("statistics_async", ["statistics"], timeout))
+        """Return what the queue holds, who waits, and how fast items pass."""
+        return self._ask_sync(GetQueueStatistics(), timeout, "statistics_async")
 
     async def statistics_async(self) -> QueueStatistics:
-        """As `statistics`."""
-        return QueueStatistics(**(await self._ask(["statistics"]).future)[0])
+        """Return the statistics as `statistics` does, in async code."""
+        statistics, _ = await self._ask(GetQueueStatistics()).future
+        return statistics
 
     def __repr__(self) -> str:
         return f"DataQueue({self._name!r})"
 
     def __reduce__(self) -> Any:
-        """Where it arrives, it is that process's way to the queue."""
-        return _joined, (type(self), self._name, self._lease_s)
+        """Pickle the queue by its name. The copy is a client, never the owner."""
+        return _join_queue, (type(self), self._name, self._lease_s)
 
-    # -- asking -------------------------------------------------------------------------------
+    # -- requests ---------------------------------------------------------------------------------
 
     def _ask(
-        self, arguments: list[Any], items: Sequence[Encoded] = (), timeout: float | None = None
-    ) -> PendingRequest:
-        if self._refused is not None:
-            raise self._refused
-        return self._client.ask(arguments, items, timeout)
+        self,
+        message: QueueRequest[AnswerT],
+        items: Sequence[Encoded] = (),
+        timeout: float | None = None,
+    ) -> PendingRequest[AnswerT]:
+        if self._registration_error is not None:
+            raise self._registration_error
+        return self._client.ask(message, items, timeout)
 
-    def _blocking(self, twin: str, arguments: list[Any], timeout: float | None) -> Any:
-        self._not_on_loop(twin)
-        return self._wait(self._ask(arguments).future, timeout)[0]
+    def _ask_sync(
+        self, message: QueueRequest[AnswerT], timeout: float | None, async_name: str
+    ) -> AnswerT:
+        self._refuse_on_peer_loop(async_name)
+        answer, _ = peer_loop.wait_or_cancel(self._ask(message).future, timeout)
+        return answer
 
-    def _wait(self, future: Future[Any], timeout: float | None = None) -> Any:
-        """Return the result. A wait that ends otherwise withdraws the request."""
-        try:
-            return future.result(timeout)
-        except BaseException:
-            future.cancel()
-            raise
-        finally:
-            del future  # as above
+    def _refuse_on_peer_loop(self, async_name: str) -> None:
+        """Raise `MisuseError` on the peer loop's thread, and recommend the method `async_name`."""
+        if self._context.endpoint.mailbox.is_loop_thread():
+            what = f"this use of queue {self._name!r}"
+            raise peer_loop.build_refusal(what, f"`await queue.{async_name}`")
 
-    def _give_back(self, request: PendingRequest) -> None:
-        """Nobody will have what a get was answered with, if it was."""
-        future = request.future
-        if future.done() and not future.cancelled() and future.exception() is None:
-            mailbox = self._context.endpoint.mailbox
-            mailbox.run(self._client.unused, request, future.result())
+    # -- owning the name --------------------------------------------------------------------------
 
-    def _not_on_loop(self, twin: str) -> None:
-        mailbox = self._context.endpoint.mailbox
-        mailbox.refuse_blocking(f"this use of queue {self._name!r}", f"`await queue.{twin}`")
-
-    # -- the name -----------------------------------------------------------------------------
-
-    def _register(self) -> None:
-        """Own the name: when this returns, but on the loop, where the first use finds a refusal."""
+    def _register_name(self) -> None:
+        """Register this process as the owner, and wait for that unless this is the peer loop."""
         endpoint = self._context.endpoint
         if endpoint.mailbox.is_loop_thread():
-            endpoint.spawn(self._register_later(), f"name of queue {self._name}")
-            return
-        futures.run(self._place.own(), self._context.loop)
+            endpoint.spawn(self._register_name_in_background(), f"name of queue {self._name}")
+        else:
+            registration = self._queue_name.register()
+            peer_loop.run_blocking(registration, self._context.loop, "DataQueue()", "a thread")
 
-    async def _register_later(self) -> None:
+    async def _register_name_in_background(self) -> None:
         try:
-            await self._place.own()
-        except RuntimeFault as error:  # of the queue, not of the endpoint that runs this
+            await self._queue_name.register()
+        except RuntimeFault as error:
+            # The error is the queue's, so its next use raises it. It must not fail the endpoint.
             logger.error("queue %r has no name: %s", self._name, error)
-            self._refused = error
+            self._registration_error = error
 
 
-def _joined(kind: type[DataQueue[T]], name: str, lease_s: float | None) -> DataQueue[T]:
-    return kind(name, lease_s=lease_s)
+def _join_queue(queue_class: type[DataQueue[T]], name: str, lease_s: float | None) -> DataQueue[T]:
+    """Create a client of a queue that was pickled."""
+    return queue_class(name, lease_s=lease_s)
 
 
 def _check_name(name: object) -> None:
-    if not isinstance(name, str) or not 1 <= len(name) <= 200:
-        raise MisuseError(f"a queue's name is a text of 1 to 200 characters, not {name!r:.300}")
+    if not isinstance(name, str) or not 1 <= len(name) <= _MAX_NAME_LENGTH:
+        raise MisuseError(
+            f"a queue's name is a text of 1 to {_MAX_NAME_LENGTH} characters, not {name!r:.300}"
+        )
 
 
-def _taken(timeout: float | None, answer: tuple[Any, list[Encoded]]) -> None:
-    """Raises if not all of a put went in."""
-    taken, why = answer[0]
-    if why is not None and timeout == 0:
-        raise Full(why, taken)
-    if why is not None:
-        raise Timeout(f"not all went in within {timeout:g} s: {why}", timeout or 0.0, taken)
-
-
-def _raise_unless_drained(error: Closed) -> None:
-    """The end of the job closes a queue, too, but must not look like the end of its items."""
-    if "closed and empty" not in str(error):
-        raise error
+def _raise_unless_all_taken(timeout: float | None, reply: tuple[PutResult, list[Encoded]]) -> None:
+    """Raise `Full` or `Timeout` if not all items of a put went in."""
+    result, _ = reply
+    if result.why is None:
+        return
+    if timeout == 0:
+        raise Full(result.why, result.taken)
+    text = f"not all went in within {timeout:g} s: {result.why}"
+    raise Timeout(text, timeout or 0.0, result.taken)

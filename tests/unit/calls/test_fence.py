@@ -13,7 +13,9 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.outgoing import CallOptions
 from runtime.errors import MisuseError, PeerLostError, Timeout
 from runtime.queues.client import QueueClient
-from runtime.queues.owner import QueueOwner, QueueServer
+from runtime.queues.messages import CloseQueue, PutItems, SettleLease
+from runtime.queues.owner import QueueOwner
+from runtime.queues.server import QueueServer
 from runtime.wire import codec
 from tests.unit.calls.support import VERDICT_S, Handlers, World, echo, settle, world
 
@@ -140,17 +142,17 @@ async def test_a_lost_process_cannot_change_a_queue(job: World) -> None:
         return server.address
 
     client = QueueClient(lost, "q", "q", lookup)
-    put = ["put", None, False]
+    put = PutItems()
     await client.ask(put, [codec.encode("in time")]).future
     waits_for_room = client.ask(put, [codec.encode("late")])
     await settle()
 
     server.fence(lost.peer)
-    for request in (waits_for_room, client.ask(["close"]), client.ask(["settle", 1, 0, True])):
+    for request in (waits_for_room, client.ask(CloseQueue()), client.ask(SettleLease(1, 0, True))):
         with pytest.raises(MisuseError, match=NOT_HEARD):
             await request.future
-    found = owner.statistics()
-    assert (found["put_total"], found["waiting_producers"], found["closed"]) == (1, 0, False)
+    found = owner.compute_statistics()
+    assert (found.put_total, found.waiting_producers, found.closed) == (1, 0, False)
 
 
 async def test_retry_waits_for_a_verdict_that_comes_long_after_the_reset(
@@ -186,8 +188,8 @@ async def test_a_put_waits_for_the_verdict_and_goes_to_the_next_owner(job: World
 
     server, _ = await start_owner()
     client = QueueClient(producer, "q", "q", lambda: job.directory.resolve("b-0"))
-    await client.ask(["put", None, False], [codec.encode(1)]).future
-    waits_for_room = client.ask(["put", None, False], [codec.encode(2)])
+    await client.ask(PutItems(), [codec.encode(1)]).future
+    waits_for_room = client.ask(PutItems(), [codec.encode(2)])
     await settle()
     job.network.kill(server.peer)
     await asyncio.sleep(30)
@@ -195,7 +197,7 @@ async def test_a_put_waits_for_the_verdict_and_goes_to_the_next_owner(job: World
     job.directory.stopped("b-0", "host unreachable")
     _, next_owner = await start_owner()
     await waits_for_room.future
-    assert next_owner.statistics()["put_total"] == 1
+    assert next_owner.compute_statistics().put_total == 1
 
 
 @pytest.mark.parametrize("heals", [True, False])

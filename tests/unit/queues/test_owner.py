@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from runtime.errors import Closed, LeaseLost, MisuseError
+from runtime.queues.messages import GetItems, PutItems
 from runtime.queues.owner import QueueOwner
 from runtime.wire.codec import Encoded
 
@@ -34,8 +35,8 @@ class Queue:
         whole: bool = False,
         size: int = 1,
     ) -> int:
-        taken, _ = await self.owner.put(items(*numbers, size=size), version, whole, timeout)
-        return int(taken)
+        result = await self.owner.put(PutItems(version, whole, timeout), items(*numbers, size=size))
+        return result.taken
 
     async def get(
         self,
@@ -50,9 +51,9 @@ class Queue:
     ) -> list[int]:
         self.calls += 1
         id = self.calls
-        _, found = await self.owner.get((peer, id), least, most, version, lease, timeout)
+        _, found = await self.owner.get(GetItems(least, most, version, lease, timeout), peer, id)
         if took and not lease:
-            self.owner.took(peer, id)
+            self.owner.confirm_delivery(peer, id)
         return [item.body[0] for item in found]
 
 
@@ -129,8 +130,8 @@ async def test_what_a_consumer_has_not_taken_comes_back_first_and_in_order() -> 
     await queue.put(1, 2, 3, 4, 5)
     assert await queue.get(2, peer="a", took=False) == [1, 2]
     assert await queue.get(1, peer="b") == [3]
-    queue.owner.lost("a", "SIGKILL")
-    queue.owner.lost("b", "SIGKILL")
+    queue.owner.handle_loss("a", "SIGKILL")
+    queue.owner.handle_loss("b", "SIGKILL")
     assert await queue.get() == [1, 2, 4, 5]
     with pytest.raises(Closed, match="a is dead"):
         await queue.get(peer="a")
@@ -140,15 +141,15 @@ async def test_a_lease_that_is_late_comes_back_and_its_ack_is_refused() -> None:
     queue = Queue(lease_s=2.0)
     await queue.put(1, 2, 3)
     assert await queue.get(2, lease=True) == [1, 2]
-    queue.owner.settle("c", 1, 0, True)
-    queue.owner.settle("c", 1, 0, True)  # the answer to the first was lost
+    queue.owner.settle_lease("c", 1, 0, True)
+    queue.owner.settle_lease("c", 1, 0, True)  # the answer to the first was lost
     with pytest.raises(LeaseLost):
-        queue.owner.settle("other", 1, 1, True)
+        queue.owner.settle_lease("other", 1, 1, True)
     await asyncio.sleep(3)
     with pytest.raises(LeaseLost):
-        queue.owner.settle("c", 1, 1, True)
+        queue.owner.settle_lease("c", 1, 1, True)
     assert await queue.get() == [2, 3]
-    assert queue.owner.statistics()["came_back"] == 1
+    assert queue.owner.compute_statistics().came_back == 1
 
 
 async def test_older_versions_are_dropped_and_make_room_for_those_who_wait() -> None:
@@ -160,7 +161,7 @@ async def test_older_versions_are_dropped_and_make_room_for_those_who_wait() -> 
     assert await queue.get(1, version=2) == [2]
     await waiting
     assert await queue.get(version=2) == [3, 4]
-    assert queue.owner.statistics()["dropped"] == 1
+    assert queue.owner.compute_statistics().dropped == 1
 
 
 async def test_a_closed_queue_refuses_puts_and_gives_out_the_rest() -> None:
@@ -189,7 +190,7 @@ async def test_consumers_of_a_closed_queue_wait_for_what_others_hold() -> None:
     with pytest.raises(Closed):
         await own
     assert not other.done()
-    queue.owner.settle("a", 1, 0, False)
+    queue.owner.settle_lease("a", 1, 0, False)
     assert await other == [1]
 
 
@@ -199,8 +200,8 @@ async def test_rates_are_of_the_last_seconds() -> None:
         await queue.put(1, 2)
         await queue.get(1)
         await asyncio.sleep(0.5)
-    found = queue.owner.statistics()
-    assert found["put_rate"] == pytest.approx(4, rel=0.2)
-    assert found["get_rate"] == pytest.approx(2, rel=0.2)
+    found = queue.owner.compute_statistics()
+    assert found.put_rate == pytest.approx(4, rel=0.2)
+    assert found.get_rate == pytest.approx(2, rel=0.2)
     await asyncio.sleep(20)
-    assert queue.owner.statistics()["put_rate"] == 0
+    assert queue.owner.compute_statistics().put_rate == 0

@@ -1,0 +1,158 @@
+"""Declare the requests that a queue's owner takes, and their answers.
+
+They travel as lists, because every put and get pays for their size. The items travel beside them,
+still encoded (`codec.join_payloads`).
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple, get_args
+
+from runtime.base.messages import AnswerT, Payload, Request, decode, get_tag
+from runtime.errors import Closed, MisuseError
+
+# -- answers --------------------------------------------------------------------------------------
+
+
+class PutResult(Payload, array_like=True):
+    """The answer to a put."""
+
+    taken: int
+    """How many items went in."""
+    why: str | None
+    """Why the others did not go in before the timeout, or None if all did."""
+
+
+class GroupHeader(Payload, array_like=True):
+    """Describes consecutive items of an answer that belong together, so that they can go back."""
+
+    number: int
+    """The place of the first item among all items that were ever put into the queue."""
+    count: int
+    version: int | None
+
+
+class GetResult(Payload, array_like=True):
+    """The answer to a get."""
+
+    groups: list[GroupHeader]
+    why: str | None
+    """Why too few items came before the timeout, or None if the get was served."""
+
+
+class QueueStatistics(NamedTuple):
+    """A queue at one moment. Rates are items per second over the last ten seconds."""
+
+    depth: int
+    """The number of items that a get can take."""
+    bytes: int
+    """The encoded size of those items."""
+    leased: int
+    """The number of items that consumers hold on lease."""
+    waiting_producers: int
+    """The number of puts that wait for room."""
+    waiting_consumers: int
+    """The number of gets that wait for items."""
+    put_rate: float
+    get_rate: float
+    put_total: int
+    """The number of items that were put since the queue began."""
+    got_total: int
+    """The number of items given to consumers. One that came back and went again counts twice."""
+    dropped: int
+    """The number of items that were older than a `min_version`."""
+    came_back: int
+    """The number of items whose lease was given back or expired, or whose consumer died."""
+    closed: bool
+
+
+def build_drained_error(text: str) -> Closed:
+    """Build the error for a get from a queue that is closed and has no items left."""
+    error = Closed(text)
+    error.drained = True
+    return error
+
+
+# -- requests -------------------------------------------------------------------------------------
+
+
+class QueueRequest(Request[AnswerT], array_like=True):
+    """A request to the owner of a queue."""
+
+
+class PutItems(QueueRequest[PutResult], tag="put"):
+    """Puts the accompanying items, as far as there is room within `timeout` seconds."""
+
+    version: int | None = None
+    is_group: bool = False
+    """True if the items must go in, and come out, all at once."""
+    timeout: float | None = None
+
+
+class GetItems(QueueRequest[GetResult], tag="get"):
+    """Waits up to `timeout` seconds for `min_size` items, and takes up to `max_size`."""
+
+    min_size: int
+    max_size: int
+    min_version: int | None
+    lease: bool
+    timeout: float | None = None
+
+
+class ConfirmDelivery(QueueRequest[None], tag="took"):
+    """Says that the consumer has the items of its get `call_id`, so the owner may forget them."""
+
+    call_id: int
+
+
+class GiveBack(QueueRequest[None], tag="back"):
+    """Says that nobody will use the items of the get `call_id`, which the owner still holds."""
+
+    call_id: int
+
+
+class ReturnItems(QueueRequest[None], tag="unused"):
+    """Sends back items that nobody used, after their delivery was confirmed."""
+
+    groups: list[GroupHeader]
+
+
+class SettleLease(QueueRequest[None], tag="settle"):
+    """Acknowledges one leased item of the get `call_id`, or gives it back."""
+
+    call_id: int
+    place: int
+    """The item's index in the answer to the get."""
+    is_acknowledged: bool
+
+
+class CloseQueue(QueueRequest[None], tag="close"):
+    """Closes the queue for everybody."""
+
+
+class GetQueueStatistics(QueueRequest[QueueStatistics], tag="statistics"):
+    """Asks for the queue's statistics."""
+
+
+AnyQueueRequest = (
+    PutItems
+    | GetItems
+    | ConfirmDelivery
+    | GiveBack
+    | ReturnItems
+    | SettleLease
+    | CloseQueue
+    | GetQueueStatistics
+)
+
+_CLASS_BY_TAG = {get_tag(each): each for each in get_args(AnyQueueRequest)}
+
+
+def decode_queue_request(data: Any) -> AnyQueueRequest:
+    """Convert a list that has arrived to a request. Raise `MisuseError` or `WireError`."""
+    # Decoding to one class is several times faster than decoding to the union.
+    tag = str(data[0]) if isinstance(data, list) and data else None
+    if tag not in _CLASS_BY_TAG:
+        raise MisuseError(f"a queue has no operation {tag!r}")
+    request: AnyQueueRequest = decode(data, _CLASS_BY_TAG[tag])
+    return request

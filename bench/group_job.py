@@ -49,7 +49,7 @@ class Learner:
 
 async def main(way: str) -> dict[str, float]:
     if way == "direct":
-        broadcast.LEAST_BYTES = sys.maxsize
+        broadcast.MIN_RELAYED_BYTES = sys.maxsize
     async with Node.from_env():
         group = RoleGroup("server")
         await group.wait_ready_async(30)

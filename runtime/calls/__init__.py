@@ -1,5 +1,30 @@
 """Make and serve calls between processes.
 
-Begin with `endpoint.py`, which joins the calling side (`caller.py`) and the serving side
-(`callee.py`).
+Each process has one `Endpoint`. It lives on the *peer loop*, the runtime's own event loop, and
+joins the calling side (`Caller`) to the serving side (`Callee`). A call such as
+`actor.call("step", x)` reaches its handler through five files. Begin with these, in this order:
+
+    submit.py     `prepare_call` copies the arguments, on the thread that makes the call. The
+                  mailbox then runs `start_call` on the peer loop.
+    caller.py     `Caller.call` numbers the call. `_transmit` sends it when its route allows.
+    endpoint.py   In the other process, `Endpoint.on_record` decodes what arrives.
+    callee.py     `Callee.on_call` looks the method up.
+    execution.py  `HandlerExecutor.submit` runs the handler, on a thread or on the user loop.
+
+The answer returns by `Callee.on_handler_ended` and `Caller.on_answer`, and settles the `Future`.
+
+    what programs call       actor, group, proxy, stub, method (`@rpc`), future, sequence
+    calls of many members    gather, balance, batch, broadcast, relay
+    the calling side         outgoing, routes, backpressure, decoding, unfinished
+    the serving side         incoming, handler_context, cycles, fence
+    streaming calls          stream_producer, stream_consumer
+    finding other processes  directory, locator
+    threads and event loops  mailbox, peer_loop, user_loop, asyncio_patches, timers
+    state of the process     context, role_owners
+    special cases            loopback (calls to oneself), gpu_staging, empty_stubs
+
+A *peer* is one process, and an *actor* is one rank of a role, which a new peer continues after a
+restart. A *cast* is a call without an answer. A *payload* is encoded arguments or an encoded
+result. To *stage* a payload is to copy it, so that the user may change the original. A *sync*
+handler is a `def`, and an *async* one is an `async def`.
 """

@@ -1,8 +1,7 @@
-"""One member of a role, and calling it.
+"""Call one member of a role, through its `RoleActor`.
 
-A member is known by name, from the plan: it need not run yet, and after a restart the same object
-reaches the new process. Arguments are encoded on the caller's thread, so that what cannot be sent is
-refused before anything is; the calls themselves are made on the peer loop.
+A member is known by its name in the plan. It need not run yet, and after a restart the same object
+reaches the new process. `submit` explains the steps that each call takes.
 """
 
 from __future__ import annotations
@@ -11,22 +10,25 @@ import time
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from runtime.calls import context, role_owners, submit
-from runtime.calls.endpoint import PING, Endpoint
+from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
+from runtime.calls.locator import PING
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
 from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource
 from runtime.calls.submit import MethodRef
 from runtime.job import ActorInfo
 
 
-def no_attribute(self: object, name: str) -> NoReturn:
-    """A `__getattr__` that helps those who write `group.hello("x")`, as with Ray."""
-    hint = "" if name.startswith("_") else f'; to call a remote method, write call("{name}", ...)'
-    raise AttributeError(f"{type(self).__name__} has no attribute {name!r}{hint}")
+def raise_missing_attribute(self: object, name: str) -> NoReturn:
+    """Serve as a `__getattr__` that gives a hint to users who write `group.hello()`, as in Ray."""
+    text = f"{type(self).__name__} has no attribute {name!r}"
+    if not name.startswith("_"):
+        text += f'; to call a remote method, write call("{name}", ...)'
+    raise AttributeError(text)
 
 
 class RoleActor:
-    """One member of a role: `name` ("actor-3"), `role`, `rank`, and `info` with all the plan says."""
+    """One member of a role, with its `name` ("actor-3"), `role`, `rank` and planned `info`."""
 
     def __init__(
         self, info: ActorInfo, endpoint: Endpoint, options: CallOptions = DEFAULT_OPTIONS
@@ -35,7 +37,7 @@ class RoleActor:
         self._endpoint = endpoint
         self._options = options
         self._owner = role_owners.find_owner(info.role)
-        """The worker group that this keeps alive, if the role is one."""
+        """The worker group that this object keeps alive, if the role belongs to one."""
 
     @property
     def name(self) -> str:
@@ -52,8 +54,11 @@ class RoleActor:
     def options(
         self, *, timeout: float | None = None, retry: int = 0, idempotent: bool = False
     ) -> RoleActor:
-        """The same member, called with a deadline of `timeout` seconds. An `idempotent` call is sent
-        again up to `retry` times, to the member's next start, when it dies before it answers."""
+        """Return the same member, whose calls have a deadline of `timeout` seconds.
+
+        If the member dies before it answers, an `idempotent` call is sent again to its next
+        process, up to `retry` times.
+        """
         options = submit.check_options(timeout, retry, idempotent)
         return RoleActor(self.info, self._endpoint, options)
 
@@ -64,55 +69,63 @@ class RoleActor:
         (what the handler raised, and an instance of its class), `NotExposedError`, `ArgumentError`,
         `PeerLostError` or `Timeout`.
         """
-        endpoint, target = self._endpoint, self.info.name
-        request = submit.prepare_call(endpoint, (target,), method, args, kwargs, self._options)
+        endpoint = self._endpoint
+        target = self.info.name
+        prepared = submit.prepare_call(endpoint, (target,), method, args, kwargs, self._options)
         calls: list[OutgoingCall] = []
-        future = submit.create_future(endpoint, request.method, target, calls)
-        endpoint.mailbox.run(
-            submit.start_call, endpoint, target, request, submit.make_settler(future), calls
-        )
+        future = submit.create_future(endpoint, prepared.method, target, calls)
+        callback = submit.make_settler(future)
+        endpoint.mailbox.run(submit.start_call, endpoint, target, prepared, callback, calls)
         return future
 
     def cast(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> None:
-        """Call `method` one way: nobody hears whether it arrived or what came of it. Waits while the
-        member is behind with what it was sent; in an async handler that is `Full`."""
-        name, parcel, options = self._request(method, args, kwargs)
-        self._endpoint.check_room_for_cast((self.name,), name)
+        """Call `method` one way, without learning whether the call arrived or what came of it.
+
+        This waits while the member is behind with what it was sent. In an async handler it raises
+        `Full` instead.
+        """
+        name, payload, options = self._prepare_call(method, args, kwargs)
+        self._endpoint.check_window_for_cast((self.name,), name)
         caller = self._endpoint.caller
-        self._endpoint.mailbox.run(caller.cast, self.name, name, parcel, options.parent)
+        self._endpoint.mailbox.run(caller.cast, self.name, name, payload, options.parent)
 
     def stream(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> CallStream[Any]:
-        """Call a generator method: what it yields, item by item, for `for` or `async for`. Closing or
-        dropping the stream closes the generator; a deadline holds for the whole stream. A method that
-        is no generator gives its result as the one item."""
-        request = self._request(method, args, kwargs)
-        feed = StreamBuffer[Any](
-            self._endpoint, request.method, self.name, 1, lambda errors: errors[0]
+        """Call a generator method, and return a stream of its items, for `for` or `async for`.
+
+        Closing or dropping the stream closes the generator. A deadline holds for the whole stream.
+        A method that is no generator gives its result as the only item.
+        """
+        prepared = self._prepare_call(method, args, kwargs)
+        buffer = StreamBuffer[Any](
+            self._endpoint,
+            prepared.method,
+            self.name,
+            source_count=1,
+            combine_errors=lambda errors: errors[0],
         )
-        StreamSource(feed, 0).open(self.name, request)
-        return CallStream(feed)
+        StreamSource(buffer, 0).open(self.name, prepared)
+        return CallStream(buffer)
 
     def ping(self) -> Future[float]:
-        """The seconds that a call there and back takes; waits while the member starts."""
-        begun = time.monotonic()
-        return self.call(PING).then(lambda _: time.monotonic() - begun)
+        """Measure the seconds that a call takes there and back, with any wait for the start."""
+        started_at = time.monotonic()
+        return self.call(PING).then(lambda _: time.monotonic() - started_at)
 
-    def _request(self, method: MethodRef, args: Any, kwargs: Any) -> submit.PreparedCall:
-        return submit.prepare_call(
-            self._endpoint, (self.name,), method, args, kwargs, self._options
-        )
+    def _prepare_call(self, method: MethodRef, args: Any, kwargs: Any) -> submit.PreparedCall:
+        targets = (self.name,)
+        return submit.prepare_call(self._endpoint, targets, method, args, kwargs, self._options)
 
-    if not TYPE_CHECKING:  # or type checkers would accept every attribute
-        __getattr__ = no_attribute
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept every attribute.
+        __getattr__ = raise_missing_attribute
 
     def __repr__(self) -> str:
         return f"RoleActor({self.name!r})"
 
     def __reduce__(self) -> Any:
-        """Where it arrives, it is called from there."""
+        """Pickle without the endpoint. The process that unpickles the actor calls with its own."""
         role_owners.pin(self.info.role)
-        return RoleActor._here, (self.info, self._options)
+        return RoleActor._unpickle, (self.info, self._options)
 
     @classmethod
-    def _here(cls, info: ActorInfo, options: CallOptions) -> RoleActor:
+    def _unpickle(cls, info: ActorInfo, options: CallOptions) -> RoleActor:
         return cls(info, context.get_current().endpoint, options)

@@ -1,4 +1,4 @@
-"""Lets plain methods use asyncio's objects while a user loop runs on another thread.
+"""Let sync methods use asyncio's objects while a user loop runs on another thread.
 
 asyncio assumes one thread. `Event.wait` looks at the flag and then joins the waiters, so a `set`
 from another thread between these two steps is lost. The wrappers here close such gaps, which the
@@ -16,10 +16,10 @@ from typing import Any, Protocol
 
 
 class SharedLoop(Protocol):
-    """What the wrappers need of `user_loop.UserLoop`."""
+    """The methods of `user_loop.UserLoop` that the wrappers need."""
 
     def is_shared(self) -> bool:
-        """Tell whether the loop may be running on a thread other than the calling one."""
+        """Return whether the loop may be running on a thread other than the calling one."""
 
     def post(self, work: Callable[..., None], *args: Any) -> None:
         """Run `work(*args)` on the loop."""
@@ -28,36 +28,42 @@ class SharedLoop(Protocol):
         """Keep the loop's own thread from running it."""
 
 
-class _Thread(threading.local):
+class _ThreadLoopState(threading.local):
+    """The relation of one thread to the user loops."""
+
     loop: SharedLoop | None = None
-    """The loop that plain code on this thread creates its tasks on."""
+    """The loop that sync code on this thread creates its tasks on."""
     may_create_tasks = True
+    """False while the thread runs sync code that lasts, so that a new task would never begin."""
 
 
-this_thread = _Thread()
+this_thread = _ThreadLoopState()
 shared_loops: list[SharedLoop] = []
+"""All user loops of this process."""
 
 
 @functools.cache
 def install() -> None:
     """Put the wrappers in place, once."""
-    _replace(asyncio.Event, "set", _wrap_set)
-    _replace(asyncio.Queue, "put_nowait", _wrap_queue_method)
-    _replace(asyncio.Queue, "get_nowait", _wrap_queue_method)
-    _replace(asyncio, "gather", _wrap_gather)
+    _patch(asyncio.Event, "set", _wrap_event_set)
+    _patch(asyncio.Queue, "put_nowait", _wrap_queue_method)
+    _patch(asyncio.Queue, "get_nowait", _wrap_queue_method)
+    _patch(asyncio, "gather", _wrap_gather)
     # `asyncio.create_task` looks this name up at each call. `asyncio.get_running_loop` is left as
     # it is: libraries ask it whether they may block, and `asyncio.run` has to keep working.
-    _replace(asyncio.events, "get_running_loop", _wrap_get_running_loop)
-    if hasattr(asyncio.events, "get_child_watcher"):  # until Python 3.13
-        _replace(asyncio.events, "get_child_watcher", _wrap_get_child_watcher)
+    _patch(asyncio.events, "get_running_loop", _wrap_get_running_loop)
+    if hasattr(asyncio.events, "get_child_watcher"):  # Python 3.14 has removed it.
+        _patch(asyncio.events, "get_child_watcher", _wrap_get_child_watcher)
 
 
-def _replace(owner: object, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
+def _patch(owner: object, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
     original = getattr(owner, name)
     setattr(owner, name, functools.update_wrapper(wrap(original), original))
 
 
 def _wrap_get_running_loop(original: Callable[[], Any]) -> Callable[[], Any]:
+    """Make `asyncio.create_task` work in sync code, on the user loop of its thread."""
+
     def get_running_loop() -> Any:
         running = asyncio._get_running_loop()
         if running is not None:
@@ -70,6 +76,8 @@ def _wrap_get_running_loop(original: Callable[[], Any]) -> Callable[[], Any]:
 
 
 def _wrap_get_child_watcher(original: Callable[[], Any]) -> Callable[[], Any]:
+    """Let a user loop start subprocesses under an event loop policy without a child watcher."""
+
     def get_child_watcher() -> Any:
         try:
             return original()
@@ -82,6 +90,8 @@ def _wrap_get_child_watcher(original: Callable[[], Any]) -> Callable[[], Any]:
 
 
 def _wrap_gather(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Make `asyncio.gather` safe in sync code, by pausing the user loop while it runs."""
+
     def gather(*awaitables: Any, **options: Any) -> Any:
         loop = this_thread.loop
         if loop is None or not loop.is_shared() or asyncio._get_running_loop() is not None:
@@ -93,7 +103,7 @@ def _wrap_gather(original: Callable[..., Any]) -> Callable[..., Any]:
     return gather
 
 
-def _find_other_users(primitive: Any) -> Sequence[SharedLoop]:
+def _find_loops_on_other_threads(primitive: Any) -> Sequence[SharedLoop]:
     """Return the loops whose tasks may be using an event or a queue on another thread."""
     owner = primitive._loop
     running = asyncio._get_running_loop()
@@ -103,9 +113,11 @@ def _find_other_users(primitive: Any) -> Sequence[SharedLoop]:
     return [loop for loop in shared_loops.copy() if owner in (None, loop) and loop.is_shared()]
 
 
-def _wrap_set(original: Callable[[Any], None]) -> Callable[[Any], None]:
+def _wrap_event_set(original: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Make `Event.set` wake waiters that run on another thread."""
+
     def set_event(event: Any) -> None:
-        loops = _find_other_users(event)
+        loops = _find_loops_on_other_threads(event)
         if not loops:
             original(event)
         elif not event.is_set():
@@ -117,19 +129,24 @@ def _wrap_set(original: Callable[[Any], None]) -> Callable[[Any], None]:
 
 
 def _wake_event(event: Any, earlier_waiters: Sequence[asyncio.Future[bool]]) -> None:
+    """Wake the waiters of an event that another thread has set, if it belongs to this loop."""
     if event._loop is not asyncio.get_running_loop():
         return
     # Those that waited at the time of `set` are woken even if `clear` has followed.
-    waiters = [*earlier_waiters, *event._waiters] if event.is_set() else earlier_waiters
+    waiters = list(earlier_waiters)
+    if event.is_set():
+        waiters += event._waiters
     for waiter in waiters:
         if not waiter.done():
             waiter.set_result(True)
 
 
 def _wrap_queue_method(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Make `put_nowait` or `get_nowait` of a queue wake waiters that run on another thread."""
+
     def use_queue(queue: Any, *args: Any, **kwargs: Any) -> Any:
         result = original(queue, *args, **kwargs)
-        for loop in _find_other_users(queue):
+        for loop in _find_loops_on_other_threads(queue):
             loop.post(_wake_queue, queue)
         return result
 
@@ -137,6 +154,7 @@ def _wrap_queue_method(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _wake_queue(queue: Any) -> None:
+    """Wake the waiters of a queue that another thread has changed, if it belongs to this loop."""
     if queue._loop is not asyncio.get_running_loop():
         return
     # A task that is woken in vain looks at the queue and waits again.

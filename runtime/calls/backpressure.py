@@ -1,7 +1,8 @@
-"""Where threads wait while the processes that they call are behind: so memory of both sides stays bounded.
+"""Block a thread while the processes that it calls are behind, so that memory stays bounded.
 
-What a thread sends goes to the loop by the mailbox, and is counted there. So that a quick thread cannot fill the
-mailbox before anything is counted, it waits while that holds a lot.
+A thread's calls travel through the mailbox, and count against the send window only once they have
+reached the peer loop. So a thread also waits while the mailbox holds a lot, or a quick one could
+fill it before anything is counted.
 """
 
 from __future__ import annotations
@@ -11,31 +12,38 @@ from collections.abc import Sequence
 
 from runtime.calls.future import Future
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.routes import Routes
+from runtime.calls.routes import RouteTable
 from runtime.errors import Timeout
 
-AHEAD_BYTES = 1024**2
-"""So much, as calls of one size, may be on its way to the loop."""
+MAX_MAILBOX_BYTES = 1024**2
+"""The limit for the calls in the mailbox. Each is assumed to be as large as the next one."""
+
+_MAX_NAMED_CALLEES = 8
+"""The description of a wait names at most this many callees."""
 
 
-def wait_for_room(
-    mailbox: Mailbox, routes: Routes, names: Sequence[str], size: int, timeout: float | None
+def wait_for_window(
+    mailbox: Mailbox, routes: RouteTable, names: Sequence[str], size: int, timeout: float | None
 ) -> None:
-    """See `Endpoint.admit`."""
+    """Block until `size` bytes may be sent to each of the actors `names`, or raise `Timeout`."""
 
-    def told() -> str:
-        who = ", ".join(routes.full(names)[:8]) or "nobody"
-        return f"room for {size} bytes: {who} behind with what was sent before"
+    def describe() -> str:
+        callees = ", ".join(routes.list_full(names)[:_MAX_NAMED_CALLEES]) or "nobody"
+        return f"room for {size} bytes: {callees} behind with what was sent before"
 
-    begun = time.monotonic()
-    behind = mailbox.waiting() * size * len(names) > AHEAD_BYTES
-    while behind or routes.full(names):
-        behind = False
-        room = Future[None](mailbox, (), told, lambda _: None)
-        mailbox.post(routes.when_room, names, room.settle)
-        waited = time.monotonic() - begun
+    started_at = time.monotonic()
+    is_mailbox_full = mailbox.count_pending() * size * len(names) > MAX_MAILBOX_BYTES
+    while is_mailbox_full or routes.list_full(names):
+        # The request queues behind all that is in the mailbox, so one round trip empties that.
+        is_mailbox_full = False
+        window_opened = Future[None](mailbox, (), describe, lambda _: None)
+        mailbox.post(routes.add_window_callback, names, window_opened.settle)
+
+        seconds_left = None
+        if timeout is not None:
+            seconds_left = max(0.0, started_at + timeout - time.monotonic())
         try:
-            room.result(None if timeout is None else max(0.0, timeout - waited))
+            window_opened.result(seconds_left)
         except Timeout:
-            text = f"nothing was sent within {timeout:g} s: no {told()}"
-            raise Timeout(text, time.monotonic() - begun) from None
+            text = f"nothing was sent within {timeout:g} s: no {describe()}"
+            raise Timeout(text, time.monotonic() - started_at) from None

@@ -1,7 +1,8 @@
-"""`call_any`: one call, made to the member that has the fewest of ours, and moved when that one is lost.
+"""Make the call of `RoleGroup.call_any`: choose the least busy member, and fail over if it is lost.
 
-Among equals the members take turns. A call moves on only if it may run twice (`idempotent`), or had not
-been sent; it is tried with each member at most once, all within the one deadline.
+The load of a member is the number of this process's calls that it has not answered. A call moves to
+another member only if it is idempotent or had not been sent. It tries each member at most once, and
+all tries share one deadline.
 """
 
 from __future__ import annotations
@@ -12,53 +13,52 @@ from typing import Any
 from runtime.calls import submit
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
+from runtime.calls.gather import is_callee_lost
 from runtime.calls.outgoing import OutgoingCall
-from runtime.errors import PeerLostError, RemoteError
 
 
-class Balanced:
-    """One such call. `targets` in the order of their turn; `calls` holds the one that is under way."""
+class BalancedCall:
+    """One call that any of several members may answer. Its methods run on the peer loop."""
 
     def __init__(
         self,
         endpoint: Endpoint,
         targets: Sequence[str],
-        request: submit.PreparedCall,
+        prepared: submit.PreparedCall,
         future: Future[Any],
         calls: list[OutgoingCall],
     ) -> None:
+        """Prefer the earlier of `targets` among equals, and keep the current try in `calls`."""
         self._endpoint = endpoint
-        self._left = list(targets)
-        self._request = request
+        self._untried = list(targets)
+        self._prepared = prepared
         self._future = future
         self._calls = calls
         self._clock = endpoint.mailbox.loop.time
-        self._begun = self._clock()
+        self._started_at = self._clock()
 
     def start(self) -> None:
-        """On the loop: call the member with the fewest calls of ours among those not tried yet."""
-        target = min(self._left, key=self._endpoint.caller.load)
-        self._left.remove(target)
-        method, parcel, options = self._request
-        if options.timeout is not None:
-            left = options.timeout - (self._clock() - self._begun)
-            options = options._replace(timeout=max(0.0, left))
-        if self._left:  # another member is sooner there than its next start
-            options = options._replace(retry=0)
-        self._calls.clear()
-        submit.start_call(
-            self._endpoint,
-            target,
-            submit.PreparedCall(method, parcel, options),
-            self._told,
-            self._calls,
-        )
+        """Call the least busy of the members that have not been tried yet."""
+        target = min(self._untried, key=self._endpoint.caller.get_load)
+        self._untried.remove(target)
 
-    def _told(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
-        """On the loop."""
-        lost = isinstance(error, PeerLostError) and not isinstance(error, RemoteError)
-        may_move = self._request[2].idempotent or call.link is None
-        if lost and may_move and self._left and not self._future.done():
+        method, payload, options = self._prepared
+        if options.timeout is not None:
+            seconds_left = options.timeout - (self._clock() - self._started_at)
+            options = options._replace(timeout=max(0.0, seconds_left))
+        if self._untried:
+            # If this member dies, another one can answer sooner than its next process.
+            options = options._replace(retry=0)
+        prepared = submit.PreparedCall(method, payload, options)
+
+        self._calls.clear()
+        submit.start_call(self._endpoint, target, prepared, self._on_answer, self._calls)
+
+    def _on_answer(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
+        """Settle the future, or try another member if this one was lost."""
+        was_lost = error is not None and is_callee_lost(error)
+        may_repeat = self._prepared.options.idempotent or call.link is None
+        if was_lost and may_repeat and self._untried and not self._future.done():
             self.start()
         else:
             self._future.settle(value, error)

@@ -1,9 +1,9 @@
-"""What each member of a group gets of the arguments: pieces of a batch, or one item of each list.
+"""Divide arguments among the members of a group: a slice of a batch each, or one item of each list.
 
-What has items is cut: lists, tuples and other sequences, tensors and arrays along their first dimension
-(views), and anything with a `size` and a `slice(start, stop)`, as a `BatchedDataDict`. Texts, bytes, dicts,
-named tuples and everything else go whole to every member, as does `Whole(x)`. Pure; who is called with
-the pieces is decided in `group`.
+A batch argument is split if it has items. That holds for lists, tuples and other sequences, for
+tensors and arrays (as views along the first dimension), and for anything with a `size` and a
+`slice(start, stop)`, such as a `BatchedDataDict`. Strings, bytes, dicts, named tuples, `Whole(x)`
+and everything else go whole to every member.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Whole(Generic[T]):
-    """In a `call_batch`: give `value` to every member as it is, although it could be cut."""
+    """An argument of `call_batch` that every member gets as it is, although it could be split."""
 
     value: T
 
 
 class BatchPiece(NamedTuple):
-    """Items `start` to `stop` of a batch, and the arguments of the member that gets them."""
+    """The arguments for one member, which hold the items `start` to `stop` of a batch."""
 
     start: int
     stop: int
@@ -34,95 +34,119 @@ class BatchPiece(NamedTuple):
 
 
 def count_items(value: Any) -> int | None:
-    """How many items `value` can be cut into; None: it goes whole."""
+    """Return the number of items that `value` can be split into, or None if it goes whole."""
     if isinstance(value, str | bytes | bytearray | memoryview | Whole):
         return None
     size = getattr(value, "size", None)
     if type(size) is int and callable(getattr(value, "slice", None)):
         return size
     shape = getattr(value, "shape", None)
-    if isinstance(shape, tuple):  # torch.Size is one
+    if isinstance(shape, tuple):  # `torch.Size` is a tuple, too.
         return shape[0] if shape else None
     if isinstance(value, Sequence) and not hasattr(value, "_fields"):
         return len(value)
     return None
 
 
-def cut(value: Any, start: int, stop: int) -> Any:
-    """Items `start` to `stop` of a value that has items."""
-    slicer = getattr(value, "slice", None)
-    return value[start:stop] if slicer is None else slicer(start, stop)
+def get_slice(value: Any, start: int, stop: int) -> Any:
+    """Return the items `start` to `stop` of a value that has items."""
+    slice_method = getattr(value, "slice", None)
+    if slice_method is None:
+        return value[start:stop]
+    return slice_method(start, stop)
 
 
 def get_item(value: Any, index: int) -> Any:
-    """One item of a value that has items."""
-    slicer = getattr(value, "slice", None)
-    return value[index] if slicer is None else slicer(index, index + 1)
+    """Return one item of a value that has items."""
+    slice_method = getattr(value, "slice", None)
+    if slice_method is None:
+        return value[index]
+    return slice_method(index, index + 1)
 
 
 def find_common_size(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
-    """How many items the arguments have that can be cut. `MisuseError`: none can, or they differ."""
-    sizes = {
-        name: n for name, value in _named(args, kwargs) if (n := count_items(value)) is not None
-    }
+    """Return the number of items in the arguments that can be split.
+
+    Raise `MisuseError` if there is no such argument, or if their lengths differ.
+    """
+    sizes = {}
+    for label, value in _label_arguments(args, kwargs):
+        size = count_items(value)
+        if size is not None:
+            sizes[label] = size
     if len(set(sizes.values())) != 1:
-        found = ", ".join(f"{name}: {size}" for name, size in sizes.items()) or "none can be cut"
-        raise MisuseError(f"a batch needs arguments of one common length; found: {found}")
+        listing = ", ".join(f"{label}: {size}" for label, size in sizes.items())
+        raise MisuseError(
+            f"a batch needs arguments of one common length; found: {listing or 'none can be cut'}"
+        )
     return next(iter(sizes.values()))
 
 
 def split_batch(
-    size: int, members: int, args: Sequence[Any], kwargs: Mapping[str, Any]
+    size: int, member_count: int, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> list[BatchPiece]:
-    """Cut a batch of `size` items for `members` into pieces of ceil(size / members), in order; members
-    that would get nothing have none. `MisuseError` for arguments of another length."""
+    """Split a batch of `size` items into pieces of ceil(size / member_count) items, in order.
+
+    There may be fewer pieces than members. Raise `MisuseError` for an argument of another length.
+    """
     if type(size) is not int or size < 0:
         raise MisuseError(f"size={size!r}: allowed are whole numbers from 0")
-    for name, value in _named(args, kwargs):
-        found = count_items(value)
-        if found not in (None, size):
+    for label, value in _label_arguments(args, kwargs):
+        item_count = count_items(value)
+        if item_count not in (None, size):
             raise MisuseError(
-                f"{name} ({type(value).__name__}) has {found} items, the batch {size}; what is to go "
-                "whole to every member is given as Whole(x)"
+                f"{label} ({type(value).__name__}) has {item_count} items, the batch {size}; "
+                "what is to go whole to every member is given as Whole(x)"
             )
-    each = -(-size // members)
-    made = []
-    for start in range(0, size, each or 1):
-        stop = min(start + each, size)
-        own = [_part(value, start, stop) for value in args]
-        named = {name: _part(value, start, stop) for name, value in kwargs.items()}
-        made.append(BatchPiece(start, stop, own, named))
-    return made
+
+    piece_size = (size + member_count - 1) // member_count
+    pieces = []
+    for start in range(0, size, piece_size or 1):
+        stop = min(start + piece_size, size)
+        piece_args = [_slice_argument(value, start, stop) for value in args]
+        piece_kwargs = {name: _slice_argument(value, start, stop) for name, value in kwargs.items()}
+        pieces.append(BatchPiece(start, stop, piece_args, piece_kwargs))
+    return pieces
 
 
 def scatter_arguments(
-    members: int, args: Sequence[Any], kwargs: Mapping[str, Any]
+    member_count: int, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> list[tuple[list[Any], dict[str, Any]]]:
-    """The arguments of each member: one item of each list. `MisuseError` for what is no list of one item
-    a member."""
-    for name, value in _named(args, kwargs):
+    """Return the args and kwargs of each member, which gets one item of every argument.
+
+    Raise `MisuseError` unless every argument is a list or tuple with one item for each member.
+    """
+    for label, value in _label_arguments(args, kwargs):
         if not isinstance(value, list | tuple):
             raise MisuseError(
-                f"{name} is a {type(value).__name__}; with _scatter each argument is a list of "
-                f"{members} items, one a member"
+                f"{label} is a {type(value).__name__}; with _scatter each argument is a list of "
+                f"{member_count} items, one a member"
             )
-        if len(value) != members:
+        if len(value) != member_count:
             raise MisuseError(
-                f"{name} has {len(value)} items; with _scatter it needs {members}, one a member"
+                f"{label} has {len(value)} items; "
+                f"with _scatter it needs {member_count}, one a member"
             )
-    return [
-        ([value[i] for value in args], {name: value[i] for name, value in kwargs.items()})
-        for i in range(members)
-    ]
+
+    arguments_by_member = []
+    for index in range(member_count):
+        member_args = [value[index] for value in args]
+        member_kwargs = {name: value[index] for name, value in kwargs.items()}
+        arguments_by_member.append((member_args, member_kwargs))
+    return arguments_by_member
 
 
-def _part(value: Any, start: int, stop: int) -> Any:
+def _slice_argument(value: Any, start: int, stop: int) -> Any:
+    """Return what the member with the items `start` to `stop` gets of one argument."""
     if isinstance(value, Whole):
         return value.value
-    return value if count_items(value) is None else cut(value, start, stop)
+    if count_items(value) is None:
+        return value
+    return get_slice(value, start, stop)
 
 
-def _named(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def _label_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield each argument with the words by which an error message refers to it."""
     for index, value in enumerate(args):
         yield f"argument {index}", value
     for name, value in kwargs.items():

@@ -1,6 +1,7 @@
-"""Calls of several members with the same large arguments: those of another host get them from one of them (see `relay`).
+"""Call several members with the same large arguments, and send these only once to each host.
 
-If that one dies, the others are called directly; one that had its call before is called once more.
+The first member of another host acts as a relay for the others there (see `relay`). If the relay
+dies, the others are called directly. One that had already got the call then runs it a second time.
 """
 
 from __future__ import annotations
@@ -11,162 +12,161 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from runtime.calls import gather, submit
-from runtime.calls.endpoint import PING, Endpoint
+from runtime.calls import relay, submit
+from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
+from runtime.calls.gather import GroupAnswers, is_callee_lost
+from runtime.calls.locator import PING
 from runtime.calls.outgoing import CallOptions, OutgoingCall, measure_size
-from runtime.calls.relay import RELAY
-from runtime.errors import Closed, PeerLostError, RemoteError, RuntimeFault
+from runtime.errors import Closed
 from runtime.job import ActorInfo
 from runtime.wire import codec
-from runtime.wire.codec import Encoded
 
-LEAST_BYTES = 1024**2
-"""Smaller payloads go to each member directly."""
+MIN_RELAYED_BYTES = 1024**2
+"""A smaller payload goes to each member directly."""
 
 _NO_ARGUMENTS = codec.encode_arguments(())
 
+_HostMembers = dict[int, ActorInfo]
+"""The members on one host, by their index in the group."""
+
 
 class Broadcast:
-    """One call of several members, `together`, with the same arguments. On the loop."""
+    """One call of several members with the same arguments. Its methods run on the peer loop."""
 
     def __init__(
         self,
         endpoint: Endpoint,
-        together: gather.GroupAnswers,
-        request: submit.PreparedCall,
+        answers: GroupAnswers,
+        prepared: submit.PreparedCall,
         calls: list[OutgoingCall],
     ) -> None:
-        self._endpoint, self._together = endpoint, together
-        self._request, self._calls = request, calls
-        self._held: list[OutgoingCall] = []
-        self._begun = endpoint.mailbox.loop.time()
+        self._endpoint = endpoint
+        self._answers = answers
+        self._prepared = prepared
+        self._calls = calls
+        self._holds: list[OutgoingCall] = []
+        """The placeholders that hold back later calls to members that are behind a relay."""
+        self._started_at = endpoint.mailbox.loop.time()
 
     def start(self, infos: Sequence[ActorInfo]) -> None:
-        """Make the calls."""
-        hosts = defaultdict[str, dict[int, ActorInfo]](dict)
-        for place, info in enumerate(infos):
-            hosts[info.host][place] = info
-        for host, members in hosts.items():
-            if self._worth_it(host, members):
-                self._relay_in_order(members)
+        """Call the members `infos`, through a relay on each host where that pays."""
+        members_by_host = defaultdict[str, _HostMembers](dict)
+        for index, info in enumerate(infos):
+            members_by_host[info.host][index] = info
+        for host, members in members_by_host.items():
+            if self._should_relay(host, members):
+                self._relay_after_earlier_calls(members)
             else:
-                for place, info in members.items():
-                    self._call(place, info)
+                for index, info in members.items():
+                    self._call_directly(index, info)
 
-    def _worth_it(self, host: str, members: dict[int, ActorInfo]) -> bool:
+    def on_done(self, future: Future[Any]) -> None:
+        """Release all holds, since nobody waits for the broadcast now. This runs on any thread."""
+        with contextlib.suppress(Closed):
+            self._endpoint.mailbox.run(self._release_holds, self._holds, {})
+
+    def _should_relay(self, host: str, members: _HostMembers) -> bool:
+        """Return whether the members on `host` are to get the call through one of them."""
         endpoint = self._endpoint
-        if (
-            len(members) == 1
-            or measure_size(*self._request[1]) < LEAST_BYTES
-            or not endpoint.directory
-        ):
+        is_small = measure_size(*self._prepared.payload) < MIN_RELAYED_BYTES
+        if len(members) == 1 or is_small or not endpoint.directory:
             return False
-        ours = endpoint.directory.roles().get(endpoint.role, [])
-        here = next((info.host for info in ours if info.rank == endpoint.rank), host)
-        routes = [endpoint.caller.routes.to(info.name) for info in members.values()]
-        # A ping can follow only calls that have left: see `_relay_in_order`.
-        return here != host and all(route.is_clear() for route in routes)
+        own_role = endpoint.directory.roles().get(endpoint.role, [])
+        own_host = next((info.host for info in own_role if info.rank == endpoint.rank), host)
+        routes = [endpoint.caller.routes.get_or_create(info.name) for info in members.values()]
+        # A ping can follow only calls that have left: see `_relay_after_earlier_calls`.
+        return own_host != host and all(route.is_clear() for route in routes)
 
-    def _call(self, place: int, info: ActorInfo) -> None:
-        """Call one member directly."""
-        request = self._request._replace(options=self.options)
-        submit.start_call(
-            self._endpoint, info.name, request, self._together.member(place), self._calls
-        )
-
-    @property
-    def options(self) -> CallOptions:
-        """Of a call that is made now."""
-        options = self._request[2]
+    def _compute_options(self) -> CallOptions:
+        """Return the options for a call that is made now, with what is left of the timeout."""
+        options = self._prepared.options
         if options.timeout is None:
             return options
-        left = options.timeout - (self._endpoint.mailbox.loop.time() - self._begun)
-        return options._replace(timeout=max(0.0, left))
+        elapsed_s = self._endpoint.mailbox.loop.time() - self._started_at
+        return options._replace(timeout=max(0.0, options.timeout - elapsed_s))
 
-    def over(self, future: Future[Any]) -> None:
-        """Nobody waits for it any more. On any thread."""
-        with contextlib.suppress(Closed):
-            self._endpoint.mailbox.run(self._lift, self._held, {})
+    def _call_directly(self, index: int, info: ActorInfo) -> None:
+        prepared = self._prepared._replace(options=self._compute_options())
+        callback = self._answers.make_callback(index)
+        submit.start_call(self._endpoint, info.name, prepared, callback, self._calls)
 
-    def _lift(self, held: Sequence[OutgoingCall], again: dict[str, OutgoingCall]) -> None:
-        """What comes after it may leave, behind the calls that were made `again`."""
-        for one in held:
-            one.route.over(one, again.get(one.route.name))
+    def _relay_after_earlier_calls(self, members: _HostMembers) -> None:
+        """Start the relay of a host once the earlier calls to its members have arrived.
 
-    def _relay_in_order(self, members: dict[int, ActorInfo]) -> None:
-        """Start the relay of a host once the earlier calls of its members have arrived.
-
-        Those go by another way, and must not be overtaken. The answer to a ping that follows them
-        says that they are there, while their handlers may go on for long.
+        Those take another way, and must not be overtaken. The answer to a ping that follows them
+        shows that they have arrived, while their handlers may go on for long.
         """
         caller = self._endpoint.caller
-        within = self.options.parent
-        first, *others = [info.name for info in members.values()]
-        behind = {name for name in others if caller.load(name)}
-        held = [caller.hold(name, within) for name in others]
-        self._held += held
-        if not behind:
-            self._relay(members, held)
+        parent = self._prepared.options.parent
+        relay_name, *other_names = [info.name for info in members.values()]
+        busy_names = {name for name in other_names if caller.get_load(name)}
+        holds = [caller.hold_later_calls(name, parent) for name in other_names]
+        self._holds += holds
+        if not busy_names:
+            self._call_relay(members, holds)
             return
-        # Until the relay's call is made, later calls must not reach the first member either.
-        held.append(caller.hold(first, within))
-        self._held.append(held[-1])
 
-        def arrived(ping: OutgoingCall, value: Any, error: Exception | None) -> None:
-            # What a ping has failed with, the broadcast will meet too.
-            behind.remove(ping.target)
-            if not behind:
-                self._relay(members, held)
+        # Until the relay is called, later calls must not reach that member either.
+        relay_hold = caller.hold_later_calls(relay_name, parent)
+        holds.append(relay_hold)
+        self._holds.append(relay_hold)
 
-        # A member that is behind with its calls holds the broadcast back: the ping waits for room.
-        options = CallOptions(self.options.timeout, parent=within)
+        def on_ping_answer(ping: OutgoingCall, value: Any, error: Exception | None) -> None:
+            # An error can be ignored here, since the broadcast will meet it too.
+            busy_names.remove(ping.target)
+            if not busy_names:
+                self._call_relay(members, holds)
+
+        # A ping waits for the send window, so a member that is behind holds the broadcast back.
+        options = CallOptions(self._compute_options().timeout, parent=parent)
         ping = submit.PreparedCall(PING, _NO_ARGUMENTS, options)
-        for name in list(behind):
-            submit.start_call(self._endpoint, name, ping, arrived, self._calls)
+        for name in list(busy_names):
+            submit.start_call(self._endpoint, name, ping, on_ping_answer, self._calls)
 
-    def _relay(self, members: dict[int, ActorInfo], held: list[OutgoingCall]) -> None:
-        """Have the first member of a host call all of them. Then let go of `held`."""
-        method, parcel, _ = self._request
-        options = self.options
-        names = [info.name for info in members.values()]
+    def _call_relay(self, members: _HostMembers, holds: list[OutgoingCall]) -> None:
+        """Have the first member of a host call all of them. Release `holds` when it answers."""
+        method, payload, _ = self._prepared
+        options = self._compute_options()
+        infos = list(members.values())
+        names = [info.name for info in infos]
 
-        def told(call: OutgoingCall, value: Any, error: Exception | None) -> None:
-            again = {}
-            if error is None:
-                for place, (result, failure) in zip(members, value, strict=True):
-                    self._together.record(place, result, failure)
-            elif isinstance(error, PeerLostError) and not isinstance(error, RemoteError):
-                others = list(members.items())
-                if not options.retry:
-                    self._together.record(others.pop(0)[0], None, error)
-                for place, info in others:
-                    self._call(place, info)
-                again = {call.target: call for call in self._calls}
-            else:
-                for place in members:
-                    self._together.record(place, None, error)
-            self._lift(held, again)
+        request = relay.pack_request(method, names, options, payload)
+        relay_options = options._replace(retry=0, unpack=partial(relay.unpack_answers, infos))
+        prepared = submit.PreparedCall(relay.RELAY, request, relay_options)
+        callback = partial(self._on_relay_answer, members, holds)
+        submit.start_call(self._endpoint, names[0], prepared, callback, self._calls)
 
-        head = [method, names, options.retry, options.idempotent]
-        relay_options = options._replace(retry=0, unpack=partial(_unpack_answers, members))
-        request = submit.PreparedCall(RELAY, codec.join_payloads(head, [parcel]), relay_options)
-        submit.start_call(self._endpoint, names[0], request, told, self._calls)
+    def _on_relay_answer(
+        self,
+        members: _HostMembers,
+        holds: list[OutgoingCall],
+        _relay_call: OutgoingCall,
+        outcomes: Any,
+        error: Exception | None,
+    ) -> None:
+        """Record the answers of a host's members, or call them directly if their relay was lost."""
+        replacements = {}
+        if error is None:
+            for index, (result, member_error) in zip(members, outcomes, strict=True):
+                self._answers.record(index, result, member_error)
+        elif is_callee_lost(error):
+            to_call = list(members.items())
+            # Without `retry`, the lost relay's own part of the broadcast has failed for good.
+            if not self._prepared.options.retry:
+                relay_index, _ = to_call.pop(0)
+                self._answers.record(relay_index, None, error)
+            for index, info in to_call:
+                self._call_directly(index, info)
+            replacements = {call.target: call for call in self._calls}
+        else:
+            for index in members:
+                self._answers.record(index, None, error)
+        self._release_holds(holds, replacements)
 
-
-def _unpack_answers(
-    members: dict[int, ActorInfo], gathered: Encoded
-) -> list[tuple[Any, Exception | None]]:
-    """Return the result and the error of each member, from the answer of their relay."""
-    failed_peers, items = codec.split_payloads(gathered)
-    answers: list[tuple[Any, Exception | None]] = []
-    for info, failed_peer, item in zip(members.values(), failed_peers, items, strict=True):
-        try:
-            if failed_peer:
-                error = codec.decode_error(*item, peer=failed_peer, role=info.role, rank=info.rank)
-                answers.append((None, error))
-            else:
-                answers.append((codec.decode(*item), None))
-        except RuntimeFault as unreadable:
-            answers.append((None, unreadable))
-    return answers
+    def _release_holds(
+        self, holds: Sequence[OutgoingCall], replacements: dict[str, OutgoingCall]
+    ) -> None:
+        """Let the calls leave that `holds` have kept back, behind their target's replacement."""
+        for hold in holds:
+            hold.route.end_broadcast(hold, replacements.get(hold.route.name))

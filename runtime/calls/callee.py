@@ -1,9 +1,11 @@
-"""The calls that come in: found, run once, answered to whoever made them, over when nobody waits any more.
+"""Receive the calls of other processes, and send back their answers.
 
-    over when ── answered, cancelled by the caller, past its deadline, its connection has ended,
-                 or its caller was declared lost
+`Callee.on_call` looks up the method and submits the call to `execution.HandlerExecutor`, which runs
+the handler. `Callee.on_handler_ended` then sends the result or the error.
 
-How handlers run stands in `execution`.
+A call is *closed* once it needs no answer any more. That happens when it is answered, when its
+caller cancels it, when its deadline passes, when its link ends, or when its caller is declared
+lost.
 """
 
 from __future__ import annotations
@@ -16,15 +18,16 @@ from functools import partial
 from typing import Any
 
 from runtime.calls.caller import Caller
-from runtime.calls.cycles import ASK, CycleWatch
+from runtime.calls.cycles import PROBE, CycleDetector
+from runtime.calls.directory import CAUSE_UNKNOWN
 from runtime.calls.execution import CallRefused, ExecutionSettings, HandlerExecutor
 from runtime.calls.fence import Fence
 from runtime.calls.handler_context import get_current_call
-from runtime.calls.incoming import OVER, IncomingCall
+from runtime.calls.incoming import CLOSED, IncomingCall
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.method import Exports
+from runtime.calls.method_table import MethodTable
 from runtime.calls.outgoing import measure_size
-from runtime.calls.stream_producer import NEXT, StreamProducer
+from runtime.calls.stream_producer import NEXT_ITEMS, StreamProducer
 from runtime.calls.timers import Timers
 from runtime.errors import MisuseError, NotExposedError, PeerLostError, RuntimeFault
 from runtime.transport.base import Link
@@ -32,277 +35,313 @@ from runtime.wire import codec, messages
 
 logger = logging.getLogger(__name__)
 
-LARGE_BYTES = 64 * 1024
-"""The caller of a call of that size is told when it has begun and takes longer than `SOON_S`: it may send as much again."""
-SOON_S = 0.005
+LARGE_CALL_BYTES = 64 * 1024
+"""A call of this size frees its share of the send window when it begins, before its answer."""
+
+LARGE_CALL_DELAY_S = 0.005
+"""A large call that is answered within this time is spared the notice that it has begun."""
 
 
 class Callee:
-    """The calls that run or queue in this process. Everything here is called on the loop's thread."""
+    """The serving side of an endpoint. It runs on the peer loop, unless a method says otherwise."""
 
     def __init__(
         self,
-        exports: Exports,
+        methods: MethodTable,
         mailbox: Mailbox,
         caller: Caller,
-        venues: ExecutionSettings,
+        settings: ExecutionSettings,
         stage: Callable[[codec.Encoded], codec.Encoded],
         fence: Fence,
     ) -> None:
-        self._exports = exports
+        self._methods = methods
         self._fence = fence
         self._loop = mailbox.loop
-        self._timers = Timers(mailbox.loop, self.give_up)
-        self._calls: dict[Link, dict[int, IncomingCall]] = {}
-        self._casts: dict[IncomingCall, None] = {}
-        """The one-way calls that run or queue. They outlive their links."""
-        self._execution = HandlerExecutor(exports.owner, mailbox, venues, stage, self)
-        self._cycles = CycleWatch(
-            exports.owner, self._execution.plain, caller, mailbox, self._fail_queued
+        self._timers = Timers(mailbox.loop, self.abandon)
+        self._executor = HandlerExecutor(methods.owner, mailbox, settings, stage, self)
+        self._cycles = CycleDetector(
+            methods.owner, self._executor.sync_limit, caller, mailbox, self._fail_queued
         )
-        self._closed = False
-        self._large: list[IncomingCall] = []
-        """Those that have come lately."""
-        self._replied: deque[IncomingCall] = deque()
-        """At once. They are over when the loop has something to do anyway."""
-        self.received = self.errors = 0
-        exports.add(NEXT, self._next, raw=True)
-        exports.add(ASK, self._asked_for_cycles)
+        self._calls: dict[Link, dict[int, IncomingCall]] = {}
+        """The open calls that expect an answer, by link and id."""
+        self._casts: dict[IncomingCall, None] = {}
+        """The casts that run or are queued. They outlive their links."""
+        self._recent_large_calls: list[IncomingCall] = []
+        self._answered_from_thread: deque[IncomingCall] = deque()
+        """Calls that are answered but not yet closed. Waking the loop for that would cost time."""
+        self._is_closed = False
+        self.calls_received = 0
+        self.calls_failed = 0
+        methods.add(NEXT_ITEMS, self._serve_next_items, raw=True)
+        methods.add(PROBE, self._serve_probe)
 
-    # -- from the caller ----------------------------------------------------------------------
+    # -- receiving calls ------------------------------------------------------------------------
 
-    def call(self, link: Link, message: messages.CallRecord) -> None:
-        """A call came in."""
-        while self._replied:
-            self._over(self._replied.popleft())
-        if self._closed:
-            return  # its caller is told by the end of the link
-        id, method, deadline_s, how, origin, body, buffers = message
-        self.received += 1
-        if self._fence.count and self._refuse_if_lost(link, message):
+    def on_call(self, link: Link, record: messages.CallRecord) -> None:
+        """Submit a call that has arrived to its handler, or refuse it."""
+        while self._answered_from_thread:
+            self._close_call(self._answered_from_thread.popleft())
+        if self._is_closed:
+            return  # The end of the link will tell the caller.
+        call_id, name, seconds_left, kind, origin, body, buffers = record
+        self.calls_received += 1
+        if self._fence.count and self._refuse_if_fenced(link, record):
             return
-        calls = self._calls.get(link)
-        if calls is None:
-            calls = self._calls[link] = {}
+        calls_of_link = self._calls.get(link)
+        if calls_of_link is None:
+            calls_of_link = {}
+            self._calls[link] = calls_of_link
+
         try:
-            exported = self._exports.find(method)
-            if exported.stream and how != messages.STREAM:
-                name = f"{self._execution.owner}.{method}()"
+            method = self._methods.find(name)
+            if method.is_generator and kind != messages.STREAM:
                 raise MisuseError(
-                    f"{name} is a generator: its items are taken with `stream`, not `call`"
+                    f"{self._methods.owner}.{name}() is a generator: "
+                    "its items are taken with `stream`, not `call`"
                 )
         except (NotExposedError, MisuseError) as error:
-            self._refuse(link, id, how, error)
+            self._refuse(link, call_id, kind, error)
             return
-        call = IncomingCall(link, id, exported, how, (body, buffers), self._cycles.blocked)
+        call = IncomingCall(link, call_id, method, kind, (body, buffers), self._cycles.on_wait)
         call.origin = origin
-        if how == messages.CAST:  # runs even when its caller is gone by then
-            call.tells = True
-            self._casts[call] = None
-            self._execution.take(call)
-            return
-        if id in calls:
-            logger.warning("%s used the call id %d twice", link.peer, id)
-            return
-        calls[id] = call
-        if how == messages.STREAM:
-            call.stream = StreamProducer()
-            call.stream.ask(partial(self._reply, call))
-        if deadline_s is not None:
-            call.deadline = self._loop.time() + deadline_s
-            call.timed = True
-            self._timers.add(call)
-        if measure_size(body, buffers) >= LARGE_BYTES:
-            if not self._large:
-                self._loop.call_later(SOON_S, self._take_longer)
-            self._large.append(call)
-        self._execution.take(call)
 
-    def _refuse_if_lost(self, link: Link, message: messages.CallRecord) -> bool:
-        """Refuse a call that comes from a lost process. Return whether it does."""
-        lost = self._fence.find_lost(link.peer, message.origin)
-        if lost is None:
+        # A cast runs even if its caller is gone by then, so it is not filed under its link.
+        if kind == messages.CAST:
+            call.reports_start = True
+            self._casts[call] = None
+            self._executor.submit(call)
+            return
+
+        if call_id in calls_of_link:
+            logger.warning("%s used the call id %d twice", link.peer, call_id)
+            return
+        calls_of_link[call_id] = call
+        if kind == messages.STREAM:
+            call.stream = StreamProducer()
+            call.stream.request_items(partial(self._reply, call))
+        if seconds_left is not None:
+            call.deadline = self._loop.time() + seconds_left
+            call.has_timer = True
+            self._timers.add(call)
+        if measure_size(body, buffers) >= LARGE_CALL_BYTES:
+            if not self._recent_large_calls:
+                self._loop.call_later(LARGE_CALL_DELAY_S, self._report_slow_large_calls)
+            self._recent_large_calls.append(call)
+        self._executor.submit(call)
+
+    def on_cancel(self, link: Link, record: messages.CancelRecord) -> None:
+        """Abandon a call that its caller has cancelled, and confirm that."""
+        call = self._find_call(link, record.id)
+        if call is not None:
+            self.abandon(call)
+        link.send(messages.encode(messages.TakenRecord(record.id)), ordered=False)
+
+    def _find_call(self, link: Link, call_id: int) -> IncomingCall | None:
+        return self._calls.get(link, {}).get(call_id)
+
+    def _refuse_if_fenced(self, link: Link, record: messages.CallRecord) -> bool:
+        """Refuse a call if it comes from a lost process. Return whether it was refused."""
+        lost_peer = self._fence.find_lost(link.peer, record.origin)
+        if lost_peer is None:
             return False
-        logger.info("a call of %s() is refused: %s was declared lost", message.method, lost)
-        self._refuse(link, message.id, message.how, _not_heard(lost))
+        logger.info("a call of %s() is refused: %s was declared lost", record.method, lost_peer)
+        self._refuse(link, record.id, record.how, _build_fenced_error(lost_peer))
         return True
 
-    def _take_longer(self) -> None:
-        """Those large calls that are not over have been here for a while."""
-        large, self._large = self._large, []
-        for call in large:
-            call.tells = True  # its caller is told when it begins
-            if self._execution.has_begun(call):
-                self.begun(call)
+    def _report_slow_large_calls(self) -> None:
+        """Report the start of the recent large calls: now if they run, else when they begin."""
+        large_calls = self._recent_large_calls
+        self._recent_large_calls = []
+        for call in large_calls:
+            call.reports_start = True
+            if self._executor.has_started(call):
+                self.on_handler_started(call)
 
-    def cancel(self, link: Link, message: messages.CancelRecord) -> None:
-        """The caller gave up."""
-        call = self._calls.get(link, {}).get(message.id)
-        if call is not None:
-            self.give_up(call)
-        link.send(messages.encode(messages.TakenRecord(message.id)), False)
+    # -- answering: the `ExecutionListener` of the executor -------------------------------------
 
-    async def _next(self, request: codec.Encoded) -> codec.Encoded:
-        """More items of a stream of the same caller."""
-        [id], _ = codec.decode_arguments(*request, pickle=False)
-        call = self._calls.get(get_current_call().link, {}).get(id)
-        if call is None or call.stream is None:
-            raise PeerLostError("the stream was lost with its connection", cause="connection lost")
-        answer: asyncio.Future[codec.Encoded] = self._loop.create_future()
-        call.stream.ask(partial(self._more, call, answer))
-        self._execution.go_on(call)
+    def on_handler_started(self, call: IncomingCall) -> None:
+        """Tell the caller that `call` has left the queue, which frees its send window."""
+        call.link.send(messages.encode(messages.TakenRecord(call.id)), ordered=False)
+
+    def on_handler_ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        """Answer `call` with the encoded `value` that its handler returned, or with its `error`."""
+        if call.stream is None:
+            self._reply(call, value, error)
+        elif call.state != CLOSED:
+            call.stream.end(error)
+
+    def reply_from_thread(self, call: IncomingCall, value: codec.Encoded) -> bool:
+        """Answer from the handler's thread, if the result is small and the link is idle.
+
+        Return whether the answer was sent.
+        """
+        if call.kind != messages.UNARY or call.state == CLOSED or value.buffers:
+            return False
+        was_sent = call.link.send_now(messages.encode(messages.ResultRecord(call.id, *value)))
+        if was_sent:
+            self._answered_from_thread.append(call)
+        return was_sent
+
+    def _reply(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        """Send the result or the error of `call`. For a stream, that is its first items."""
+        if call.state == CLOSED:
+            return
+        if call.stream is None or call.stream.is_exhausted:
+            self._close_call(call)
+        if call.kind != messages.CAST and error is None:
+            try:
+                record = messages.ResultRecord(call.id, *value)
+                call.link.send(messages.encode(record), ordered=False)
+            except MisuseError as refusal:
+                text = f"{self._executor.name_handler(call)}(): its result: {refusal}"
+                error = CallRefused(MisuseError(text))
+        if error is not None:
+            self._reply_with_error(call, error)
+
+    def _reply_with_error(self, call: IncomingCall, error: BaseException) -> None:
+        """Send the error of a handler to its caller. The error of a cast is logged instead."""
+        self.calls_failed += 1
+        is_refusal = isinstance(error, CallRefused)
+        fault = error.fault if isinstance(error, CallRefused) else error
+        name = self._executor.name_handler(call)
+        if call.kind == messages.CAST:
+            logger.warning("one-way call of %s to %s failed", call.link.peer, name, exc_info=fault)
+            return
+
+        payload = codec.encode_error(fault, own=is_refusal, pickle=call.method.pickle)
         try:
-            return await answer
-        finally:
-            del answer  # or its error, by its traceback, would hold on to itself
+            _send_error(call.link, call.id, payload)
+        except MisuseError as refusal:
+            text = f"{name}() raised {type(fault).__name__}, which cannot be sent: {refusal}"
+            _send_error(call.link, call.id, codec.encode_error(RuntimeFault(text), own=True))
 
-    def _more(
-        self,
-        call: IncomingCall,
-        answer: asyncio.Future[codec.Encoded],
-        value: codec.Encoded,
-        error: BaseException | None,
-    ) -> None:
-        if call.stream.finished:
-            self._over(call)
-        if not answer.done() and error is None:
-            answer.set_result(value)
-        elif not answer.done():
-            answer.set_exception(error)  # type: ignore[arg-type]
+    def _refuse(self, link: Link, call_id: int, kind: int, error: RuntimeFault) -> None:
+        """Answer a call with an error of the runtime's own, instead of its handler's answer."""
+        self.calls_failed += 1
+        if kind == messages.CAST:
+            logger.warning("one-way call of %s: %s", link.peer, error)
+            link.send(messages.encode(messages.TakenRecord(call_id)), ordered=False)
+        else:
+            _send_error(link, call_id, codec.encode_error(error, own=True))
 
-    # -- over ---------------------------------------------------------------------------------
+    # -- closing calls --------------------------------------------------------------------------
 
-    def lost(self, link: Link) -> None:
-        """A caller's link has ended: nobody awaits its calls."""
+    def abandon(self, call: IncomingCall) -> None:
+        """Close `call` unanswered. A queued one never starts, and an async handler is cancelled."""
+        if call.state != CLOSED:
+            self._close_call(call)
+            self._executor.cancel(call)
+
+    def on_link_lost(self, link: Link) -> None:
+        """Abandon the calls that came on `link`, since no answer can reach their caller."""
         for call in list(self._calls.pop(link, {}).values()):
-            self.give_up(call)
+            self.abandon(call)
 
-    def gone(self, peer: str) -> None:
-        """The process `peer` is dead, though its link may not have ended."""
-        for link in [link for link in self._calls if link.peer == peer]:
-            self.lost(link)
+    def drop_calls_from(self, peer: str) -> None:
+        """Abandon the calls of a dead process, whose links may not have ended yet."""
+        links = [link for link in self._calls if link.peer == peer]
+        for link in links:
+            self.on_link_lost(link)
 
-    def drop_calls_of_lost(self) -> None:
-        """End the calls of all processes behind the fence, one-way and relayed ones included."""
-        awaited = [call for calls in self._calls.values() for call in calls.values()]
-        for call in [*awaited, *self._casts]:
-            lost = self._fence.find_lost(call.peer, call.origin)
-            if lost is not None and call.state != OVER:
-                self.give_up(call)
-                self._refuse(call.link, call.id, call.how, _not_heard(lost))
+    def drop_fenced_calls(self) -> None:
+        """Refuse the open calls of all lost processes, including casts and relayed calls."""
+        open_calls: list[IncomingCall] = []
+        for calls_of_link in self._calls.values():
+            open_calls += calls_of_link.values()
+        open_calls += self._casts
 
-    def give_up(self, call: IncomingCall) -> None:
-        """Nobody awaits `call` any more: a queued one never starts, an async handler is cancelled."""
-        if call.state != OVER:
-            self._over(call)
-            self._execution.stop(call)
-
-    def running(self) -> int:
-        """Calls that came in and are not over."""
-        return sum(map(len, self._calls.copy().values()))
-
-    def waiting(self) -> int:
-        """Calls that wait for their turn."""
-        return self._execution.queued()
-
-    def unsent(self) -> int:
-        """Bytes of answers that have not left yet."""
-        return sum(link.count_queued_bytes() for link in self._calls.copy())
+        for call in open_calls:
+            lost_peer = self._fence.find_lost(call.peer, call.origin)
+            if lost_peer is not None and call.state != CLOSED:
+                self.abandon(call)
+                self._refuse(call.link, call.id, call.kind, _build_fenced_error(lost_peer))
 
     async def close(self) -> None:
-        """Cancel what runs, and return once the async handlers have ended."""
-        self._closed = True
+        """Abandon all calls, and return once the async handlers have ended."""
+        self._is_closed = True
         self._cycles.close()
         self._timers.close()
         for link in list(self._calls):
-            self.lost(link)
+            self.on_link_lost(link)
             link.close()
-        await self._execution.close()
+        await self._executor.close()
 
-    # -- from the execution -------------------------------------------------------------------
-
-    def begun(self, call: IncomingCall) -> None:
-        """A large call waits here no longer: its caller may send as much again."""
-        call.link.send(messages.encode(messages.TakenRecord(call.id)), False)
-
-    def reply_from_thread(self, call: IncomingCall, value: codec.Encoded) -> bool:
-        """Answer from the handler's thread, if the result is small and its way is free."""
-        if call.how != messages.UNARY or call.state == OVER or value.buffers:
-            return False
-        sent = call.link.send_now(messages.encode(messages.ResultRecord(call.id, *value)))
-        if sent:
-            self._replied.append(call)
-        return sent
-
-    def ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
-        """The handler of `call` gave `value`, or raised `error`."""
-        if call.stream is None:
-            self._reply(call, value, error)
-        elif call.state != OVER:
-            call.stream.end(error)
-
-    def _reply(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
-        if call.state == OVER:
-            return
-        if call.stream is None or call.stream.finished:
-            self._over(call)
-        if call.how != messages.CAST and error is None:
-            try:
-                call.link.send(messages.encode(messages.ResultRecord(call.id, *value)), False)
-            except MisuseError as refused:
-                text = f"{self._execution.label(call)}(): its result: {refused}"
-                error = CallRefused(MisuseError(text))
-        if error is not None:
-            self._fail(call, error)
-
-    def _fail(self, call: IncomingCall, error: BaseException) -> None:
-        self.errors += 1
-        own = isinstance(error, CallRefused)
-        fault = error.fault if isinstance(error, CallRefused) else error
-        name = self._execution.label(call)
-        if call.how == messages.CAST:
-            logger.warning("one-way call of %s to %s failed", call.link.peer, name, exc_info=fault)
-            return
-        encoded = codec.encode_error(fault, own=own, pickle=call.exported.pickle)
-        try:
-            call.link.send(messages.encode(messages.ErrorRecord(call.id, *encoded)), False)
-        except MisuseError as refused:
-            text = f"{name}() raised {type(fault).__name__}, which cannot be sent: {refused}"
-            encoded = codec.encode_error(RuntimeFault(text), own=True)
-            call.link.send(messages.encode(messages.ErrorRecord(call.id, *encoded)), False)
-
-    def _refuse(self, link: Link, id: int, how: int, error: RuntimeFault) -> None:
-        self.errors += 1
-        if how == messages.CAST:
-            logger.warning("one-way call of %s: %s", link.peer, error)
-            link.send(messages.encode(messages.TakenRecord(id)), False)
-        else:
-            encoded = codec.encode_error(error, own=True)
-            link.send(messages.encode(messages.ErrorRecord(id, *encoded)), False)
-
-    def _over(self, call: IncomingCall) -> None:
-        """`call` needs no answer from now on."""
-        call.state = OVER
-        if call.how == messages.CAST:
+    def _close_call(self, call: IncomingCall) -> None:
+        """Record that `call` needs no answer from now on."""
+        call.state = CLOSED
+        if call.kind == messages.CAST:
             self._casts.pop(call, None)
         else:
             self._calls.get(call.link, {}).pop(call.id, None)
-        if call.timed:
+        if call.has_timer:
             self._timers.forget(call)
 
-    # -- cycles of plain handlers that wait for each other ------------------------------------
+    # -- statistics -----------------------------------------------------------------------------
 
-    async def _asked_for_cycles(self, token: str, path: list[str], id: int) -> None:
-        """Another process asks what its call `id` waits for."""
-        call = self._calls.get(get_current_call().link, {}).get(id)
+    def count_open_calls(self) -> int:
+        """Count the calls that still expect an answer."""
+        return sum(map(len, self._calls.copy().values()))
+
+    def count_queued_calls(self) -> int:
+        """Count the calls that wait for their turn."""
+        return self._executor.count_queued()
+
+    def count_unsent_bytes(self) -> int:
+        """Count the bytes of answers that have not left this process yet."""
+        return sum(link.count_queued_bytes() for link in self._calls.copy())
+
+    # -- the handler for further items of a stream ----------------------------------------------
+
+    async def _serve_next_items(self, request: codec.Encoded) -> codec.Encoded:
+        """Return the next items of a stream that the same caller has opened."""
+        [call_id], _ = codec.decode_arguments(*request, pickle=False)
+        call = self._find_call(get_current_call().link, call_id)
+        if call is None or call.stream is None:
+            raise PeerLostError("the stream was lost with its connection", cause=CAUSE_UNKNOWN)
+        answer: asyncio.Future[codec.Encoded] = self._loop.create_future()
+        call.stream.request_items(partial(self._on_next_items, call, answer))
+        self._executor.resume_stream(call)
+        try:
+            return await answer
+        finally:
+            # The traceback of the future's error holds this frame, so the name would close a cycle.
+            del answer
+
+    def _on_next_items(
+        self,
+        call: IncomingCall,
+        answer: asyncio.Future[codec.Encoded],
+        items: codec.Encoded,
+        error: BaseException | None,
+    ) -> None:
+        """Resolve `answer` with what the stream of `call` has produced."""
+        if call.stream.is_exhausted:
+            self._close_call(call)
+        if answer.done():
+            return
+        if error is None:
+            answer.set_result(items)
+        else:
+            answer.set_exception(error)
+
+    # -- the handler that finds deadlocks among sync handlers -----------------------------------
+
+    async def _serve_probe(self, initiator: str, path: list[str], call_id: int) -> None:
+        """Follow another process's probe through its call `call_id`. See `cycles`."""
+        call = self._find_call(get_current_call().link, call_id)
         if call is not None:
-            self._cycles.asked(call, token, path)
+            self._cycles.on_probe(call, initiator, path)
 
     def _fail_queued(self, call: IncomingCall, error: MisuseError) -> None:
-        if call.lane is not None and call.lane.claim(call):
-            self._over(call)
-            self._refuse(call.link, call.id, call.how, error)
+        """Refuse a call that can never start, unless it has left its queue meanwhile."""
+        if call.limit is not None and call.limit.claim(call):
+            self._close_call(call)
+            self._refuse(call.link, call.id, call.kind, error)
 
 
-def _not_heard(peer: str) -> MisuseError:
+def _send_error(link: Link, call_id: int, payload: codec.Encoded) -> None:
+    link.send(messages.encode(messages.ErrorRecord(call_id, *payload)), ordered=False)
+
+
+def _build_fenced_error(peer: str) -> MisuseError:
     return MisuseError(f"{peer} was declared lost; it is not heard")

@@ -1,12 +1,15 @@
-"""Our calls: made, sent when their callee is found and has room, and settled exactly once.
+"""Send this process's calls, and settle each of them exactly once.
 
-A call is settled by its answer, its deadline, its caller's cancel, or the end of its connection; whatever comes after that finds
-nobody waiting. When a connection ends, the directory is asked what became of the process, so that the error says "SIGKILL"
-and not only "connection lost". No call is sent twice to one process: what had not been sent goes by the next connection, and
-`idempotent` calls to the callee's next start, where it has died. These wait for the master's verdict
-on a process that cannot be reached.
+`Caller.call` hands a call to the `Route` of its target, which decides when it may leave (see
+`routes`). `Caller._transmit` then writes it to the link, and `Caller.on_answer` gets the answer.
 
-How calls wait for room, and for a broadcast before them, stands in `routes`.
+A call is settled by the first of four events: its answer, its deadline, its cancellation, or the
+end of its link. When a link ends, the directory is asked for the callee's exit cause, so that the
+error can say "SIGKILL" and not only "connection lost".
+
+No call is sent twice to one process. A call that had not been sent takes the next link. An
+idempotent call that had been sent goes to the actor's next process, but only after the *verdict*:
+the master's decision that the unreachable process is dead.
 """
 
 from __future__ import annotations
@@ -21,38 +24,28 @@ from itertools import count
 from typing import Any
 
 from runtime.calls import gpu_staging
-from runtime.calls.decoding import AnswerDecoder
-from runtime.calls.directory import PeerAddress
+from runtime.calls.decoding import AnswerDecoder, AnswerRecord, Outcome, decode_answer
+from runtime.calls.directory import CAUSE_LEFT, CAUSE_UNKNOWN, PeerAddress
 from runtime.calls.handler_context import current_handler
-from runtime.calls.locator import FATE_S, PING, Locator
+from runtime.calls.locator import EXIT_CAUSE_TIMEOUT_S, PING, Locator
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import is_internal
 from runtime.calls.outgoing import DEFAULT_OPTIONS, AnswerCallback, CallOptions, OutgoingCall
-from runtime.calls.routes import Connect, Route, Routes, Spawn, Target
+from runtime.calls.routes import Connect, Route, RouteTable, Spawn, Target
 from runtime.calls.timers import Timers
-from runtime.errors import (
-    Closed,
-    Full,
-    MisuseError,
-    PeerLostError,
-    RuntimeFault,
-    Timeout,
-    WireError,
-)
-from runtime.transport.base import Link, TrafficClass
+from runtime.errors import Closed, Full, MisuseError, PeerLostError, RuntimeFault, Timeout
+from runtime.transport.base import CONNECTION_LOST, Link, TrafficClass
 from runtime.wire import codec, messages
 from runtime.wire.codec import Encoded
 
 logger = logging.getLogger(__name__)
 
-Answer = messages.ResultRecord | messages.ErrorRecord
-Outcome = tuple[Exception | None, Any]
-"""The error of a call, and its value if there is no error."""
-
 
 class CallFuture(asyncio.Future[Any]):
-    """The answer to a call, on the loop. Cancelling it cancels the call. Whoever makes it sets `caller`, and
-    `call` when that has been made: a constructor of its own would cost as much again."""
+    """The answer to a call, for code on the peer loop. Cancelling it abandons the call.
+
+    `Caller.call_async` sets the two attributes, since a constructor would double the cost.
+    """
 
     __slots__ = ("call", "caller")
 
@@ -65,7 +58,8 @@ class CallFuture(asyncio.Future[Any]):
         self.caller.abandon(self.call)
         return True
 
-    def told(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
+    def on_answer(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
+        """Take the result or the error of the call, unless the future is done already."""
         if self.done():
             return
         if error is None:
@@ -74,334 +68,384 @@ class CallFuture(asyncio.Future[Any]):
             self.set_exception(error)
 
 
-def _one_way(call: OutgoingCall, value: Any, error: Exception | None) -> None:
-    """Nobody waits for the answer: a cast that cannot be delivered is told to the log."""
+def _log_undelivered_cast(call: OutgoingCall, value: Any, error: Exception | None) -> None:
+    """Log the failure of a cast. This is the callback of every cast, and so identifies one."""
     if error is not None:
         logger.warning("one-way call %r was not delivered: %s", call, error)
 
 
 class Caller:
-    """The calls that this process makes. Everything is called on the loop's thread, except `full` and `load`."""
+    """The calling side of an endpoint. It runs on the peer loop, unless a method says otherwise."""
 
     def __init__(
         self,
         connect: Connect,
         mailbox: Mailbox,
-        finder: Locator,
+        locator: Locator,
         spawn: Spawn,
         *,
         control_only: bool,
         decoder: AnswerDecoder | None = None,
     ) -> None:
-        """Without a `decoder`, all answers are decoded on the loop."""
+        """Set up the calling side. Without a `decoder`, all answers are decoded on the loop."""
         self.decoder = decoder
-        self._decoding: dict[OutgoingCall, None] = {}
-        """The calls whose answers are with the decoder."""
-        self._in_doubt: set[OutgoingCall] = set()
-        """The calls that wait for the verdict on their callee."""
         self._mailbox = mailbox
         self._loop = mailbox.loop
-        self._finder = finder
-        self._fence = finder.fence
+        self._locator = locator
+        self._fence = locator.fence
         self._spawn = spawn
-        self._timers = Timers[OutgoingCall](mailbox.loop, self._due)
-        self.routes = Routes(
-            connect, finder, spawn, self._transmit, self._fail, control_only=control_only
+        self._timers = Timers[OutgoingCall](mailbox.loop, self._on_deadline)
+        self.routes = RouteTable(
+            connect, locator, spawn, self._transmit, self._fail, control_only=control_only
         )
         self._calls: dict[int, OutgoingCall] = {}
-        """Those that the callee may still say something about, and those that were not sent."""
-        self._load: defaultdict[str, int] = defaultdict(int)
+        """The calls that are not sent yet, or that the callee may still answer, by id."""
+        self._decoding: dict[OutgoingCall, None] = {}
+        """The calls whose answers are with the decoder."""
+        self._awaiting_verdict: set[OutgoingCall] = set()
+        """The calls whose link has ended, while it is unknown whether their callee lives."""
+        self._load_by_target: defaultdict[str, int] = defaultdict(int)
         self._ids = count(1)
-        self._closed = False
-        self.sent = self.errors = self.late = 0
+        self._is_closed = False
+        self.calls_made = 0
+        self.calls_failed = 0
+        self.late_answers = 0
 
-    # -- calling --------------------------------------------------------------------------------
+    # -- making calls ---------------------------------------------------------------------------
 
     def call(
         self,
         target: Target,
         method: str,
-        parcel: Encoded,
-        waiter: AnswerCallback,
+        payload: Encoded,
+        callback: AnswerCallback,
         options: CallOptions = DEFAULT_OPTIONS,
     ) -> OutgoingCall:
-        """Send a call, or keep it until its callee is found and has room. Raises `MisuseError` and
-        `Closed`."""
-        route = self._routed(target)
+        """Send a call, or queue it until its callee is found and the send window is open.
+
+        Raise `MisuseError` for a bad target or method name, and `Closed` after `close`.
+        """
+        route = self._get_route(target)
+        # The test in line spares the usual name a function call.
         if not method.isascii() or not 0 < len(method) <= messages.MAX_NAME_LENGTH:
             messages.check_method_name(method)
-        if options.parent is None and (within := current_handler.get()) is not None:
-            options = options._replace(parent=within)
-        call = OutgoingCall(next(self._ids), route.name, method, parcel, options)
-        call.waiter, call.route, call.started = waiter, route, self._loop.time()
+        if options.parent is None:
+            handler = current_handler.get()
+            if handler is not None:
+                options = options._replace(parent=handler)
+
+        call = OutgoingCall(next(self._ids), route.name, method, payload, options)
+        call.callback = callback
+        call.route = route
+        call.started_at = self._loop.time()
         if options.timeout is not None:
-            call.deadline = call.started + options.timeout
+            call.deadline = call.started_at + options.timeout
             self._timers.add(call)
         self._calls[call.id] = call
-        self._load[route.name] += 1
-        self.sent += 1
+        self._load_by_target[route.name] += 1
+        self.calls_made += 1
+
         if route.link is None and route.task is None:
-            self._reach(route)
+            self._connect_route(route)
         route.send(call)
         if call.staging is not None:
-            call.staging.add_done_callback(partial(self._staged, route))
+            call.staging.add_done_callback(partial(self._on_staged, route))
         return call
 
-    def _staged(self, route: Route, _staging: gpu_staging.Staging) -> None:
-        """Let calls leave whose GPU tensors have been copied. Called on any thread."""
+    def call_async(
+        self, target: Target, method: str, payload: Encoded, options: CallOptions = DEFAULT_OPTIONS
+    ) -> CallFuture:
+        """Make a call now, and return the future of its answer."""
+        future = CallFuture(loop=self._loop)
+        future.caller = self
+        future.call = self.call(target, method, payload, future.on_answer, options)
+        return future
+
+    def cast(self, target: Target, method: str, payload: Encoded, parent: Any = None) -> None:
+        """Send a call that has no answer. See `CallOptions` for `parent`.
+
+        Raise what `call` raises, and `Full` if the send window is full.
+        """
+        route = self._get_route(target)
+        # A cast from another thread has waited in `Endpoint.wait_for_window`, so it is let through.
+        if not self._mailbox.is_delivering and route.is_full():
+            raise Full(
+                f"{route.name}.{method}(): {route.name} is behind with what it was sent: {route}"
+            )
+        options = CallOptions(parent=parent, kind=messages.CAST)
+        self.call(target, method, payload, _log_undelivered_cast, options)
+
+    def hold_later_calls(self, target: Target, parent: Any) -> OutgoingCall:
+        """Hold back later calls of `parent` to `target`, while a relay brings it a broadcast.
+
+        Return a placeholder for that broadcast. Passing it to `Route.end_broadcast` ends the hold.
+        """
+        options = CallOptions(parent=parent, is_broadcast=True)
+        label = "a broadcast by way of another member"
+        placeholder = OutgoingCall(0, "", label, Encoded(b"", []), options)
+        placeholder.route = self._get_route(target)
+        placeholder.route.begin_broadcast(placeholder)
+        return placeholder
+
+    def _get_route(self, target: Target) -> Route:
+        if self._is_closed:
+            raise Closed("this process has closed its endpoint")
+        return self.routes.get_or_create(target)
+
+    def _connect_route(self, route: Route) -> None:
+        """Get `route` a link, or fail its calls if it leads to a process that is dead."""
+        address = route.address
+        if address is not None and route.is_fixed and self.is_dead(address.peer):
+            failing = self._recover_from_lost_link(address.peer, [route], [], "")
+            route.task = self._spawn(failing, f"calls of {address.peer}")
+        else:
+            self.routes.connect(route)
+
+    def _on_staged(self, route: Route, _staging: gpu_staging.Staging) -> None:
+        """Let the calls leave whose GPU tensors have been copied. This runs on any thread."""
         with suppress(Closed):
             self._mailbox.post(route.send_staged)
 
-    def _reach(self, route: Route) -> None:
-        """Find the way, or say that there is none to a process that is dead."""
-        address = route.address
-        if address is not None and route.fixed and self.is_dead(address.peer):
-            fail = self._bury(address.peer, [route], [], "")
-            route.task = self._spawn(fail, f"calls of {address.peer}")
+    def _transmit(self, call: OutgoingCall, link: Link) -> None:
+        """Write `call` to `link`. Its route calls this when the call may leave."""
+        payload = call.payload
+        assert payload is not None
+        seconds_left = None
+        if call.deadline is not None:
+            seconds_left = max(0.0, call.deadline - self._loop.time())
+        if call.route.losses_sent != self._fence.count:
+            self._send_losses(call.route, link)
+
+        options = call.options
+        try:
+            if call.staging is not None:
+                # This blocks only for the casts that `close` sends. All others are staged by now.
+                payload = gpu_staging.complete_payload(payload)
+            record = messages.CallRecord(
+                call.id, call.method, seconds_left, options.kind, options.origin, *payload
+            )
+            link.send(messages.encode(record))
+        except MisuseError as error:
+            # The call is larger than any peer would accept, or the GPU has failed.
+            self._loop.call_soon(self._fail, call, error)
         else:
-            self.routes.reach(route)
+            call.link = link
 
-    def future(
-        self, target: Target, method: str, parcel: Encoded, options: CallOptions = DEFAULT_OPTIONS
-    ) -> CallFuture:
-        """The answer to a call that is made now."""
-        future = CallFuture(loop=self._loop)
-        future.caller = self
-        future.call = self.call(target, method, parcel, future.told, options)
-        return future
+    def _send_losses(self, route: Route, link: Link) -> None:
+        """Name the lost processes that the callee may not have heard of yet. See `fence`."""
+        # Agents need not be told: the control plane has a fence of its own.
+        if link.traffic_class is not TrafficClass.CONTROL:
+            for peer in self._fence.list_since(route.losses_sent):
+                link.send(messages.encode(messages.LostRecord(peer)))
+        route.losses_sent = self._fence.count
 
-    def hold(self, target: Target, within: Any) -> OutgoingCall:
-        """What the same caller calls of `target` from now on waits until `Route.over`."""
-        options = CallOptions(parent=within, first=True)
-        call = OutgoingCall(
-            0, "", "a broadcast by way of another member", Encoded(b"", []), options
-        )
-        call.route = self._routed(target)
-        call.route.hold(call)
-        return call
+    # -- receiving answers ----------------------------------------------------------------------
 
-    def cast(self, target: Target, method: str, parcel: Encoded, within: Any = None) -> None:
-        """Send a one-way call, made by the handler `within`. Raises `MisuseError` and `Closed`; on the loop's
-        thread also `Full`, where other threads waited in `Endpoint.admit`."""
-        route = self._routed(target)
-        if not self._mailbox.delivering and route.full():
-            who = f"{route.name}.{method}()"
-            raise Full(f"{who}: {route.name} is behind with what it was sent: {route}")
-        self.call(target, method, parcel, _one_way, CallOptions(parent=within, how=messages.CAST))
+    def on_answer(self, link: Link, record: AnswerRecord | messages.TakenRecord) -> None:
+        """Handle a callee's result or error, or its notice that a call has left its queue."""
+        call = self._calls.get(record.id)
+        if call is None or call.link is not link:
+            if type(record) is not messages.TakenRecord:
+                self.late_answers += 1
+            return
+
+        callback = call.callback
+        if isinstance(record, messages.TakenRecord):
+            # For a cast and for an abandoned call, this notice is the last that will come.
+            call.route.release(call)
+            if callback is None:
+                del self._calls[call.id]
+            elif callback is _log_undelivered_cast:
+                self._remove(call)
+            return
+
+        del self._calls[call.id]
+        call.route.release(call)
+        if callback is None:
+            self.late_answers += 1
+        else:
+            self._decode_and_deliver(call, record, link.peer)
+
+    def _decode_and_deliver(self, call: OutgoingCall, record: AnswerRecord, peer: str) -> None:
+        """Decode an answer on the loop if that is sure to be quick, else on a thread."""
+        route = call.route
+        decoder = self.decoder
+        has_parts = call.options.unpack is not None
+        if decoder is None or (is_internal(call.method) and not has_parts):
+            self._deliver(call, decode_answer(call, record, peer, route.address))
+            return
+
+        # Most results need no import. But none may overtake an answer that is with the decoder.
+        if type(record) is messages.ResultRecord and not has_parts and not decoder.is_busy(route):
+            outcome = decode_answer(call, record, peer, route.address, may_import=False)
+            if outcome is not None:
+                self._deliver(call, outcome)
+                return
+
+        self._timers.forget(call)  # The answer has come in time.
+        self._decoding[call] = None
+        decode = partial(decode_answer, call, record, peer, route.address)
+        decoder.submit(route, decode, partial(self._deliver, call))
+
+    def _deliver(self, call: OutgoingCall, outcome: Outcome | None) -> None:
+        """Settle `call`, and pass its decoded answer to its callback."""
+        assert outcome is not None
+        self._decoding.pop(call, None)
+        callback = call.callback
+        if callback is None:
+            return  # The call was abandoned while its answer was decoded.
+        error, value = outcome
+        self._settle(call)
+        if error is not None:
+            self.calls_failed += 1
+        callback(call, value, error)
+
+    # -- ending calls without an answer ---------------------------------------------------------
 
     def abandon(self, call: OutgoingCall) -> None:
-        """Nobody waits for `call` any more. Nothing, when it is over."""
-        if call.waiter is None:
+        """Stop waiting for `call`, and cancel it at its callee. Do nothing if it is settled."""
+        if call.callback is None:
             return
         self._settle(call)
         if call.link is None:
             del self._calls[call.id]
             call.route.withdraw(call)
             call.route.release(call)
-        else:  # it counts until its callee has heard of it
+        else:
+            # The call keeps its share of the send window until the callee confirms.
             call.link.send(messages.encode(messages.CancelRecord(call.id)))
 
     def abandon_all(self, calls: Iterable[OutgoingCall]) -> None:
-        """See `abandon`."""
+        """Abandon each of `calls`."""
         for call in calls:
             self.abandon(call)
 
-    def dismiss(self, call: OutgoingCall) -> None:
-        """Of the stream that `call` has begun, nobody wants more items."""
-        if call.link is not None:
-            call.link.send(messages.encode(messages.CancelRecord(call.id)))
+    def cancel_stream(self, opening_call: OutgoingCall) -> None:
+        """Have the callee close the generator that `opening_call` has started."""
+        if opening_call.link is not None:
+            opening_call.link.send(messages.encode(messages.CancelRecord(opening_call.id)))
 
-    def _due(self, call: OutgoingCall) -> None:
-        """Its deadline has passed."""
-        waiter, timeout = call.waiter, call.options.timeout or 0.0
-        reason = f"{call!r} was not answered within {timeout:g} s: {self.why(call)}"
+    def _on_deadline(self, call: OutgoingCall) -> None:
+        """Fail `call` with `Timeout`."""
+        callback = call.callback
+        timeout = call.options.timeout or 0.0
+        reason = f"{call!r} was not answered within {timeout:g} s: {self.explain_delay(call)}"
         self.abandon(call)
-        self.errors += 1
-        if waiter is not None:
-            waiter(call, None, Timeout(reason, self._loop.time() - call.started))
+        self.calls_failed += 1
+        if callback is not None:
+            callback(call, None, Timeout(reason, self._loop.time() - call.started_at))
 
-    def why(self, call: OutgoingCall) -> str:
-        """What an unanswered call waits for, in words."""
-        if call in self._decoding:
-            return (
-                "its answer, or an earlier one, is being unpickled here, which may import modules"
-            )
-        if call in self._in_doubt:
-            return (
-                f"the connection to {call.target} has ended, and it is not known yet whether "
-                "that process lives"
-            )
-        if call.link is None:
-            return f"{call.route.why(call)}; the call was not sent"
-        for_s = self._loop.time() - call.started
-        return (
-            f"it was made {for_s:.1f} s ago; {call.target} runs it, or has it queued behind others"
-        )
-
-    def is_dead(self, peer: str) -> bool:
-        """Is that process known to be dead?"""
-        return self._finder.is_dead(peer)
-
-    def load(self, target: str) -> int:
-        """How many calls of `target` are outstanding."""
-        return self._load.get(target, 0)
-
-    def outstanding(self) -> int:
-        """Calls that somebody awaits the answer of."""
-        return sum(call.waiter is not _one_way for call in self.open_calls())
-
-    def open_calls(self) -> list[OutgoingCall]:
-        """Return the calls that are neither answered nor given up. Any thread may ask."""
-        calls = [*self._calls.copy().values(), *self._decoding.copy()]
-        return [call for call in calls if call.waiter is not None]
-
-    def _routed(self, target: Target) -> Route:
-        if self._closed:
-            raise Closed("this process has closed its endpoint")
-        return self.routes.to(target)
-
-    def _transmit(self, call: OutgoingCall, link: Link) -> None:
-        deadline, parcel = call.deadline, call.parcel
-        assert parcel is not None
-        left = None if deadline is None else max(0.0, deadline - self._loop.time())
-        if call.route.losses_told != self._fence.count:
-            self._tell_losses(call.route, link)
-        options = call.options
-        try:
-            if call.staging is not None:
-                parcel = gpu_staging.complete(parcel)  # blocks only for casts that `close` sends
-            message = messages.CallRecord(
-                call.id, call.method, left, options.how, options.origin, *parcel
-            )
-            link.send(messages.encode(message))
-        except MisuseError as error:  # larger than any peer would accept, or the GPU has failed
-            self._loop.call_soon(self._fail, call, error)
-        else:
-            call.link = link
-
-    def _tell_losses(self, route: Route, link: Link) -> None:
-        """Name the lost processes that the callee may not have heard of yet."""
-        # Agents need not be told: the control plane has a fence of its own.
-        if link.traffic_class is not TrafficClass.CONTROL:
-            for peer in self._fence.list_since(route.losses_told):
-                link.send(messages.encode(messages.LostRecord(peer)))
-        route.losses_told = self._fence.count
-
-    # -- answers --------------------------------------------------------------------------------
-
-    def received(
-        self,
-        link: Link,
-        message: messages.ResultRecord | messages.ErrorRecord | messages.TakenRecord,
-    ) -> None:
-        """A callee says something about a call."""
-        call = self._calls.get(message.id)
-        if call is None or call.link is not link:
-            self.late += type(message) is not messages.TakenRecord
+    def _fail(self, call: OutgoingCall, error: Exception) -> None:
+        """End `call` with `error`, which goes to its callback unless it was abandoned."""
+        callback = call.callback
+        if callback is None:
+            self._calls.pop(call.id, None)
             return
-        waiter = call.waiter
-        if isinstance(message, messages.TakenRecord):
-            call.route.release(call)
-            if waiter is None:
-                del self._calls[call.id]
-            elif waiter is _one_way:
-                self._end(call)
-        elif waiter is None:
-            self.late += 1
-            del self._calls[call.id]
-            call.route.release(call)
-        else:
-            del self._calls[call.id]
-            call.route.release(call)
-            self._take_answer(call, message, link.peer)
+        self._remove(call)
+        self.calls_failed += 1
+        callback(call, None, error)
 
-    def _take_answer(self, call: OutgoingCall, message: Answer, peer: str) -> None:
-        """Decode an answer here if that is quick, else on a thread."""
-        route = call.route
-        decoder = self.decoder
-        has_parts = call.options.unpack is not None
-        if decoder is None or (is_internal(call.method) and not has_parts):
-            self._deliver(call, _decode_answer(call, message, peer, route.address))
-            return
-        if type(message) is messages.ResultRecord and not has_parts and not decoder.is_busy(route):
-            outcome = _decode_answer(call, message, peer, route.address, may_import=False)
-            if outcome is not None:
-                self._deliver(call, outcome)
-                return
-        self._timers.forget(call)  # The answer has come in time.
-        self._decoding[call] = None
-        decode = partial(_decode_answer, call, message, peer, route.address)
-        decoder.submit(route, decode, partial(self._deliver, call))
-
-    def _deliver(self, call: OutgoingCall, outcome: Outcome | None) -> None:
-        assert outcome is not None
-        self._decoding.pop(call, None)
-        waiter = call.waiter
-        if waiter is None:
-            return  # It was given up while its answer was decoded.
-        error, value = outcome
+    def _remove(self, call: OutgoingCall) -> None:
+        """Settle and forget a call about which its callee will send nothing more."""
+        del self._calls[call.id]
+        call.route.release(call)
         self._settle(call)
-        self.errors += error is not None
-        waiter(call, value, error)
 
-    # -- the end --------------------------------------------------------------------------------
+    def _settle(self, call: OutgoingCall) -> None:
+        """Mark `call` as no longer awaited, and drop its references, which may hold large data."""
+        self._timers.forget(call)
+        self._load_by_target[call.target] -= 1
+        call.callback = None
+        call.payload = None
+        call.staging = None
+        if call.options.parent is not None:
+            call.options = call.options._replace(parent=None)
+        call.route.end_broadcast(call)
+
+    def close(self) -> None:
+        """Send the casts that are still queued, fail all other calls, and close the links."""
+        links = {route.link for route in self.routes.list_all() if route.link is not None}
+        for route in self.routes.list_all():
+            if route.task is not None:
+                route.task.cancel()
+            if route.link is not None:
+                for cast in route.list_waiting_casts():
+                    route.withdraw(cast)
+                    self._transmit(cast, route.link)
+        self._is_closed = True
+        self._timers.close()
+
+        for call in list(self._calls.values()):
+            is_sent_cast = call.callback is _log_undelivered_cast and call.link is not None
+            if not is_sent_cast:
+                self._fail(call, _build_closed_error(call))
+        for call in list(self._decoding):
+            self._deliver(call, (_build_closed_error(call), None))
+        for link in links:
+            link.close()
+
+    # -- lost links and dead processes ----------------------------------------------------------
 
     def on_link_lost(self, link: Link, reason: str) -> None:
-        """An outbound link has ended."""
-        routes = [route for route in self.routes.all() if route.link is link]
-        if self._closed or not routes:
+        """Close the routes of an outbound link that has ended, and start to settle its calls."""
+        routes = [route for route in self.routes.list_all() if route.link is link]
+        if self._is_closed or not routes:
             return
         logger.debug("link to %s lost: %s", link.peer, reason)
         calls = [call for call in self._calls.values() if call.link is link]
         for call in calls:
-            call.counts = False
-        task = self._spawn(self._bury(link.peer, routes, calls, reason), f"fate of {link.peer}")
+            call.is_in_flight = False
+        recovery = self._recover_from_lost_link(link.peer, routes, calls, reason)
+        task = self._spawn(recovery, f"exit cause of {link.peer}")
         for route in routes:
             route.close()
             route.task = task
 
     def mark_dead(self, peer: str, cause: str) -> None:
-        """The process `peer` is dead, for certain."""
-        self._finder.died(peer, cause)
-        for link in {r.link for r in self.routes.all() if r.link and r.link.peer == peer}:
-            link.close()
-            self.on_link_lost(link, cause)
+        """Record that the process `peer` is certainly dead, and end the links to it."""
+        self._locator.mark_dead(peer, cause)
+        links = {route.link for route in self.routes.list_all()}
+        for link in links:
+            if link is not None and link.peer == peer:
+                link.close()
+                self.on_link_lost(link, cause)
 
-    async def _bury(
+    async def _recover_from_lost_link(
         self, peer: str, routes: list[Route], calls: list[OutgoingCall], reason: str
     ) -> None:
-        """Settle the `calls` whose connection has ended, and let their `routes` go on."""
-        cause = await self._finder.fetch_exit_cause(peer)
-        in_doubt = [call for call in calls if cause is None and _depends_on_verdict(call)]
-        if not in_doubt:
-            self._resume(peer, routes, calls, cause, reason)
+        """Fail or resend the `calls` whose link has ended, and let their `routes` go on."""
+        cause = await self._locator.fetch_exit_cause(peer)
+        undecided = [call for call in calls if cause is None and _depends_on_verdict(call)]
+        if not undecided:
+            self._resume_routes(peer, routes, calls, cause, reason)
             return
 
-        # A route that may have to send calls again stays closed, or later calls would overtake them.
-        self._in_doubt.update(in_doubt)
-        held = {call.route for call in in_doubt if not call.route.fixed}
-        free = [route for route in routes if route not in held]
-        others = [call for call in calls if call not in self._in_doubt]
-        address = in_doubt[0].route.address
-        self._resume(peer, free, others, None, reason)
+        # A route that may have to resend calls stays closed, or later calls would overtake them.
+        self._awaiting_verdict.update(undecided)
+        held_routes = {call.route for call in undecided if not call.route.is_fixed}
+        free_routes = [route for route in routes if route not in held_routes]
+        other_calls = [call for call in calls if call not in self._awaiting_verdict]
+        address = undecided[0].route.address
+        self._resume_routes(peer, free_routes, other_calls, None, reason)
 
-        cause = await self._finder.wait_for_verdict(
+        cause = await self._locator.wait_for_verdict(
             peer,
             ping=partial(self._ping, address),
-            is_wanted=lambda: any(call.waiter is not None for call in in_doubt),
+            is_needed=lambda: any(call.callback is not None for call in undecided),
         )
-        self._in_doubt.difference_update(in_doubt)
-        self._resume(peer, held, in_doubt, cause, reason)
+        self._awaiting_verdict.difference_update(undecided)
+        self._resume_routes(peer, held_routes, undecided, cause, reason)
 
     async def _ping(self, address: PeerAddress) -> bool:
-        """Tell whether a process answers on a new connection."""
+        """Return whether a process answers on a new link."""
+        options = CallOptions(timeout=EXIT_CAUSE_TIMEOUT_S)
         try:
-            await self.future(address, PING, codec.encode_arguments((), None), CallOptions(FATE_S))
+            await self.call_async(address, PING, codec.encode_arguments((), None), options)
         except RuntimeFault:
             return False
         return True
 
-    def _resume(
+    def _resume_routes(
         self,
         peer: str,
         routes: Iterable[Route],
@@ -409,131 +453,112 @@ class Caller:
         cause: str | None,
         reason: str,
     ) -> None:
-        """Fail the `calls` or send them again, and then what waits on the `routes`.
+        """Fail or resend `calls`, and reconnect those of `routes` on which calls wait.
 
-        `cause` is that of the callee's death. It is None if only the connection is known to be lost.
+        `cause` is the callee's exit cause, or None if only the link is known to be lost.
         """
-        again = []
-        lost = []
+        retried = []
+        failed = []
         for call in calls:
             if cause is not None and _may_retry(call):
-                self._renew(call)
-                again.append(call)
+                self._prepare_retry(call)
+                retried.append(call)
             else:
-                lost.append(call)
+                failed.append(call)
 
         for route in routes:
             route.task = None
-            route.put_back(call for call in again if call.route is route)
-            if route.fixed and cause is not None:
-                lost += route.withdraw_all()
-            if route.waiting:
-                self.routes.reach(route)
-            elif route.fixed:
-                self.routes.forget(route)
-        for call in lost:
-            self._fail(call, _lost(call, peer, cause, reason))
+            route.requeue(call for call in retried if call.route is route)
+            if route.is_fixed and cause is not None:
+                # This route leads to the dead process itself, so no successor takes its calls.
+                failed += route.withdraw_all()
+            if route.bytes_waiting:
+                self.routes.connect(route)
+            elif route.is_fixed:
+                self.routes.remove(route)
+        for call in failed:
+            self._fail(call, _build_lost_error(call, peer, cause, reason))
 
-    def _renew(self, call: OutgoingCall) -> None:
-        """Spend one retry of `call`, which then counts as not sent."""
+    def _prepare_retry(self, call: OutgoingCall) -> None:
+        """Spend one retry of `call`, which gets a new id and counts as not sent."""
         del self._calls[call.id]
         call.id = next(self._ids)
         call.link = None
-        call.retry -= 1
+        call.retries_left -= 1
         self._calls[call.id] = call
 
-    def _fail(self, call: OutgoingCall, error: Exception) -> None:
-        waiter = call.waiter
-        if waiter is None:
-            self._calls.pop(call.id, None)
-            return
-        self._end(call)
-        self.errors += 1
-        waiter(call, None, error)
+    # -- queries, which any thread may make -----------------------------------------------------
 
-    def _end(self, call: OutgoingCall) -> None:
-        """Nothing will be heard of `call` any more."""
-        del self._calls[call.id]
-        call.route.release(call)
-        self._settle(call)
+    def explain_delay(self, call: OutgoingCall) -> str:
+        """Say why `call` has no answer yet."""
+        if call in self._decoding:
+            return (
+                "its answer, or an earlier one, is being unpickled here, which may import modules"
+            )
+        if call in self._awaiting_verdict:
+            return (
+                f"the connection to {call.target} has ended, and it is not known yet whether "
+                "that process lives"
+            )
+        if call.link is None:
+            return f"{call.route.explain_delay(call)}; the call was not sent"
+        age_s = self._loop.time() - call.started_at
+        return (
+            f"it was made {age_s:.1f} s ago; {call.target} runs it, or has it queued behind others"
+        )
 
-    def _settle(self, call: OutgoingCall) -> None:
-        """A settled call holds on to nobody."""
-        self._timers.forget(call)
-        self._load[call.target] -= 1
-        call.waiter = call.parcel = call.staging = None
-        if call.options.parent is not None:
-            call.options = call.options._replace(parent=None)
-        call.route.over(call)
+    def is_dead(self, peer: str) -> bool:
+        """Return whether the process `peer` is known to be dead."""
+        return self._locator.is_dead(peer)
 
-    def close(self) -> None:
-        """Fail what is outstanding; what nobody waits for is sent yet."""
-        links = {route.link for route in self.routes.all() if route.link is not None}
-        for route in self.routes.all():
-            if route.task is not None:
-                route.task.cancel()
-            for call in route.casts() if route.link is not None else ():
-                route.withdraw(call)
-                self._transmit(call, route.link)  # type: ignore[arg-type]
-        self._closed = True
-        self._timers.close()
-        for call in list(self._calls.values()):
-            if call.waiter is not _one_way or call.link is None:
-                self._fail(call, Closed(f"{call!r}: this process closed its endpoint"))
-        for call in list(self._decoding):
-            self._deliver(call, (Closed(f"{call!r}: this process closed its endpoint"), None))
-        for link in links:
-            link.close()
+    def get_load(self, target: str) -> int:
+        """Return the number of unsettled calls to `target`."""
+        return self._load_by_target.get(target, 0)
+
+    def count_awaited_calls(self) -> int:
+        """Count the open calls that are not casts."""
+        return sum(call.callback is not _log_undelivered_cast for call in self.list_open_calls())
+
+    def list_open_calls(self) -> list[OutgoingCall]:
+        """Return the calls that are neither answered nor abandoned."""
+        calls = [*self._calls.copy().values(), *self._decoding.copy()]
+        return [call for call in calls if call.callback is not None]
 
 
 def _may_retry(call: OutgoingCall) -> bool:
-    """Tell whether `call` goes to the next process if its callee has died."""
-    return call.retry > 0 and call.waiter is not None and not call.route.fixed
+    """Return whether `call` goes to the actor's next process if its callee has died."""
+    return call.retries_left > 0 and call.callback is not None and not call.route.is_fixed
 
 
 def _depends_on_verdict(call: OutgoingCall) -> bool:
-    return _may_retry(call) or (call.options.awaits_verdict and call.waiter is not None)
+    """Return whether `call` cannot be settled before it is known if its callee lives."""
+    return _may_retry(call) or (call.options.awaits_verdict and call.callback is not None)
 
 
-def _decode_answer(
-    call: OutgoingCall, message: Answer, peer: str, address: PeerAddress, may_import: bool = True
-) -> Outcome | None:
-    """Return the error or the value of an answer. Return None if that would take an import."""
-    body: Any = message.body
-    buffers: Any = message.buffers
-    is_result = type(message) is messages.ResultRecord
-    try:
-        if not is_result:
-            error = codec.decode_error(
-                body, buffers, peer=peer, role=address.role, rank=address.rank
-            )
-            return error, None
-        if call.options.unpack is not None:
-            return None, call.options.unpack(Encoded(body, buffers))
-        if call.options.raw:
-            return None, Encoded(body, buffers)
-        return None, codec.decode(body, buffers, may_import=may_import)
-    except BaseException as error:  # noqa: BLE001 - what users' classes raise while they are made concerns this call only
-        if not may_import and isinstance(error, WireError):
-            return None
-        what = "the result of" if is_result else "the error of"
-        told = error if isinstance(error, WireError) else f"{type(error).__name__}: {error}"
-        fault = MisuseError(f"{what} {call!r} cannot be read here: {told}")
-        fault.__cause__ = error
-        return fault, None
+def _build_closed_error(call: OutgoingCall) -> Closed:
+    return Closed(f"{call!r}: this process closed its endpoint")
 
 
-def _lost(call: OutgoingCall, peer: str, cause: str | None, reason: str) -> PeerLostError:
-    """`cause`: of the process's death; None if only the connection has ended, for that `reason`."""
+def _build_lost_error(
+    call: OutgoingCall, peer: str, cause: str | None, reason: str
+) -> PeerLostError:
+    """Build the error of a call whose link has ended for `reason`.
+
+    `cause` is the callee's exit cause, or None if only the link is known to be lost.
+    """
     address = call.route.address
-    who = f"{address.role} rank {address.rank} ({peer})" if address.role else peer
-    where = f" on {address.host}" if address.host else ""
-    if cause == "left":
-        why = "its program has returned"
-    elif cause is None and reason != "connection lost":
-        why = f"connection lost: {reason}"
+    callee = peer
+    if address.role:
+        callee = f"{address.role} rank {address.rank} ({peer})"
+    if address.host:
+        callee += f" on {address.host}"
+
+    if cause == CAUSE_LEFT:
+        explanation = "its program has returned"
+    elif cause is None and reason != CONNECTION_LOST:
+        explanation = f"{CONNECTION_LOST}: {reason}"
     else:
-        why = cause or reason
-    text = f"{who}{where} was lost while it had to answer {call!r}: {why}"
-    cause = cause or "connection lost"
+        explanation = cause or reason
+    text = f"{callee} was lost while it had to answer {call!r}: {explanation}"
+    cause = cause or CAUSE_UNKNOWN
     return PeerLostError(text, peer, address.role, address.rank, address.host, cause)

@@ -1,8 +1,8 @@
-"""The one place that knows which node this process runs: what public objects without arguments use.
+"""Let any code find the node of this process: its peer loop, endpoint and control client.
 
-`RoleGroup("actor")`, `barrier("x")` or `@rpc` in a user's script name no connection; they find it here.
-The composition (`worker/node.py`) installs it when it starts and removes it when it closes. Apart from this
-slot, and the list of declared functions in `method.py`, no module of the package has state of its own.
+`RoleGroup("actor")`, `barrier("x")` and `@rpc` name no connection, so they look it up here. The
+node (`worker/node.py`) installs its `Context` when it starts, and removes it when it closes. This
+module also keeps what the process knows about itself before a node runs.
 """
 
 from __future__ import annotations
@@ -22,92 +22,110 @@ if TYPE_CHECKING:
 
     from runtime.calls.endpoint import Endpoint
 
+_NOT_IN_A_JOB = (
+    "this process is not part of a job: start it with `python -m runtime.launch script.py`, "
+    "or use runtime.start(job)"
+)
+
 
 @dataclass
 class Context:
-    """The running node of this process."""
+    """The parts of the running node of this process."""
 
     loop: asyncio.AbstractEventLoop
+    """The peer loop."""
     endpoint: Endpoint
     directory: Directory
     control: Any = None
-    """`control.client.ControlClient`; typed loosely since control stands above this layer."""
+    """The `control.client.ControlClient`. This layer lies below that one, so it has no type."""
     before_leaving: list[Callable[[], Coroutine[Any, Any, None]]] = field(default_factory=list)
-    """On the loop: what a process whose program has returned sees through, unless nobody else is left."""
+    """Work to finish on the loop after the program has returned, if other processes remain."""
 
 
-_OUTSIDE = "this process is not part of a job: start it with `python -m runtime.launch script.py`, or use runtime.start(job)"
+class _ProcessContext:
+    """The values that the functions of this module set and get. There is one for the process."""
 
-
-class _Slot:
-    current: Context | None = None
-    starter: Callable[[], None] | None = None
-    absent: str = _OUTSIDE
-    held: Any = None
+    context: Context | None = None
+    start_node: Callable[[], None] | None = None
+    no_node_message: str = _NOT_IN_A_JOB
+    unclaimed_spec: Any = None
     identity: Any = None
 
 
-_slot = _Slot()
+_process = _ProcessContext()
 
 
 def install(context: Context | None) -> None:
-    """Make `context` the process's own; None removes it. Functions declared with `@rpc(export=True)`
-    are exposed by it, also those of modules that are imported later."""
-    _slot.current = context
-    set_export_listener(context.endpoint.export_function if context is not None else None)
+    """Make `context` that of this process, or remove the current one with None.
+
+    Its endpoint exposes the functions that are declared with `@rpc(export=True)`, including those
+    of modules that are imported later.
+    """
+    _process.context = context
+    if context is None:
+        set_export_listener(None)
+    else:
+        set_export_listener(context.endpoint.export_function)
 
 
 def get_installed() -> Context | None:
-    """The running node of this process, or None."""
-    return _slot.current
-
-
-def start_on_first_use(starter: Callable[[], None] | None, absent: str = _OUTSIDE) -> None:
-    """Call `starter` when `get_current` is first asked for and no node runs: it must start one and
-    install its context. None: there is none to start, and `absent` says why."""
-    _slot.starter, _slot.absent = starter, absent
-
-
-def set_unclaimed_spec(spec: Any) -> None:
-    """Keep what this process was started as (a `plan.plan.WorkerSpec`) for a node that the program
-    makes itself; None: it may not make one (any more)."""
-    _slot.held = spec
-
-
-def get_unclaimed_spec() -> Any:
-    """What `set_unclaimed_spec` kept; None in a process that has no node to make."""
-    return _slot.held
-
-
-def set_identity(spec: Any) -> None:
-    """Keep who this process is in its job (a `plan.plan.WorkerSpec`), whether or not its node runs."""
-    _slot.identity = spec
-
-
-def get_identity() -> Any:
-    """What `set_identity` kept; None outside of a job."""
-    return _slot.identity
+    """Return the context of the running node, or None. This never starts a node."""
+    return _process.context
 
 
 def get_current() -> Context:
-    """The running node of this process, started now where it starts on first use; `MisuseError`
-    outside of a job."""
-    if _slot.current is None and _slot.starter is not None:
-        _slot.starter()
-    if _slot.current is None:
-        raise MisuseError(_slot.absent)
-    return _slot.current
+    """Return the context of the node, and start that if it is set to start on first use.
+
+    Raise `MisuseError` outside of a job.
+    """
+    if _process.context is None and _process.start_node is not None:
+        _process.start_node()
+    if _process.context is None:
+        raise MisuseError(_process.no_node_message)
+    return _process.context
 
 
-def fetch_roles(wanted: str) -> Mapping[str, list[ActorInfo]]:
-    """The job's actors by role. The master is asked if the role `wanted` is not known, unless that would block the loop."""
-    here = get_current()
-    if (
-        wanted not in here.directory.roles()
-        and here.control
-        and not here.endpoint.mailbox.is_loop_thread()
-    ):
-        from runtime.base import futures  # It imports asyncio, which a script may never need.
+def start_on_first_use(starter: Callable[[], None] | None, absent: str = _NOT_IN_A_JOB) -> None:
+    """Have `get_current` call `starter` if no node runs. It must start one and install its context.
 
-        futures.run(here.control.refresh(), here.loop)
-    return here.directory.roles()
+    If `starter` is None, `get_current` raises an error with the message `absent` instead.
+    """
+    _process.start_node = starter
+    _process.no_node_message = absent
+
+
+def set_unclaimed_spec(spec: Any) -> None:
+    """Keep the `WorkerSpec` from which the program may create its own node. None forbids that."""
+    _process.unclaimed_spec = spec
+
+
+def get_unclaimed_spec() -> Any:
+    """Return the `WorkerSpec` from which the program may create its own node, or None."""
+    return _process.unclaimed_spec
+
+
+def set_identity(spec: Any) -> None:
+    """Keep the `WorkerSpec` that says which actor this process is, whether or not its node runs."""
+    _process.identity = spec
+
+
+def get_identity() -> Any:
+    """Return the `WorkerSpec` of this process, or None outside of a job."""
+    return _process.identity
+
+
+def fetch_roles(needed_role: str) -> Mapping[str, list[ActorInfo]]:
+    """Return the job's actors by role.
+
+    If `needed_role` is not known here, it may be new, so the master is asked first. That is skipped
+    on the peer loop, which must not block.
+    """
+    context = get_current()
+    is_known = needed_role in context.directory.roles()
+    if not is_known and context.control and not context.endpoint.mailbox.is_loop_thread():
+        # This imports asyncio, which a script may never need.
+        from runtime.calls.peer_loop import run_blocking
+
+        refresh = context.control.refresh()
+        run_blocking(refresh, context.loop, "looking up a role", "`await asyncio.to_thread(...)`")
+    return context.directory.roles()

@@ -1,9 +1,13 @@
-"""Finds plain handlers that wait for each other.
+"""Find deadlocks among sync handlers that wait for each other.
 
-Plain handlers of a process run one at a time, so a call that queues behind one that waits for this very call would wait for ever.
-While a plain handler waits and others queue behind it, its process asks, again and again, along the calls that it waits for:
-each process passes the question on to what the asked handler waits for in turn. A question that comes back to a call which queues
-behind the handler that it is about has found a cycle, and has the names of all on it. Nothing is kept for that on the way.
+The sync handlers of a process run one at a time. A call never starts if it queues behind a handler
+that waits, perhaps through other processes, for this very call.
+
+Such cycles are found by edge chasing. While a sync handler waits and other calls queue behind it,
+its process repeatedly sends a *probe* along the calls that it waits for. Each process forwards the
+probe along the calls that its own handler waits for. If the probe reaches a call that queues behind
+the *initiator*, the handler that sent it first, that call fails with the names of the whole cycle.
+The probe carries its path, so no process keeps any state for it.
 """
 
 from __future__ import annotations
@@ -12,95 +16,120 @@ import asyncio
 from collections.abc import Callable
 
 from runtime.calls.caller import Caller
-from runtime.calls.incoming import OVER, RUNNING, ConcurrencyLimit, IncomingCall
+from runtime.calls.incoming import CLOSED, RUNNING, ConcurrencyLimit, IncomingCall
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.errors import MisuseError
 from runtime.wire.codec import encode_arguments
 
-ASK = RESERVED_PREFIX + "waits"
+PROBE = RESERVED_PREFIX + "waits"
+"""The method that receives probes."""
 
-FIRST_S = 0.1
-"""After so long a wait is asked about, and again after twice the time, up to `AGAIN_S`."""
-AGAIN_S = 2.0
-MOST_HANDLERS = 50
-"""That a question passes."""
+FIRST_PROBE_DELAY_S = 0.1
+"""How long a handler waits before its first probe is sent. Each further delay is twice as long."""
+
+MAX_PROBE_DELAY_S = 2.0
+"""The longest delay between two probes."""
+
+MAX_PATH_LENGTH = 50
+"""A probe is dropped after it has passed this many handlers."""
+
+_MAX_NAME_LENGTH = 200
+"""The name of a handler in a probe's path is cut to this many characters."""
 
 
-class CycleWatch:
-    """Asks about the handlers of the lane `plain`. `fail` is told the queued call that can never start."""
+class CycleDetector:
+    """Sends and forwards the probes of one process. It runs on the peer loop."""
 
     def __init__(
         self,
         owner: str,
-        plain: ConcurrencyLimit,
+        sync_limit: ConcurrencyLimit,
         caller: Caller,
         mailbox: Mailbox,
         fail: Callable[[IncomingCall, MisuseError], None],
     ) -> None:
-        self._owner, self._plain, self._caller, self._fail = owner, plain, caller, fail
-        self._mailbox, self._loop = mailbox, mailbox.loop
+        """Watch the handlers of `sync_limit`, and pass a call that can never start to `fail`."""
+        self._owner = owner
+        self._sync_limit = sync_limit
+        self._caller = caller
+        self._fail = fail
+        self._mailbox = mailbox
+        self._loop = mailbox.loop
         self._timer: asyncio.TimerHandle | None = None
 
-    def blocked(self, call: IncomingCall) -> None:
-        """From any thread: the handler of `call` has begun to wait."""
-        if call.lane is self._plain:
-            self._mailbox.run(self._blocked, call)
+    def on_wait(self, call: IncomingCall) -> None:
+        """Start to watch a handler that has begun to wait. Any thread may call this."""
+        if call.limit is self._sync_limit:
+            self._mailbox.run(self._start_watching, call)
 
-    def _blocked(self, call: IncomingCall) -> None:
-        if self._plain.holder is call and self._timer is None:
-            self._look_later(call, FIRST_S)
+    def on_probe(self, call: IncomingCall, initiator: str, path: list[str]) -> None:
+        """Fail `call` if it queues behind `initiator`, or else forward the probe.
 
-    def close(self) -> None:
-        """Ask nothing more."""
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _look_later(self, call: IncomingCall, wait_s: float) -> None:
-        self._timer = self._loop.call_later(wait_s, self._look, call, wait_s)
-
-    def _look(self, call: IncomingCall, waited_s: float) -> None:
-        self._timer = None
-        holder = self._plain.holder
-        if holder is None or not holder.waits:
+        `path` names the handlers that the probe has passed.
+        """
+        # A running call depends on its own handler, and a queued one on the handler ahead of it.
+        blocker = None
+        if call.state == RUNNING:
+            blocker = call
+        elif call.limit is not None and len(call.limit):
+            blocker = call.limit.holder
+        if blocker is None or call.state == CLOSED or len(path) > MAX_PATH_LENGTH:
             return
-        if holder is not call:  # it has not waited for long
-            self._look_later(holder, FIRST_S)
-            return
-        if len(self._plain):
-            self._ask(call, _token(call), [self._label(call)])
-        self._look_later(call, min(2 * waited_s, AGAIN_S))
 
-    def asked(self, call: IncomingCall, token: str, path: list[str]) -> None:
-        """What does `call` wait for? `token`: whom the question is about; `path`: whom it has passed."""
-        holder = call if call.state == RUNNING else call.lane.holder if call.lane else None
-        if holder is None or call.state == OVER or len(path) > MOST_HANDLERS:
-            return
-        label = self._label(call)
-        if holder is not call and _token(holder) == token and call in self._plain:
-            cycle = " -> ".join([*path, label])
+        name = self._name_handler(call)
+        is_queued = blocker is not call
+        if is_queued and _identify(blocker) == initiator and call in self._sync_limit:
+            cycle = " -> ".join([*path, name])
             reason = (
                 f"a cycle of plain handlers that wait for each other: {cycle}; plain handlers run "
-                "one at a time, so none of these can go on. Make one of them `async def`, or let it "
-                "return before it calls"
+                "one at a time, so none of these can go on. Make one of them `async def`, or let "
+                "it return before it calls"
             )
             self._fail(call, MisuseError(reason))
             return
+        if is_queued:
+            name += f" (queued behind {self._name_handler(blocker)})"
+        self._send_probes(blocker, initiator, [*path, name])
+
+    def close(self) -> None:
+        """Stop sending probes."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _start_watching(self, call: IncomingCall) -> None:
+        if self._sync_limit.holder is call and self._timer is None:
+            self._schedule_check(call, FIRST_PROBE_DELAY_S)
+
+    def _schedule_check(self, call: IncomingCall, delay_s: float) -> None:
+        self._timer = self._loop.call_later(delay_s, self._check, call, delay_s)
+
+    def _check(self, call: IncomingCall, last_delay_s: float) -> None:
+        """Send probes if the handler of `call` still waits while others queue behind it."""
+        self._timer = None
+        holder = self._sync_limit.holder
+        if holder is None or not holder.list_waits():
+            return
         if holder is not call:
-            label += f" (queued behind {self._label(holder)})"
-        self._ask(holder, token, [*path, label])
+            # Another handler runs by now, and it has not waited for long.
+            self._schedule_check(holder, FIRST_PROBE_DELAY_S)
+            return
+        if len(self._sync_limit):
+            self._send_probes(call, _identify(call), [self._name_handler(call)])
+        self._schedule_check(call, min(2 * last_delay_s, MAX_PROBE_DELAY_S))
 
-    def _ask(self, handler: IncomingCall, token: str, path: list[str]) -> None:
-        for calls in handler.waits:
+    def _send_probes(self, handler: IncomingCall, initiator: str, path: list[str]) -> None:
+        """Send a probe along each unanswered call that `handler` waits for."""
+        for calls in handler.list_waits():
             for awaited in list(calls):
-                if awaited.link is not None and awaited.waiter is not None:
-                    question = encode_arguments([token, path, awaited.id])
-                    self._caller.cast(awaited.target, ASK, question, handler)
+                if awaited.link is not None and awaited.callback is not None:
+                    probe = encode_arguments([initiator, path, awaited.id])
+                    self._caller.cast(awaited.target, PROBE, probe, parent=handler)
 
-    def _label(self, call: IncomingCall) -> str:
-        return f"{self._owner}.{call.exported.name}"[:200]
+    def _name_handler(self, call: IncomingCall) -> str:
+        return f"{self._owner}.{call.method.name}"[:_MAX_NAME_LENGTH]
 
 
-def _token(call: IncomingCall) -> str:
-    """Tells handlers apart: no caller uses an id twice."""
+def _identify(call: IncomingCall) -> str:
+    """Return an id for `call` that is unique in the job, since no caller uses a call id twice."""
     return f"{call.link.peer} {call.id}"

@@ -1,4 +1,4 @@
-"""What a process knows about the others of its job: who is planned, where they are, what became of them."""
+"""Declare how a process looks up the others of its job: their plan, addresses and exit causes."""
 
 from __future__ import annotations
 
@@ -7,12 +7,18 @@ from typing import NamedTuple, Protocol
 
 from runtime.job import ActorInfo
 
+CAUSE_LEFT = "left"
+"""The exit cause of a process that has left the job because its program returned."""
+
+CAUSE_UNKNOWN = "connection lost"
+"""The `PeerLostError.cause` of a call whose link has ended while its callee may still live."""
+
 
 class PeerAddress(NamedTuple):
-    """One process start of an actor: where it listens, and who it is."""
+    """The identity of one process, and the address at which it listens."""
 
     peer: str
-    """Id of the process: "<actor name>.<incarnation>"."""
+    """The id of the process: "<actor name>.<incarnation>"."""
     address: str
     role: str = ""
     rank: int = -1
@@ -21,18 +27,22 @@ class PeerAddress(NamedTuple):
 
 
 class Directory(Protocol):
-    """Implemented by `control.client`."""
+    """The job's knowledge of its actors. `control.client.ControlClient` implements it."""
 
     def roles(self) -> Mapping[str, list[ActorInfo]]:
-        """Every planned actor by role, in rank order: known from the plan, running or not."""
+        """Return every planned actor, whether it runs or not, by role and in rank order."""
         ...
 
     async def resolve(self, name: str) -> PeerAddress:
-        """Where the actor `name` is. Waits while it starts or restarts; raises `PeerLostError` when it
-        is gone for good, `MisuseError` (listing what there is) when the job has no such actor."""
+        """Return the address of the actor `name`, and wait for it while it starts or restarts.
+
+        Raise `PeerLostError` if it is gone for good, and `MisuseError` if there is no such actor.
+        """
         ...
 
     async def fetch_exit_cause(self, peer: str) -> str | None:
-        """After a link broke: the cause of that process's death in words ("SIGKILL", "exit 1"), once it
-        is known (bounded by about two seconds), or None if it is alive as far as anybody knows."""
+        """Return why a process whose link broke has died, such as "SIGKILL" or "exit 1".
+
+        Return None if nobody has reported its death within about two seconds.
+        """
         ...

@@ -1,4 +1,4 @@
-"""Makes a stub without `@remote` raise when it is called, where it would give None.
+"""Make a stub without `@remote` raise when it is called, instead of silently returning None.
 
 `def generate(prompts): ...` only lends its name to `@rpc(generate)` and `group.call(generate)`. It
 names no role, so calling it can reach nobody. A caller may never import the provider, so such stubs
@@ -15,9 +15,14 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import FunctionType, ModuleType
 from typing import Any
 
-_MODULE = "remote_call"
+_STUB_MODULE = "remote_call"
+"""The name of the modules in which programs keep their stubs."""
+
 _PLACEHOLDER = "the message"
-_DOING_NOTHING = ("RESUME", "NOP", "RETURN_GENERATOR", "POP_TOP", "RETURN_VALUE")
+"""The constant in the code of `_refuse` that `guard` replaces with the real message."""
+
+_EMPTY_BODY_OPCODES = ("RESUME", "NOP", "RETURN_GENERATOR", "POP_TOP", "RETURN_VALUE")
+"""The instructions that an empty function may have, besides loading None."""
 
 
 def guard(stub: object) -> None:
@@ -31,24 +36,30 @@ def guard(stub: object) -> None:
         f"{stub.__module__}.{name} is a stub that names no role, so calling it reaches nobody. Put "
         f'@runtime.remote("role") above it, or write RoleGroup("role").call({name}, ...)'
     )
-    template = _refuse_async.__code__ if inspect.iscoroutinefunction(stub) else _refuse.__code__
-    constants = tuple(message if one == _PLACEHOLDER else one for one in template.co_consts)
+    template = _refuse.__code__
+    if inspect.iscoroutinefunction(stub):
+        template = _refuse_async.__code__
+    constants = list(template.co_consts)
+    constants[constants.index(_PLACEHOLDER)] = message
+
+    # The new code takes any arguments, so keep the signature for those who inspect the stub.
     vars(stub)["__signature__"] = inspect.signature(stub)
-    # In place, since callers may have imported the function by name.
-    stub.__code__ = template.replace(co_consts=constants, co_name=name, co_qualname=name)
+    # Change the function in place, since callers may have imported it by name.
+    stub.__code__ = template.replace(co_consts=tuple(constants), co_name=name, co_qualname=name)
 
 
-def watch(enabled: bool) -> None:
+def watch_imports(enabled: bool) -> None:
     """Guard the stubs of the modules called `remote_call`: those imported now, and later ones."""
     if _FINDER in sys.meta_path:
         sys.meta_path.remove(_FINDER)
     if not enabled:
         return
-    # Directly before the finder that it stands in for, so that all others keep their turn.
+    # Ours goes directly before the finder that it stands in for, so all others keep their turn.
     finders: list[Any] = sys.meta_path
-    finders.insert(finders.index(PathFinder) if PathFinder in finders else len(finders), _FINDER)
+    position = finders.index(PathFinder) if PathFinder in finders else len(finders)
+    finders.insert(position, _FINDER)
     for name, module in sys.modules.copy().items():
-        if name.rpartition(".")[2] == _MODULE and module is not None:
+        if name.rpartition(".")[2] == _STUB_MODULE and module is not None:
             _guard_module(module)
 
 
@@ -59,11 +70,11 @@ def _guard_module(module: ModuleType) -> None:
 
 
 def _is_empty(function: FunctionType) -> bool:
-    """Tell whether the body is `...`, `pass` or a docstring."""
+    """Return whether the body of `function` is only `...`, `pass` or a docstring."""
     for instruction in dis.get_instructions(function):
         name = instruction.opname
-        gives_none = name in ("LOAD_CONST", "RETURN_CONST") and instruction.argval is None
-        if not gives_none and name not in _DOING_NOTHING:
+        loads_none = name in ("LOAD_CONST", "RETURN_CONST") and instruction.argval is None
+        if not loads_none and name not in _EMPTY_BODY_OPCODES:
             return False
         if name in ("RETURN_VALUE", "RETURN_CONST"):
             return True
@@ -85,22 +96,27 @@ async def _refuse_async(*args: Any, **kwargs: Any) -> None:
     raise MisuseError("the message")
 
 
-class _Loader(SourceFileLoader):
+class _StubModuleLoader(SourceFileLoader):
+    """Imports a module as usual, and then guards its stubs."""
+
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         _guard_module(module)
 
 
-class _Finder:
+class _StubModuleFinder:
+    """An import hook that has the modules called `remote_call` loaded by `_StubModuleLoader`."""
+
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name.rpartition(".")[2] != _MODULE:
+        """Return the spec of a stub module, or None to leave a module to the other finders."""
+        if name.rpartition(".")[2] != _STUB_MODULE:
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:
-            spec.loader = _Loader(name, spec.loader.path)
+            spec.loader = _StubModuleLoader(name, spec.loader.path)
         return spec
 
 
-_FINDER = _Finder()
+_FINDER = _StubModuleFinder()

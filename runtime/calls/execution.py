@@ -1,13 +1,14 @@
-"""Running handlers: async ones on an event loop, plain ones on their thread, generators item by item.
+"""Run the handlers of incoming calls: async ones on an event loop, and sync ones on a thread.
 
-    taken ─┬─ async ── (its lane, with `concurrency`) ── task on the user loop ─┬─ peer loop
-           └─ plain ── the plain lane ── handler thread ────────────────────────┘
+    submit ─┬─ async ── its limit, if it has one ── `_run_async`, a task on the user loop
+            └─ sync ─── the limit of one ────────── `_run_on_thread`, on the handler thread
 
-The runtime's own async handlers stay on the peer loop, as do all of an endpoint without a user loop.
+Both ways lead to `_invoke_handler`, which decodes the arguments and calls the user's function. The
+runtime's own async handlers stay on the peer loop, as do all of an endpoint without a user loop.
 
-*Over* and *ended* are two things: a call that is over gets no answer any more, while its handler may
-still run (a plain one cannot be stopped) and holds its place in the lane until it has ended. Who is
-answered, and when a call is over, is decided in `serving`.
+A call may be *closed* long before its handler has *ended*. A closed call gets no answer any more,
+but a sync handler cannot be stopped, and counts against its limit until it returns. `callee`
+decides when a call is closed, and sends the answers.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from runtime.base import futures, gpu, limits
 from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import gpu_staging, user_loop
 from runtime.calls.handler_context import current_handler
-from runtime.calls.incoming import OVER, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
+from runtime.calls.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
 from runtime.calls.mailbox import Mailbox
-from runtime.calls.method import ExportedMethod, check_arguments
-from runtime.calls.stream_producer import END
+from runtime.calls.method_table import ExportedMethod, find_argument_error
+from runtime.calls.stream_producer import END_OF_STREAM
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
 from runtime.wire import codec
 
@@ -36,435 +37,502 @@ logger = logging.getLogger(__name__)
 
 _BLOCKED_S = 10.0
 """A call that has waited this long for the user loop is reported."""
-_WIND_UP_S = 1.0
+
+_CLOSE_TIMEOUT_S = 1.0
+"""How long `close` waits for the cancelled handlers on the user loop."""
+
+_Tasks = dict[asyncio.Task[None], None]
+"""An ordered set of the tasks that run handlers on one loop."""
+
+
+class CallRefused(RuntimeFault):
+    """Wraps an error that reaches the caller as itself, and not as a `RemoteError`.
+
+    It marks failures that the runtime has found, as opposed to what the user's handler raised.
+    """
+
+    def __init__(self, fault: RuntimeFault) -> None:
+        super().__init__(str(fault))
+        self.fault = fault
 
 
 class ExecutionSettings(NamedTuple):
-    """Where handlers run. See `Endpoint` for the fields."""
+    """The settings that decide where handlers run. `Endpoint` explains each."""
 
     runner: SyncRunner
     prepare: Callable[[], None] | None
     has_user_loop: bool
 
 
-class Callers(Protocol):
-    """Whom `HandlerExecutor` tells what happens to calls (`serving`)."""
+class ExecutionListener(Protocol):
+    """Receives the progress of handlers from a `HandlerExecutor`. `callee.Callee` implements it."""
 
-    def begun(self, call: IncomingCall) -> None:
-        """The handler of `call`, which may have a long way to go, has begun."""
+    def on_handler_started(self, call: IncomingCall) -> None:
+        """Handle the start of a call that has `reports_start` set."""
 
-    def ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
-        """It gave `value`, or raised `error`."""
+    def on_handler_ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        """Handle the encoded `value` that a handler has returned, or the `error` that it raised."""
 
     def reply_from_thread(self, call: IncomingCall, value: Any) -> bool:
-        """Answer from outside the peer loop, instead of `ended`. Return whether it could."""
+        """Try to answer from the handler's thread. If that works, `on_handler_ended` is skipped."""
         ...
 
-    def give_up(self, call: IncomingCall) -> None:
-        """`call` is past its deadline."""
+    def abandon(self, call: IncomingCall) -> None:
+        """Close a call whose deadline has passed before its handler could begin."""
 
 
 class HandlerExecutor:
-    """Starts calls in their lanes. Its methods run on the peer loop, unless they say otherwise."""
+    """Starts the handler of each call in its turn, on the right thread or loop.
+
+    Its methods run on the peer loop, unless they or their section say otherwise.
+    """
 
     def __init__(
         self,
         owner: str,
         mailbox: Mailbox,
-        venues: ExecutionSettings,
+        settings: ExecutionSettings,
         stage: Callable[[codec.Encoded], codec.Encoded],
-        callers: Callers,
+        listener: ExecutionListener,
     ) -> None:
-        self.owner = owner
+        self._owner = owner
         self._mailbox = mailbox
         self._loop = mailbox.loop
-        self._runner = venues.runner
-        self._prepare = venues.prepare
-        self._has_user_loop = venues.has_user_loop
-        self._user_loop: user_loop.UserLoop | None = None
-        """None until the first call for it has come."""
-        self._handed_over: dict[IncomingCall, float] = {}
-        """The calls that the user loop has not begun yet, and since when they wait."""
-        self._watch: asyncio.TimerHandle | None = None
+        self._runner = settings.runner
+        self._prepare = settings.prepare
+        self._has_user_loop = settings.has_user_loop
         self._stage = stage
-        self._callers = callers
-        self.plain = ConcurrencyLimit(1)
-        self._lanes: dict[str, ConcurrencyLimit] = {}
-        self._pools: dict[str, ThreadRunner] = {}
-        self._tasks: dict[asyncio.Task[None], None] = {}
-        """The handlers on the peer loop."""
-        self._user_tasks: dict[asyncio.Task[None], None] = {}
-        self._closed = False
+        self._listener = listener
+        self.sync_limit = ConcurrencyLimit(1)
+        """The limit that all sync handlers share, unless they have a `concurrency` of their own."""
+        self._limits: dict[str, ConcurrencyLimit] = {}
+        """The limits of the methods that have a `concurrency`, by name."""
+        self._thread_pools: dict[str, ThreadRunner] = {}
+        """The threads of the sync methods that have a `concurrency`, by name."""
+        self._user_loop: user_loop.UserLoop | None = None
+        """None until the first call for the user loop has come."""
+        self._posted_at: dict[IncomingCall, float] = {}
+        """The calls that the user loop has not begun yet, and the times when they were posted."""
+        self._blocked_timer: asyncio.TimerHandle | None = None
+        self._peer_loop_tasks: _Tasks = {}
+        self._user_loop_tasks: _Tasks = {}
+        self._is_closed = False
 
-    def take(self, call: IncomingCall) -> None:
-        """Run `call`, in its turn."""
-        exported: ExportedMethod = call.exported
-        if not exported.is_async and exported.thread:
-            self._queue_plain(call)
-        elif exported.concurrency is None:
-            self._step(call)
+    def submit(self, call: IncomingCall) -> None:
+        """Run the handler of `call` as soon as its concurrency limit allows."""
+        method = call.method
+        if not method.is_async and method.thread:
+            self._queue_for_thread(call)
+        elif method.concurrency is None:
+            self._dispatch_to_loop(call)
         else:
-            lane = self._lanes.get(exported.name)
-            if lane is None:
-                lane = self._lanes[exported.name] = ConcurrencyLimit(exported.concurrency)
-            lane.queue(call)
-            self._advance(lane)
+            limit = self._limits.get(method.name)
+            if limit is None:
+                limit = ConcurrencyLimit(method.concurrency)
+                self._limits[method.name] = limit
+            limit.enqueue(call)
+            self._dispatch_queued(limit)
 
-    def stop(self, call: IncomingCall) -> None:
-        """`call` is over: if it queues it never starts, if it runs and is async it is cancelled."""
-        started = call.lane is None or not call.lane.claim(call)
+    def cancel(self, call: IncomingCall) -> None:
+        """Stop the work for a closed call, as far as that is possible.
+
+        A queued call never starts, an async handler is cancelled, and a generator is closed.
+        """
+        has_left_queue = call.limit is None or not call.limit.claim(call)
         if call.stream is not None and call.stream.generator is not None:
-            if call.stream.idle or not started:
+            # A sync generator that is making an item is closed later, by `_on_thread_done`.
+            if call.stream.is_paused or not has_left_queue:
                 self._close_generator(call)
-        elif started and self._is_for_user_loop(call.exported):
+        elif has_left_queue and self._runs_on_user_loop(call.method):
             if self._user_loop is not None:
                 self._user_loop.post(_cancel_task, call)
-        elif started:
+        elif has_left_queue:
             _cancel_task(call)
 
-    def has_begun(self, call: IncomingCall) -> bool:
-        """Tell whether the handler of `call` runs."""
-        return call.state == RUNNING and call not in self._handed_over
+    def resume_stream(self, call: IncomingCall) -> None:
+        """Let a paused sync generator go on, if its consumer has taken enough items."""
+        if call.stream.is_paused and call.stream.may_produce:
+            call.stream.is_paused = False
+            self._queue_for_thread(call)
 
-    def go_on(self, call: IncomingCall) -> None:
-        """Items of the stream `call` were taken: a plain generator that waited for that makes more."""
-        if call.stream.idle and call.stream.open:
-            call.stream.idle = False
-            self._queue_plain(call)
+    def has_started(self, call: IncomingCall) -> bool:
+        """Return whether the handler of `call` is running."""
+        return call.state == RUNNING and call not in self._posted_at
 
-    def queued(self) -> int:
-        """Calls that wait for their turn."""
-        in_lanes = len(self.plain) + sum(map(len, self._lanes.values()))
-        return in_lanes + len(self._handed_over)
+    def count_queued(self) -> int:
+        """Count the calls that wait for their limit or for the user loop."""
+        queued_at_limits = len(self.sync_limit) + sum(map(len, self._limits.values()))
+        return queued_at_limits + len(self._posted_at)
 
-    def encode(self, call: IncomingCall, value: Any, wait_for_gpu: bool = True) -> codec.Encoded:
-        """On any thread: a copy of what a handler gave, ready to be sent; the handler may change it afterwards. Raises
-        `CallRefused` for what cannot be sent."""
-        if call.exported.raw and type(value) is codec.Encoded:
-            return value
-        try:
-            encoded = codec.encode(
-                value,
-                pickle=call.exported.pickle,
-                what="its result",
-                wait_for_gpu=wait_for_gpu,
-                for_staging=True,
-            )
-            return self._stage(encoded)
-        except MisuseError as error:
-            raise self._refuse_result(call, error) from error
-
-    async def _encode_on_loop(self, call: IncomingCall, value: Any) -> codec.Encoded:
-        """Encode `value` as it is now, and let the loop go on until its GPU tensors are copied."""
-        encoded = self.encode(call, value, wait_for_gpu=False)
-        staging = gpu_staging.find_staging(encoded.buffers) if encoded.buffers else None
-        if staging is None:
-            return encoded
-        try:
-            await asyncio.wrap_future(staging)
-        except MisuseError as error:
-            raise self._refuse_result(call, error) from error
-        return gpu_staging.complete(encoded)
-
-    def _refuse_result(self, call: IncomingCall, error: MisuseError) -> CallRefused:
-        return CallRefused(MisuseError(f"{self.label(call)}(): {error}"))
-
-    def label(self, call: IncomingCall) -> str:
-        """The name of a handler in texts."""
-        return f"{self.owner}.{call.exported.name}"
+    def name_handler(self, call: IncomingCall) -> str:
+        """Return the name by which messages refer to the handler, such as "actor-0.step"."""
+        return f"{self._owner}.{call.method.name}"
 
     async def close(self) -> None:
-        """Return once the async handlers have ended."""
-        self._closed = True
-        for pool in self._pools.values():
+        """Stop the thread pools, cancel the async handlers, and wait until these have ended."""
+        self._is_closed = True
+        for pool in self._thread_pools.values():
             pool.stop()
-        tasks = list(self._tasks)
+        tasks = list(self._peer_loop_tasks)
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        if self._watch is not None:
-            self._watch.cancel()
+
+        if self._blocked_timer is not None:
+            self._blocked_timer.cancel()
         if self._user_loop is not None:
             # The wait has a limit, since a handler may be blocking that loop.
-            ended = asyncio.wrap_future(self._user_loop.cancel_handler_tasks())
-            await asyncio.wait([ended], timeout=_WIND_UP_S)
-            ended.cancel()
+            tasks_ended = asyncio.wrap_future(self._user_loop.cancel_handler_tasks())
+            await asyncio.wait([tasks_ended], timeout=_CLOSE_TIMEOUT_S)
+            tasks_ended.cancel()
+
+    def _fail_to_start(self, call: IncomingCall, error: Exception) -> None:
+        fault = RuntimeFault(f"{self.name_handler(call)}() cannot begin: {limits.explain(error)}")
+        self._listener.on_handler_ended(call, None, CallRefused(fault))
+
+    # -- calling the handler, on the thread and in the context that it runs in ------------------
 
     def _prepare_thread(self, call: IncomingCall) -> None:
         """Prepare the calling thread for the user's code of `call`."""
-        if self._prepare is not None and not call.exported.on_peer_loop:
+        if self._prepare is not None and not call.method.on_peer_loop:
             self._prepare()
 
-    def _enter(self, call: IncomingCall) -> Any:
-        """Call the handler, on the thread and in the context that it runs in."""
-        (body, buffers), call.parcel = call.parcel, None
-        if call.exported.raw:
-            return call.exported.function(codec.Encoded(body, buffers))
+    def _invoke_handler(self, call: IncomingCall) -> Any:
+        """Decode the arguments of `call`, call its handler, and return what that returns."""
+        body, buffers = call.payload
+        call.payload = None
+        method = call.method
+        if method.raw:
+            return method.function(codec.Encoded(body, buffers))
+
         try:
-            args, kwargs = codec.decode_arguments(body, buffers, pickle=call.exported.pickle)
+            args, kwargs = codec.decode_arguments(body, buffers, pickle=method.pickle)
         except WireError as error:
-            text = f"{self.label(call)}(): its arguments cannot be read there: {error}"
+            text = f"{self.name_handler(call)}(): its arguments cannot be read there: {error}"
             raise CallRefused(ArgumentError(text)) from error
+
         try:
-            return call.exported.function(*args, **kwargs)
+            return method.function(*args, **kwargs)
         except TypeError as error:
-            # Arguments that do not fit are found by calling: binding them first would cost every
-            # call. When nothing of the function ran, the traceback ends here.
+            # Arguments that do not fit are found by calling, since binding them first would slow
+            # every call. If none of the function has run, the traceback ends in this frame.
             if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
                 raise
-            wrong = check_arguments(self.owner, call.exported, args, kwargs)
-            if wrong is None:
+            argument_error = find_argument_error(self._owner, method, args, kwargs)
+            if argument_error is None:
                 raise
-            raise CallRefused(wrong) from None
+            raise CallRefused(argument_error) from None
 
-    # -- on the way to an event loop ----------------------------------------------------------
+    def _encode_result(
+        self, call: IncomingCall, value: Any, wait_for_gpu: bool = True
+    ) -> codec.Encoded:
+        """Encode and copy a handler's result, which the handler may then change.
 
-    def _is_for_user_loop(self, exported: ExportedMethod) -> bool:
-        is_for_loop = exported.is_async or not exported.thread
-        return self._has_user_loop and is_for_loop and not exported.on_peer_loop
+        Raise `CallRefused` if it cannot be sent.
+        """
+        if call.method.raw and type(value) is codec.Encoded:
+            return value
+        try:
+            payload = codec.encode(
+                value,
+                pickle=call.method.pickle,
+                what="its result",
+                wait_for_gpu=wait_for_gpu,
+                for_staging=True,
+            )
+            return self._stage(payload)
+        except MisuseError as error:
+            raise self._build_result_refusal(call, error) from error
 
-    def _advance(self, lane: ConcurrencyLimit) -> None:
-        while not self._closed and (call := lane.next()) is not None:
-            if lane.start(call):
-                self._step(call)
+    async def _encode_result_async(self, call: IncomingCall, value: Any) -> codec.Encoded:
+        """Encode `value` as it is now, and let the loop go on until its GPU tensors are copied."""
+        payload = self._encode_result(call, value, wait_for_gpu=False)
+        staging = gpu_staging.find_staging(payload.buffers) if payload.buffers else None
+        if staging is None:
+            return payload
+        try:
+            await asyncio.wrap_future(staging)
+        except MisuseError as error:
+            raise self._build_result_refusal(call, error) from error
+        return gpu_staging.complete_payload(payload)
 
-    def _step(self, call: IncomingCall) -> None:
+    def _build_result_refusal(self, call: IncomingCall, error: MisuseError) -> CallRefused:
+        return CallRefused(MisuseError(f"{self.name_handler(call)}(): {error}"))
+
+    # -- dispatching to an event loop -----------------------------------------------------------
+
+    def _runs_on_user_loop(self, method: ExportedMethod) -> bool:
+        runs_on_a_loop = method.is_async or not method.thread
+        return self._has_user_loop and runs_on_a_loop and not method.on_peer_loop
+
+    def _dispatch_queued(self, limit: ConcurrencyLimit) -> None:
+        """Start as many of the calls that queue for `limit` as it allows."""
+        while not self._is_closed:
+            call = limit.find_startable()
+            if call is None:
+                return
+            if limit.start(call):
+                self._dispatch_to_loop(call)
+
+    def _dispatch_to_loop(self, call: IncomingCall) -> None:
+        """Start the handler of `call` on the peer loop, or post it to the user loop."""
         call.state = RUNNING
-        if not self._is_for_user_loop(call.exported):
-            self._start(call, self._loop, self._tasks)
+        if not self._runs_on_user_loop(call.method):
+            self._start_on_loop(call, self._loop, self._peer_loop_tasks)
             return
         try:
-            self._hand_over(call)
-        except (OSError, RuntimeError) as error:  # The first call makes the loop and its thread.
-            self._handed_over.pop(call, None)
-            if call.lane is not None:
-                call.lane.finish(call)
+            self._post_to_user_loop(call)
+        except (OSError, RuntimeError) as error:
+            # The first call creates the user loop and its thread, which a limit may forbid.
+            self._posted_at.pop(call, None)
+            if call.limit is not None:
+                call.limit.finish(call)
             self._fail_to_start(call, error)
 
-    def _fail_to_start(self, call: IncomingCall, error: Exception) -> None:
-        fault = RuntimeFault(f"{self.label(call)}() cannot begin: {limits.explain(error)}")
-        self._callers.ended(call, None, CallRefused(fault))
-
-    def _hand_over(self, call: IncomingCall) -> None:
+    def _post_to_user_loop(self, call: IncomingCall) -> None:
         if self._user_loop is None:
             self._user_loop = user_loop.get()
-        if self._watch is None:
-            self._watch = self._loop.call_later(_BLOCKED_S, self._warn_if_blocked)
-        self._handed_over[call] = self._loop.time()
+        if self._blocked_timer is None:
+            self._blocked_timer = self._loop.call_later(_BLOCKED_S, self._warn_if_blocked)
+        self._posted_at[call] = self._loop.time()
         self._user_loop.post(self._start_on_user_loop, call)
 
     def _warn_if_blocked(self) -> None:
-        """Say once what keeps the user loop from beginning calls."""
+        """Log once which code keeps the user loop from beginning calls, if there is any."""
         assert self._user_loop is not None
-        oldest = next(iter(self._handed_over.copy().items()), None)
+        oldest = next(iter(self._posted_at.copy().items()), None)
         if oldest is None:
-            self._watch = None
+            self._blocked_timer = None
             return
-        call, since = oldest
-        left_s = since + _BLOCKED_S - self._loop.time()
-        if left_s > 0:
-            self._watch = self._loop.call_later(left_s, self._warn_if_blocked)
+        call, posted_at = oldest
+        seconds_left = posted_at + _BLOCKED_S - self._loop.time()
+        if seconds_left > 0:
+            self._blocked_timer = self._loop.call_later(seconds_left, self._warn_if_blocked)
             return
+        # The expired timer stays in place, so that no later call sets another one.
         logger.warning(
             "%s() has waited for %g s to begin, since other async code of this process does not "
             "await. Move what blocks into asyncio.to_thread() or a plain method. It is in:\n%s",
-            self.label(call),
+            self.name_handler(call),
             _BLOCKED_S,
             self._user_loop.format_stack().rstrip(),
         )
 
-    def _free_place(self, call: IncomingCall, lane: ConcurrencyLimit) -> None:
-        lane.finish(call)
-        self._advance(lane)
+    def _release_limit(self, call: IncomingCall, limit: ConcurrencyLimit) -> None:
+        limit.finish(call)
+        self._dispatch_queued(limit)
 
-    # -- on the handler's event loop ----------------------------------------------------------
+    # -- on the handler's event loop ------------------------------------------------------------
 
-    def _on_peer_loop(self, work: Callable[..., None], *args: Any) -> None:
+    def _run_on_peer_loop(self, work: Callable[..., None], *args: Any) -> None:
         with suppress(Closed):  # The handler has outlived its endpoint.
             self._mailbox.run(work, *args)
 
     def _start_on_user_loop(self, call: IncomingCall) -> None:
+        """Start a call that was posted to the user loop, unless it has been closed meanwhile."""
         assert self._user_loop is not None
         if self._user_loop.is_lent and gpu.get_selected() is None:
             # An async `run` may have set a device, and the handler's `to_thread` has to follow.
             gpu.adopt_main_threads_choice()
-        if call.state == OVER:
-            self._ended(call)
+        if call.state == CLOSED:
+            self._clean_up(call)
         else:
-            self._start(call, self._user_loop, self._user_tasks)
+            self._start_on_loop(call, self._user_loop, self._user_loop_tasks)
 
-    def _start(
-        self,
-        call: IncomingCall,
-        loop: asyncio.AbstractEventLoop,
-        tasks: dict[asyncio.Task[None], None],
+    def _start_on_loop(
+        self, call: IncomingCall, loop: asyncio.AbstractEventLoop, tasks: _Tasks
     ) -> None:
-        # Each has a context of its own: what a handler sets must not leak into the next.
+        """Create the task of an async handler, or run a sync one with `thread=False` at once."""
+        # Each call has a context of its own: what a handler sets must not leak into the next.
         context = copy_context()
-        if not call.exported.is_async and call.stream is None:
-            context.run(self._run_here, call)
+        if not call.method.is_async and call.stream is None:
+            context.run(self._run_inline, call)
             return
-        name = f"rpc {call.exported.name}"
-        task = asyncio.Task(self._run(call), loop=loop, name=name, context=context)
+        name = f"rpc {call.method.name}"
+        task = asyncio.Task(self._run_async(call), loop=loop, name=name, context=context)
         call.task = task
         tasks[task] = None
-        task.add_done_callback(partial(self._task_ended, call, tasks))
+        task.add_done_callback(partial(self._on_task_done, call, tasks))
 
-    def _begin(self, call: IncomingCall) -> None:
-        self._handed_over.pop(call, None)
+    def _mark_started(self, call: IncomingCall) -> None:
+        self._posted_at.pop(call, None)
         current_handler.set(call)
-        if call.tells:
-            self._on_peer_loop(self._callers.begun, call)
+        if call.reports_start:
+            self._run_on_peer_loop(self._listener.on_handler_started, call)
 
-    async def _run(self, call: IncomingCall) -> None:
+    async def _run_async(self, call: IncomingCall) -> None:
+        """Run an async handler to its end, and report its result or its error."""
         value: Any = None
         error: BaseException | None = None
-        self._begin(call)
+        self._mark_started(call)
         try:
             self._prepare_thread(call)
-            work = self._enter(call)
+            work = self._invoke_handler(call)
             if call.stream is not None:
-                await call.stream.run(work, partial(self._encode_on_loop, call), self._on_peer_loop)
+                encode = partial(self._encode_result_async, call)
+                await call.stream.produce_all(work, encode, self._run_on_peer_loop)
             else:
-                value = await self._encode_on_loop(call, await work)
-        except BaseException as raised:  # It is the caller's. Our own cancel ends here, too.
+                value = await self._encode_result_async(call, await work)
+        except BaseException as raised:
+            # Whatever the handler raises is for its caller. Our own cancellation ends here, too.
             if _is_from_signal(raised):
                 raise
             error = raised
-        self._answer(call, value, error)
-        del error  # Its traceback has this frame, and with it the arguments: a cycle.
+        self._report_outcome(call, value, error)
+        del error  # Its traceback holds this frame, and with it the arguments, in a cycle.
 
-    def _run_here(self, call: IncomingCall) -> None:
-        """Run a plain handler on an event loop."""
-        self._begin(call)
+    def _run_inline(self, call: IncomingCall) -> None:
+        """Run a sync handler on an event loop, and report its result or its error."""
+        self._mark_started(call)
         value: Any = None
         error: BaseException | None = None
         try:
             self._prepare_thread(call)
-            value = self.encode(call, self._enter(call))
+            value = self._encode_result(call, self._invoke_handler(call))
         except BaseException as raised:
             if _is_from_signal(raised):
                 raise
             error = raised
-        self._answer(call, value, error)
-        del error
-        self._ended(call)
+        self._report_outcome(call, value, error)
+        del error  # See `_run_async`.
+        self._clean_up(call)
 
-    def _answer(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+    def _report_outcome(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        """Pass the outcome of a handler to the listener, by the quickest way from this loop."""
         if self._mailbox.is_loop_thread():
-            self._callers.ended(call, value, error)
+            self._listener.on_handler_ended(call, value, error)
             return
         # A lone answer is quicker without the peer loop. Many are quicker in one message of it.
-        is_alone = len(self._user_tasks) <= 1 and not (self._handed_over or self._mailbox.waiting())
-        if value is not None and is_alone and self._callers.reply_from_thread(call, value):
+        is_alone = (
+            len(self._user_loop_tasks) <= 1
+            and not self._posted_at
+            and not self._mailbox.count_pending()
+        )
+        if value is not None and is_alone and self._listener.reply_from_thread(call, value):
             return
-        self._on_peer_loop(self._callers.ended, call, value, error)
+        self._run_on_peer_loop(self._listener.on_handler_ended, call, value, error)
 
-    def _task_ended(
-        self, call: IncomingCall, tasks: dict[asyncio.Task[None], None], task: asyncio.Task[None]
-    ) -> None:
+    def _on_task_done(self, call: IncomingCall, tasks: _Tasks, task: asyncio.Task[None]) -> None:
         del tasks[task]
         if not task.cancelled():
-            task.exception()  # It can only be the request to stop, which has left the loop already.
-        self._ended(call)
+            # Keep asyncio from logging it. It can only be a signal, which was raised already.
+            task.exception()
+        self._clean_up(call)
 
-    def _ended(self, call: IncomingCall) -> None:
-        """Let the next call in the lane of `call` begin."""
+    def _clean_up(self, call: IncomingCall) -> None:
+        """Forget a call whose handler has ended, and let the next one of its limit begin."""
         call.task = None
-        self._handed_over.pop(call, None)  # It may have been given up before it began.
-        if call.lane is not None:
-            self._on_peer_loop(self._free_place, call, call.lane)
+        self._posted_at.pop(call, None)  # It may have been closed before it began.
+        if call.limit is not None:
+            self._run_on_peer_loop(self._release_limit, call, call.limit)
 
-    # -- on handler threads -------------------------------------------------------------------
+    # -- sync handlers, which run on threads ----------------------------------------------------
 
-    def _queue_plain(self, call: IncomingCall) -> None:
-        lane, runner = self._plain_lane(call.exported)
-        if call.state == OVER:
+    def _queue_for_thread(self, call: IncomingCall) -> None:
+        """Queue a sync handler, or the next step of a sync generator, for its thread."""
+        limit, runner = self._get_limit_and_runner(call.method)
+        if call.state == CLOSED:
             return
         call.state = QUEUED
-        lane.queue(call)
+        limit.enqueue(call)
         try:
-            runner.submit(partial(self._run_plain, lane, call))
+            runner.submit(partial(self._run_on_thread, limit, call))
         except limits.ThreadLimitError as error:
-            lane.claim(call)
+            limit.claim(call)
             self._fail_to_start(call, error)
 
-    def _plain_lane(self, exported: ExportedMethod) -> tuple[ConcurrencyLimit, SyncRunner]:
-        name, count = exported.name, exported.concurrency
-        if count is None or count == 1:
-            return self.plain, self._runner
-        if name not in self._pools:
-            self._lanes[name] = ConcurrencyLimit(count)
-            self._pools[name] = ThreadRunner(f"rpc-{name}", threads=count)
-        return self._lanes[name], self._pools[name]
+    def _get_limit_and_runner(self, method: ExportedMethod) -> tuple[ConcurrencyLimit, SyncRunner]:
+        """Return the limit and the threads of a sync method. Its first call may create them."""
+        name = method.name
+        concurrency = method.concurrency
+        if concurrency is None or concurrency == 1:
+            return self.sync_limit, self._runner
+        if name not in self._thread_pools:
+            self._limits[name] = ConcurrencyLimit(concurrency)
+            self._thread_pools[name] = ThreadRunner(f"rpc-{name}", threads=concurrency)
+        return self._limits[name], self._thread_pools[name]
 
-    def _run_plain(self, lane: ConcurrencyLimit, call: IncomingCall) -> None:
-        """On a handler thread: run one call (of a stream: to the next item), unless it was removed
-        from the queue."""
-        if not lane.start(call):
+    def _run_on_thread(self, limit: ConcurrencyLimit, call: IncomingCall) -> None:
+        """Run one call, or one step of a generator, and report its outcome.
+
+        This runs on a handler thread. It does nothing if the call was removed from the queue.
+        """
+        if not limit.start(call):
             return
-        value, error, done = None, None, self._plain_done
-        _arguments = call.parcel  # to unmap them takes a while: not before the answer has left
+        value = None
+        error = None
+        report = self._on_thread_done
+        # Unmapping large arguments takes a while, so keep them until the answer has left.
+        _arguments = call.payload
         try:
             if call.deadline is None or call.deadline > self._loop.time():
-                if call.tells:
-                    self._mailbox.post(self._callers.begun, call)
+                if call.reports_start:
+                    self._mailbox.post(self._listener.on_handler_started, call)
                 context = copy_context() if call.stream is None else call.stream.context
-                value = context.run(self._execute, call)
+                value = context.run(self._run_sync, call)
             else:
-                done = self._too_late  # the loop had no time to take it out of the queue
-        except BaseException as raised:  # noqa: BLE001 - whatever user code raises is the caller's
+                # The peer loop has had no time to take the expired call out of the queue.
+                report = self._on_expired
+        except BaseException as raised:  # noqa: BLE001 - what a handler raises is for its caller
             error = raised
-        lane.finish(call)
-        if value is not None and not len(lane) and self._callers.reply_from_thread(call, value):
+        limit.finish(call)
+
+        # With no call waiting, this thread has the time to send the answer itself.
+        if value is not None and not len(limit) and self._listener.reply_from_thread(call, value):
             return
         try:
-            self._mailbox.post(done, call, value, error)
+            self._mailbox.post(report, call, value, error)
         except Closed:
-            logger.debug("%s ended after its process's node", self.label(call))
+            logger.debug("%s ended after its process's node", self.name_handler(call))
         try:
+            # The call is answered, but this thread, which may be the main one, has to stop too.
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
-                raise error  # answered; but the thread (the main one, perhaps) is to hear of it, too
+                raise error
         finally:
-            del error
+            del error  # See `_run_async`.
 
-    def _execute(self, call: IncomingCall) -> Any:
+    def _run_sync(self, call: IncomingCall) -> Any:
+        """Return the encoded result of a sync handler, or the next item of a sync generator."""
         current_handler.set(call)
-        # Also for each item of a generator, since any thread of a pool may make the next one.
+        # This is done for each item of a generator, since any thread of a pool may make the next.
         self._prepare_thread(call)
         if call.stream is not None:
-            return call.stream.step(partial(self._enter, call), partial(self.encode, call))
-        return self.encode(call, self._enter(call))
+            invoke = partial(self._invoke_handler, call)
+            return call.stream.produce_next(invoke, partial(self._encode_result, call))
+        return self._encode_result(call, self._invoke_handler(call))
 
-    def _plain_done(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+    def _on_thread_done(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        """Handle the outcome of `_run_on_thread`: answer the call, or go on with its stream."""
         stream = call.stream
-        if stream is None or error is not None or value is END:
-            self._callers.ended(call, None if value is END else value, error)
-            return
-        if call.state == OVER:
+        if value is END_OF_STREAM:
+            self._listener.on_handler_ended(call, None, error)
+        elif stream is None or error is not None:
+            self._listener.on_handler_ended(call, value, error)
+        elif call.state == CLOSED:
             self._close_generator(call)
-            return
-        stream.put(value)
-        if stream.open:
-            self._queue_plain(call)
         else:
-            stream.idle = True
+            stream.put(value)
+            if stream.may_produce:
+                self._queue_for_thread(call)
+            else:
+                stream.is_paused = True
 
-    def _too_late(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
-        self._callers.give_up(call)
+    def _on_expired(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+        self._listener.abandon(call)
 
     def _close_generator(self, call: IncomingCall) -> None:
-        call.stream.idle = False
-        _, runner = self._plain_lane(call.exported)
-        runner.submit(partial(self._close_on_thread, call))
+        """Close the sync generator of `call` on its own thread, since that runs the user's code."""
+        call.stream.is_paused = False
+        _, runner = self._get_limit_and_runner(call.method)
+        runner.submit(partial(self._close_generator_on_thread, call))
 
-    def _close_on_thread(self, call: IncomingCall) -> None:
+    def _close_generator_on_thread(self, call: IncomingCall) -> None:
         try:
             self._prepare_thread(call)
             call.stream.context.run(call.stream.generator.close)
-        except Exception:  # user code; there is nobody left to be told
-            logger.exception("closing the generator of %s failed", self.label(call))
+        except Exception:  # The user's code has failed, and no caller is left to be told.
+            logger.exception("closing the generator of %s failed", self.name_handler(call))
 
 
 def _cancel_task(call: IncomingCall) -> None:
@@ -473,16 +541,11 @@ def _cancel_task(call: IncomingCall) -> None:
 
 
 def _is_from_signal(error: BaseException) -> bool:
-    """Tell whether `error` is a request to stop that has hit a handler beside an async `run`."""
-    is_stop = isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM
-    if not is_stop and not isinstance(error, KeyboardInterrupt):
+    """Return whether `error` is Ctrl-C or SIGTERM, which was meant for the program.
+
+    A signal can hit a handler while the main thread runs the user loop for an async `run`.
+    """
+    is_sigterm = isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM
+    if not is_sigterm and not isinstance(error, KeyboardInterrupt):
         return False
     return futures.is_main_thread() and user_loop.is_running_here()
-
-
-class CallRefused(RuntimeFault):
-    """The call failed by a fault of ours to tell, not by what a handler raised."""
-
-    def __init__(self, fault: RuntimeFault) -> None:
-        super().__init__(str(fault))
-        self.fault = fault

@@ -1,11 +1,11 @@
-"""Keep track of the processes that the job has declared lost, whose calls are refused. Pure.
+"""Keep track of the processes that the job has declared lost, whose calls are refused.
 
 A lost process may still run, on a host that is cut off or frozen, and TCP may deliver its calls
 minutes later. A process that has merely exited is not fenced: what it has sent is carried out.
 
-A process learns of a loss at its start, from the master's news, or from a caller. A caller names
-all losses that it knows before its next call. So whoever has been called by a successor refuses
-the predecessor, however late the master's news is.
+A process learns of a loss at its start, from a membership update, or from a caller. A caller names
+all losses that it knows before its next call. So a process that has been called by a successor
+refuses the predecessor, however late the membership update comes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 class Fence:
     """The lost processes that one process knows of. It never forgets one.
 
-    `count` is their number. A caller remembers it for each link, to tell each loss only once.
+    `count` is their number. A caller remembers it for each link, to send each loss only once.
     """
 
     def __init__(self) -> None:
@@ -22,7 +22,7 @@ class Fence:
         self.count = 0
 
     def add(self, peer: str) -> bool:
-        """Refuse the calls of `peer` from now on. Return whether that is news."""
+        """Refuse the calls of `peer` from now on. Return False if it was fenced already."""
         if peer in self._lost:
             return False
         self._lost[peer] = None

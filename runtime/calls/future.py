@@ -1,7 +1,7 @@
-"""The result of a call that is under way: for plain code, callbacks, and `await` on any loop.
+"""Define the `Future` of a call, which threads, callbacks and `await` on any loop can wait for.
 
-Giving up the wait (`result(timeout)`) is not giving up the call (`cancel`, or cancelling a task that awaits it).
-How calls are made and what settles them stands in `calls` and `gather`.
+Giving up the wait, as `result(timeout)` does, leaves the call running. Only `cancel`, or cancelling
+a task that awaits the future, gives up the call. `submit` creates these futures and settles them.
 """
 
 from __future__ import annotations
@@ -18,43 +18,45 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
-from runtime.base import gpu
+from runtime.base import gpu, waits
 from runtime.base.futures import SafeFuture, cancel_all
 from runtime.calls.handler_context import current_handler
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.outgoing import OutgoingCall
-from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
+from runtime.calls.peer_loop import build_refusal
+from runtime.errors import Closed, RuntimeFault, Timeout, join_names
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 U = TypeVar("U")
 
-SAY_AFTER_S = 10.0
-"""A wait says once what it waits for after this long."""
+_MAX_NAMED_CALLS = 4
+"""The subject of a wait names at most this many calls."""
 
 
-class Pending(Coroutine[Any, Any, T]):
-    """What is under way already, and can be awaited by anybody, as often as they like. `asyncio.run`,
-    `create_task` and others that insist on a coroutine take it for one.
+class SharedAwaitable(Coroutine[Any, Any, T]):
+    """Work that is under way already, and that any number of tasks may await.
 
-    Each step of this coroutine is the first one of a new `await`, so that many tasks may share it.
+    It poses as a coroutine, because `asyncio.run` and `create_task` accept nothing else. Each step
+    of that coroutine is the first step of a new `await`, so it has no state that tasks would share.
     """
 
     __slots__ = ()
 
     @abstractmethod
     def cancel(self) -> object:
-        """Give it up."""
+        """Cancel the work."""
 
     def send(self, value: None, /) -> Any:
-        """For event loops: the next thing to wait for, or `StopIteration` with the result."""
-        waiting = self.__await__()
-        del self  # or the error, by its traceback, would hold on to itself
-        return waiting.send(value)
+        """Return the next future for a loop to await, or raise `StopIteration` with the result."""
+        iterator = self.__await__()
+        # The traceback of the work's error holds this frame, so the name would close a cycle.
+        del self
+        return iterator.send(value)
 
     def throw(self, error: Any, value: Any = None, traceback: Any = None, /) -> NoReturn:
-        """For event loops: a cancelled task cancels this."""
+        """Raise what an event loop throws in. The cancellation of a task also cancels the work."""
         try:
             raise error if value is None else value
         except asyncio.CancelledError:
@@ -62,15 +64,19 @@ class Pending(Coroutine[Any, Any, T]):
             raise
 
     def close(self) -> None:
-        """For event loops: nobody awaits it any more. It goes on."""
+        """Do nothing: the work goes on when an event loop stops awaiting it."""
 
 
-class _Unseen:
-    """Logs the error of a future that goes away unasked. Futures that succeed have no destructor, since Python drops
-    what a signal handler raises in one: Ctrl-C, or the request to stop."""
+class _UnreadError:
+    """Logs the error of a future that is collected before anybody has asked for its outcome.
+
+    This is an object of its own, so that futures that succeed have no destructor. Python drops what
+    a signal handler raises inside a destructor, such as Ctrl-C.
+    """
 
     def __init__(self, describe: Callable[[], str], error: BaseException | None) -> None:
-        self._describe, self.error = describe, error
+        self._describe = describe
+        self.error = error
 
     def report(self) -> None:
         """Log the error, unless somebody has asked for it or it has been logged."""
@@ -82,8 +88,8 @@ class _Unseen:
     __del__ = report
 
 
-class Future(SafeFuture[T], Pending[T]):
-    """What a call gives: a `concurrent.futures.Future` that can be awaited, too."""
+class Future(SafeFuture[T], SharedAwaitable[T]):
+    """The result of a call: a `concurrent.futures.Future` that can also be awaited."""
 
     def __init__(
         self,
@@ -92,13 +98,18 @@ class Future(SafeFuture[T], Pending[T]):
         describe: Callable[[], str],
         abandon: Callable[[Sequence[OutgoingCall]], None],
     ) -> None:
-        """`calls` are those whose result it is, said in words by `describe` and given up by `abandon`."""
-        super().__init__()
-        self._mailbox, self._calls = mailbox, calls
-        self._describe, self._abandon = describe, abandon
-        self._unseen: _Unseen | None = None
+        """Create the future of `calls`.
 
-    # -- asking -------------------------------------------------------------------------------
+        `describe` says what it waits for, and `abandon(calls)` gives them up, on the peer loop.
+        """
+        super().__init__()
+        self._mailbox = mailbox
+        self._calls = calls
+        self._describe = describe
+        self._abandon = abandon
+        self._unread: _UnreadError | None = None
+
+    # -- for users ------------------------------------------------------------------------------
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise what the call failed with.
@@ -111,30 +122,66 @@ class Future(SafeFuture[T], Pending[T]):
         try:
             return super().result(timeout)
         except Closed:
-            end_left_over()
+            exit_if_orphaned()
             raise
         finally:
-            del self  # or the error, by its traceback, would hold on to itself
+            # The traceback of the call's error holds this frame, so the name would close a cycle.
+            del self
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Wait, and return the error instead of raising it; None when the call succeeded."""
+        """Wait, and return the error instead of raising it. Return None if the call succeeded."""
         if not self.done():
             self._wait(timeout)
-        if self._unseen is not None:
-            self._unseen.error = None
+        if self._unread is not None:
+            self._unread.error = None
         if self.cancelled():
             raise concurrent.futures.CancelledError(f"cancelled: {self._describe()}")
         return super().exception()
 
     def cancel(self) -> bool:
-        """Give the call up: a queued one never starts, an `async` handler is cancelled over there.
-        False when it is done already."""
+        """Give the call up: a queued one never starts, and an `async` handler is cancelled.
+
+        Return False if the future is done already.
+        """
         return cancel_all([self])
+
+    def then(self, change: Callable[[T], U]) -> Future[U]:
+        """Return a future of `change(result)`. `change` is called as callbacks are.
+
+        The new future fails with the error of this one, or with what `change` raises. Cancelling
+        it cancels this one.
+        """
+
+        def settle_derived(done: Future[T]) -> None:
+            """Pass the outcome of this future on to the derived one."""
+            if done.cancelled():
+                derived.cancel()
+                return
+            value = None
+            error = done.exception()
+            if error is None:
+                try:
+                    value = change(done.result())
+                except BaseException as raised:  # Whatever the user's code raises is the outcome.
+                    if done._may_be_signal(raised):
+                        raise
+                    # Our own errors need no traceback, which would hold them by way of this frame.
+                    if isinstance(raised, RuntimeFault):
+                        raised.__traceback__ = None
+                    error = raised
+            derived.settle(value, error)
+
+        def abandon(_: Sequence[OutgoingCall]) -> None:
+            self.cancel()
+
+        derived: Future[U] = Future(self._mailbox, self._calls, self._describe, abandon)
+        self.add_done_callback(settle_derived)
+        return derived
 
     def __await__(self) -> Generator[Any, None, T]:
         if not self.done():
             try:
-                yield from self._wake_up()
+                yield from self._create_wakeup()
             except asyncio.CancelledError:
                 self.cancel()
                 raise
@@ -143,45 +190,52 @@ class Future(SafeFuture[T], Pending[T]):
                 raise asyncio.CancelledError
             return self.result()
         finally:
-            del self  # as in `result`
+            del self  # See `result`.
 
     def __repr__(self) -> str:
-        state = "cancelled" if self.cancelled() else "done" if self.done() else "pending"
+        state = "pending"
+        if self.cancelled():
+            state = "cancelled"
+        elif self.done():
+            state = "done"
         return f"<Future {state}: {self._describe()}>"
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a future stays in its process; pass its result()")
 
-    # -- settling -----------------------------------------------------------------------------
+    # -- settling -------------------------------------------------------------------------------
 
     def settle(self, value: Any = None, error: BaseException | None = None) -> bool:
-        """Set the result or the error. False when it was settled (cancelled, mostly) before."""
+        """Set the result or the error. Return False if the future is done or cancelled already."""
         if error is None or isinstance(error, Closed) or self.done():
             return super().settle(value, error)
-        # It comes first, since a reader may ask as soon as the future is done.
-        unseen = self._unseen = _Unseen(self._describe, error)
+        # Note the error as unread first, since another thread may read it as soon as it is set.
+        unread = _UnreadError(self._describe, error)
+        self._unread = unread
         is_settled = super().settle(value, error)
         if not is_settled:
-            unseen.error = None
+            unread.error = None
         return is_settled
 
     def _abort(self, error: BaseException) -> None:
-        """Fail it with `error`, and give up its calls."""
+        """Fail the future with `error`, and abandon its calls."""
         if self.settle(error=error):
             self._withdraw()
 
     def _report_unseen_error_after(self, seconds: float) -> None:
-        """Log an error that nobody has asked for so long after it came, not only at its end."""
+        """Log an error that is still unread `seconds` after it came, not only upon collection."""
 
-        def start_clock(done: Future[T]) -> None:
-            if done._unseen is None:
+        def start_timer(done: Future[T]) -> None:
+            if done._unread is None:
                 return
-            report = weakref.WeakMethod(done._unseen.report)
+            report = weakref.WeakMethod(done._unread.report)
             loop = done._mailbox.loop
             with contextlib.suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(loop.call_later, seconds, _call_if_alive, report)
 
-        self.add_done_callback(start_clock)
+        self.add_done_callback(start_timer)
+
+    # -- the hooks of `SafeFuture` --------------------------------------------------------------
 
     def _hand_to_loop(self, work: Callable[[], None]) -> bool:
         if self._mailbox.is_loop_thread():
@@ -193,8 +247,8 @@ class Future(SafeFuture[T], Pending[T]):
         return True
 
     def _withdraw(self) -> None:
-        with contextlib.suppress(Closed):  # and its calls have ended with the loop
-            # Behind what another thread may have posted: a call that is still to be made.
+        with contextlib.suppress(Closed):  # The calls have ended with the loop.
+            # This is posted even on the loop's thread, since the call may still be in the mailbox.
             self._mailbox.post(self._abandon, self._calls)
 
     def _may_be_signal(self, error: BaseException) -> bool:
@@ -206,72 +260,52 @@ class Future(SafeFuture[T], Pending[T]):
         else:
             super()._call_back(callback)
 
-    def then(self, change: Callable[[T], U]) -> Future[U]:
-        """A future of `change(result)`, or of what that raises; errors pass, and cancelling it cancels
-        this one. `change` is called as callbacks are."""
-
-        def settle(done: Future[T]) -> None:
-            if done.cancelled():
-                changed.cancel()
-                return
-            error, value = done.exception(), None
-            if error is None:
-                try:
-                    value = change(done.result())
-                except BaseException as raised:  # user code: what it raises is the result
-                    if done._may_be_signal(raised):
-                        raise
-                    # Ours say it all in words; their traceback would lead to this frame, and so to themselves.
-                    error = (
-                        raised.with_traceback(None) if isinstance(raised, RuntimeFault) else raised
-                    )
-            changed.settle(value, error)
-
-        def abandon(_: Sequence[OutgoingCall]) -> None:
-            self.cancel()
-
-        changed: Future[U] = Future(self._mailbox, self._calls, self._describe, abandon)
-        self.add_done_callback(settle)
-        return changed
-
-    # -- waiting ------------------------------------------------------------------------------
+    # -- waiting --------------------------------------------------------------------------------
 
     def _wait(self, timeout: float | None) -> None:
+        """Block the calling thread until the future is done, or raise `Timeout`."""
         if self._mailbox.is_loop_thread():
-            raise MisuseError(
-                f"{self._describe()}: a blocking wait on the peer loop's own thread would never end; "
-                "use `await` there (an `async def` method of a proxy, or `await group.call(...)`)"
-            )
-        waiter, begun = current_handler.get(), time.monotonic()
-        if waiter is not None:
-            waiter.wait_begins(self._calls)
+            raise build_refusal(f"a blocking wait for {self._describe()}", "`await`")
+        handler = current_handler.get()
+        started_at = time.monotonic()
+        if handler is not None:
+            handler.begin_wait(self._calls)
         try:
-            patience = SAY_AFTER_S if timeout is None else max(0.0, min(SAY_AFTER_S, timeout))
-            done = self._done_within(patience)
-            if not done and (timeout is None or timeout > SAY_AFTER_S):
-                self._say_waiting()
-                done = self._done_within(None if timeout is None else timeout - patience)
+            if timeout is not None and timeout <= waits.WARN_AFTER_S:
+                is_done = self._done_within(timeout)
+            else:
+                is_done = self._done_within(waits.WARN_AFTER_S) or self._warn_and_wait_on(timeout)
         finally:
-            if waiter is not None:
-                waiter.wait_ends(self._calls)
-        if not done:
-            waited = time.monotonic() - begun
-            raise Timeout(f"no result within {timeout:g} s: {self._describe()}", waited)
+            if handler is not None:
+                handler.end_wait(self._calls)
+        if not is_done:
+            waited_s = time.monotonic() - started_at
+            raise Timeout(f"no result within {timeout:g} s: {self._describe()}", waited_s)
 
-    def _wake_up(self) -> asyncio.Future[None]:
-        """What is done, on the running loop, when this is."""
+    def _warn_and_wait_on(self, timeout: float | None) -> bool:
+        """Register a wait that has become long, and sit out the rest of `timeout`.
+
+        Return whether the future is done. Short waits are never registered, and so cost nothing.
+        """
+        seconds_left = None if timeout is None else timeout - waits.WARN_AFTER_S
+        with waits.Wait(self._describe_subject) as wait:
+            wait.warn(self._describe())
+            return self._done_within(seconds_left)
+
+    def _create_wakeup(self) -> asyncio.Future[None]:
+        """Return a future of the running loop that is done when this one is."""
         loop = asyncio.get_running_loop()
-        woken: asyncio.Future[None] = loop.create_future()
-        waiter = current_handler.get()
+        wakeup: asyncio.Future[None] = loop.create_future()
+        handler = current_handler.get()
 
         def wake() -> None:
-            long.cancel()
-            if waiter is not None:
-                waiter.wait_ends(self._calls)
-            if not woken.done():
-                woken.set_result(None)
+            warning_timer.cancel()
+            if handler is not None:
+                handler.end_wait(self._calls)
+            if not wakeup.done():
+                wakeup.set_result(None)
 
-        def wake_from_afar(_: Any) -> None:
+        def wake_from_any_thread(_: Any) -> None:
             if loop is self._mailbox.loop and self._mailbox.is_loop_thread():
                 wake()
                 return
@@ -280,18 +314,28 @@ class Future(SafeFuture[T], Pending[T]):
             except RuntimeError:
                 logger.debug("the loop that awaited %s is closed", self._describe())
 
-        long = loop.call_later(SAY_AFTER_S, self._say_waiting)
-        if waiter is not None:
-            waiter.wait_begins(self._calls)
-        self.add_done_callback(wake_from_afar)
-        return woken
+        warning_timer = loop.call_later(waits.WARN_AFTER_S, self._warn_of_long_await)
+        if handler is not None:
+            handler.begin_wait(self._calls)
+        self.add_done_callback(wake_from_any_thread)
+        return wakeup
 
-    def _say_waiting(self) -> None:
-        logger.warning("waiting for %g s for %s", SAY_AFTER_S, self._describe())
+    def _warn_of_long_await(self) -> None:
+        """Register an `await` that has become long. It lasts until the future is done."""
+        wait = waits.Wait(self._describe_subject)
+        wait.warn(self._describe())
+        self.add_done_callback(lambda _: wait.end())
+
+    def _describe_subject(self) -> str:
+        """Say what is awaited, without the progress, so that equal waits have equal words."""
+        names = sorted({repr(call) for call in list(self._calls)})
+        if not names:
+            return self._describe()
+        return f"the result of {join_names(names, _MAX_NAMED_CALLS)}"
 
 
-def end_left_over() -> None:
-    """End this thread without a word if it is one that the program has left behind: there is nobody to be told."""
+def exit_if_orphaned() -> None:
+    """End the calling thread silently if it is a daemon that has outlived the main thread."""
     if threading.current_thread().daemon and not threading.main_thread().is_alive():
         raise SystemExit from None
 

@@ -1,18 +1,23 @@
-"""Collect the answers of several members in one future."""
+"""Collect the answers of several members in one future, and their failures in one error."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from runtime.calls.directory import CAUSE_UNKNOWN
 from runtime.calls.future import Future
 from runtime.calls.outgoing import AnswerCallback
-from runtime.errors import CallGroupError, Failure, PeerLostError
+from runtime.errors import CallGroupError, Failure, PeerLostError, RemoteError
 from runtime.job import ActorInfo
+from runtime.wire.remote import summarize_remote_error
+
+_MAX_DESCRIBED_FAILURES = 8
+"""The text of a `CallGroupError` names at most this many members."""
 
 
 class GroupAnswers:
-    """The answers of all `members`, one future."""
+    """Settles a future once all `members` have answered or failed. It runs on the peer loop."""
 
     def __init__(
         self,
@@ -27,58 +32,76 @@ class GroupAnswers:
         self._return_exceptions = return_exceptions
         self._results: list[Any] = [None] * len(members)
         self._errors: dict[int, Exception] = {}
-        self._left = len(members)
+        self._unanswered = len(members)
         if not members:
-            self._finish()
+            self._settle_future()
 
-    def member(self, index: int) -> AnswerCallback:
-        """Who waits for member `index`."""
+    def make_callback(self, index: int) -> AnswerCallback:
+        """Return the callback for the call to the member `index`."""
         return lambda _, value, error: self.record(index, value, error)
 
     def record(self, index: int, value: Any, error: Exception | None = None) -> None:
-        if error is None or self._return_exceptions:
-            self._results[index] = value if error is None else error
+        """Record the result or the error of the member `index`."""
+        if error is None:
+            self._results[index] = value
+        elif self._return_exceptions:
+            self._results[index] = error
         else:
             self._errors[index] = error
-        self._left -= 1
-        if not self._left:
-            self._finish()
+        self._unanswered -= 1
+        if not self._unanswered:
+            self._settle_future()
 
-    def _finish(self) -> None:
-        """All have answered."""
+    def _settle_future(self) -> None:
+        """Give the future the list of results, or one error that names every failure."""
         if not self._errors:
             self._future.settle(self._results)
             return
-        partial = {i: r for i, r in enumerate(self._results) if i not in self._errors}
-        error = build_group_error(self._method, self._members, self._errors, partial)
+        partial_results = dict(enumerate(self._results))
+        for index in self._errors:
+            del partial_results[index]
+        error = build_group_error(self._method, self._members, self._errors, partial_results)
         self._future.settle(error=error)
+
+
+def is_callee_lost(error: Exception) -> bool:
+    """Return whether the callee itself was lost, and not a process that its handler called."""
+    return isinstance(error, PeerLostError) and not isinstance(error, RemoteError)
 
 
 def build_group_error(
     method: str,
     members: Sequence[ActorInfo],
     errors: Mapping[int, Exception],
-    partial: dict[int, Any],
+    partial_results: dict[int, Any],
 ) -> CallGroupError:
-    """What a call of `members` failed with: `errors` and the results of the others, by place."""
+    """Build the error of a call of `members`. Both mappings have a member's index as their key."""
     failures = []
-    texts = []
+    descriptions = []
     for index, error in sorted(errors.items()):
         info = members[index]
-        cause = error.cause if isinstance(error, PeerLostError) else _headline(error)
+        cause = _summarize(error)
+        description = cause
+        if isinstance(error, PeerLostError):
+            cause = error.cause
+            # Without an exit cause, only the message says why the link has ended: a limit, perhaps.
+            if cause != CAUSE_UNKNOWN:
+                description = cause
         failures.append(Failure(info.role, info.rank, info.host, cause, (), error))
-        # Why a connection has ended, a limit perhaps, stands only in the error's text.
-        text = _headline(error) if cause == "connection lost" else cause
-        texts.append(f"{info.role}-{info.rank}: {text}")
-    told = "; ".join(texts[:8])
-    more = f"; and {len(failures) - 8} more" if len(failures) > 8 else ""
+        descriptions.append(f"{info.role}-{info.rank}: {description}")
+
+    shown = descriptions[:_MAX_DESCRIBED_FAILURES]
+    if len(failures) > len(shown):
+        shown.append(f"and {len(failures) - len(shown)} more")
     return CallGroupError(
-        f"{method}() failed in {len(failures)} of {len(members)} members: {told}{more}",
+        f"{method}() failed in {len(failures)} of {len(members)} members: {'; '.join(shown)}",
         [errors[index] for index in sorted(errors)],
         failures,
-        partial,
+        partial_results,
     )
 
 
-def _headline(error: Exception) -> str:
-    return str(error).partition("\n")[0].partition(" (raised in ")[0]
+def _summarize(error: Exception) -> str:
+    """Return the first line of an error's message, without the origin of a remote error."""
+    message = summarize_remote_error(error) if isinstance(error, RemoteError) else str(error)
+    return message.partition("\n")[0]

@@ -1,8 +1,8 @@
-"""Buffers that still wait for a GPU when their value is handed over on an event loop.
+"""Stage GPU tensors without blocking the event loop on which their value is handed over.
 
 The value is encoded at once, but its GPU tensors are only queued for copying (`wire.gpu_copies`).
-A thread waits for these copies and stages them. Until then a `PendingBuffer` stands for each among
-the buffers: a call waits on its route, and a result in its handler's task.
+A thread waits for these copies and stages them. Until then, a `PendingBuffer` takes the place of
+each in the payload. Meanwhile a call waits on its route, and a result waits in its handler's task.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from runtime.wire.gpu_copies import GpuCopy
 
 Stage = Callable[[Sequence[Buffer], bool], Sequence[Buffer]]
 Staging = Future[Sequence[Buffer]]
+"""The future of the staged copies of all GPU tensors in one payload."""
 
 _THREADS = 8
-"""More than one, so that a value from an idle stream need not wait for one from a busy stream."""
+"""The threads that wait for copies. With one, a busy CUDA stream would hold up an idle one."""
 
 
 def is_in_event_loop() -> bool:
@@ -32,7 +33,7 @@ def is_in_event_loop() -> bool:
 
 
 class PendingBuffer:
-    """Stands for the buffer at `index` of what `staging` will give."""
+    """A placeholder for the buffer at `index` in the future result of `staging`."""
 
     def __init__(self, staging: Staging, index: int, size: int) -> None:
         self.staging = staging
@@ -43,8 +44,8 @@ class PendingBuffer:
         return self._size
 
 
-class Stager:
-    """Stages buffers by `stage`: those in host memory at once, those from a GPU when they come."""
+class PayloadStager:
+    """Stages buffers with `stage`: those in host memory at once, and GPU tensors once copied."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -57,16 +58,23 @@ class Stager:
 
         copies = [buffer for buffer in buffers if type(buffer) is GpuCopy]
         staging = Staging()
-        staging.set_running_or_notify_cancel()  # one waiter that gives up must not cancel it
-        self._runner.submit(partial(self._finish, copies, staging, broadcast))
+        # Mark it as running, so that one waiter that gives up cannot cancel it for the others.
+        staging.set_running_or_notify_cancel()
+        self._runner.submit(partial(self._stage_gpu_copies, copies, staging, broadcast))
 
-        pending = (PendingBuffer(staging, index, len(copy)) for index, copy in enumerate(copies))
-        others = [buffer for buffer in buffers if type(buffer) is not GpuCopy]
-        staged = iter(self._stage(others, broadcast))
-        merged = [next(pending if type(buffer) is GpuCopy else staged) for buffer in buffers]
+        # Stage the other buffers now, and merge both kinds back into their original order.
+        placeholders = (
+            PendingBuffer(staging, index, len(copy)) for index, copy in enumerate(copies)
+        )
+        host_buffers = [buffer for buffer in buffers if type(buffer) is not GpuCopy]
+        staged = iter(self._stage(host_buffers, broadcast))
+        merged = [next(placeholders if type(buffer) is GpuCopy else staged) for buffer in buffers]
         return cast("list[Buffer]", merged)
 
-    def _finish(self, copies: Sequence[GpuCopy], staging: Staging, broadcast: bool) -> None:
+    def _stage_gpu_copies(
+        self, copies: Sequence[GpuCopy], staging: Staging, broadcast: bool
+    ) -> None:
+        """Wait for `copies` on a thread, and settle `staging` with their staged buffers."""
         try:
             for copy in copies:
                 copy.wait()
@@ -77,21 +85,24 @@ class Stager:
             staging.set_result(staged)
 
     def close(self) -> None:
-        """Let the threads end."""
+        """End the threads once they have finished their work."""
         self._runner.finish()
 
 
 def find_staging(buffers: Sequence[Any]) -> Staging | None:
-    """Return what the pending ones among the buffers of one record wait for, or None."""
+    """Return the future that the placeholders among `buffers` wait for, or None without any."""
     if PendingBuffer not in map(type, buffers):
         return None
     return next(buffer.staging for buffer in buffers if type(buffer) is PendingBuffer)
 
 
-def complete(encoded: Encoded) -> Encoded:
-    """Return `encoded` with real buffers. Blocks until its staging is done. Raises `MisuseError`."""
-    buffers: list[Any] = list(encoded.buffers)
-    for place, buffer in enumerate(buffers):
+def complete_payload(payload: Encoded) -> Encoded:
+    """Return `payload` with real buffers in place of its placeholders.
+
+    Block until they are staged, and raise `MisuseError` if that has failed.
+    """
+    buffers: list[Any] = list(payload.buffers)
+    for index, buffer in enumerate(buffers):
         if type(buffer) is PendingBuffer:
-            buffers[place] = buffer.staging.result()[buffer.index]
-    return Encoded(encoded.body, buffers)
+            buffers[index] = buffer.staging.result()[buffer.index]
+    return Encoded(payload.body, buffers)

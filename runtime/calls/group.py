@@ -1,7 +1,7 @@
-"""The members of a role, or of several, and the ways to call them: all, one, the least busy, in pieces.
+"""Call the members of a role: all of them, the first, the least busy, or each with a piece.
 
-Arguments are encoded once, on the caller's thread; what they are for each member is decided in `batch`,
-who waits for the answers in `gather`, `balance`, `sequence` and `feed`.
+`submit` explains the steps that each call takes. `batch` divides arguments among the members, and
+`gather`, `balance`, `sequence` and `stream_consumer` collect the answers.
 """
 
 from __future__ import annotations
@@ -9,31 +9,42 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, overload
 
-from runtime.calls import batch, broadcast, context, gather, submit
-from runtime.calls.actor import RoleActor, no_attribute
-from runtime.calls.balance import Balanced
-from runtime.calls.endpoint import PING
+from runtime.calls import batch, context, submit
+from runtime.calls.actor import RoleActor, raise_missing_attribute
+from runtime.calls.balance import BalancedCall
+from runtime.calls.broadcast import Broadcast
 from runtime.calls.future import Future
+from runtime.calls.gather import GroupAnswers, build_group_error
+from runtime.calls.locator import PING
 from runtime.calls.method import get_rpc_name
-from runtime.calls.outgoing import DEFAULT_OPTIONS, OutgoingCall
-from runtime.calls.sequence import FutureSequence, Part, piece_check
+from runtime.calls.outgoing import DEFAULT_OPTIONS, AnswerCallback, OutgoingCall
+from runtime.calls.peer_loop import refuse_blocking
+from runtime.calls.sequence import FutureSequence, PieceResult, make_piece_settler
 from runtime.calls.stream_consumer import CallStream, StreamBuffer, StreamSource
-from runtime.calls.submit import MethodRef
+from runtime.calls.submit import MethodRef, PreparedCall
 from runtime.errors import CallGroupError, MisuseError, RuntimeFault, Timeout, suggest_name
 from runtime.job import ActorInfo
 
-_AGAIN: Mapping[str, Any] = {"retry": 5, "idempotent": True}
+_READY_RETRIES = 5
+"""How many restarts of one member `wait_ready` sits out."""
+
+_CallToStart = tuple[str, PreparedCall, AnswerCallback, list[OutgoingCall]]
+"""The arguments of `submit.start_call` for one member, without the endpoint."""
 
 
 class RoleGroup(Sequence[RoleActor]):
-    """The members of one role or of several, in rank order: `RoleGroup("actor")`, or
-    `RoleGroup("agents", roles=["actor", "learner"])` with the roles as given, then by rank.
+    """The members of one role or of several, in rank order.
 
-    A group keeps the members that the role had when it was made. Raises `MisuseError` for a role that the job does not have; with `optional=True` the group is
-    empty then. Indexing gives a `RoleActor`, slicing a group. What is called is given by name or as a
-    function; arguments that cannot be sent are a `MisuseError` before anything is sent.
+    Write `RoleGroup("actor")` for one role. `RoleGroup("agents", roles=["actor", "learner"])` has
+    the roles in the given order, each by rank. A group keeps the members that the role had when the
+    group was made. A role that the job does not have raises `MisuseError`, or with `optional=True`
+    gives an empty group.
+
+    Indexing gives a `RoleActor`, and slicing gives a group. A method is given by name or as a
+    function. Arguments that cannot be sent raise `MisuseError` before anything is sent.
     """
 
     def __init__(
@@ -41,18 +52,22 @@ class RoleGroup(Sequence[RoleActor]):
     ) -> None:
         if isinstance(roles, str):
             raise MisuseError(f"roles={roles!r}: give a list of role names")
-        wanted = [name] if roles is None and name is not None else list(roles or ())
-        if not wanted:
+        role_names = list(roles or ())
+        if roles is None and name is not None:
+            role_names = [name]
+        if not role_names:
             raise MisuseError("RoleGroup() needs the name of a role, or roles=[...]")
-        here = context.get_current()
-        self.name = name or "+".join(wanted)
-        self._endpoint = here.endpoint
-        self._actors = [
-            RoleActor(info, here.endpoint) for role in wanted for info in _members(role, optional)
-        ]
+
+        endpoint = context.get_current().endpoint
+        self.name = name or "+".join(role_names)
+        self._endpoint = endpoint
+        self._actors: list[RoleActor] = []
+        for role in role_names:
+            self._actors += [RoleActor(info, endpoint) for info in _find_members(role, optional)]
         self._options = DEFAULT_OPTIONS
         self._return_exceptions = False
-        self._turn = itertools.count(here.endpoint.caller.sent)
+        # It does not start at 0, so that a new group for each `call_any` still spreads the calls.
+        self._round_robin = itertools.count(endpoint.caller.calls_made)
 
     def options(
         self,
@@ -62,9 +77,12 @@ class RoleGroup(Sequence[RoleActor]):
         idempotent: bool = False,
         return_exceptions: bool = False,
     ) -> RoleGroup:
-        """The same members, called with these options and no others: a deadline of `timeout` seconds; an `idempotent` call is
-        sent again up to `retry` times when a member dies before it answers, to its next start.
-        `return_exceptions`: failures stand among the results instead of being raised together."""
+        """Return the same members, whose calls have these options and no others.
+
+        `timeout` is a deadline in seconds. If a member dies before it answers, an `idempotent` call
+        is sent again to its next process, up to `retry` times. With `return_exceptions`, failures
+        stand among the results instead of being raised together.
+        """
         group = copy.copy(self)
         group._options = submit.check_options(timeout, retry, idempotent)
         group._actors = [
@@ -73,7 +91,7 @@ class RoleGroup(Sequence[RoleActor]):
         group._return_exceptions = return_exceptions
         return group
 
-    # -- as a sequence ------------------------------------------------------------------------
+    # -- as a sequence --------------------------------------------------------------------------
 
     def __len__(self) -> int:
         return len(self._actors)
@@ -97,8 +115,8 @@ class RoleGroup(Sequence[RoleActor]):
     def __iter__(self) -> Iterator[RoleActor]:
         return iter(self._actors)
 
-    if not TYPE_CHECKING:  # or type checkers would accept every attribute
-        __getattr__ = no_attribute
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept every attribute.
+        __getattr__ = raise_missing_attribute
 
     def __repr__(self) -> str:
         return f"RoleGroup({self.name!r}, {len(self)} members)"
@@ -109,40 +127,43 @@ class RoleGroup(Sequence[RoleActor]):
         return group
 
     def __getstate__(self) -> dict[str, Any]:
-        return {
-            key: value for key, value in vars(self).items() if key not in {"_endpoint", "_turn"}
-        }
+        state = vars(self).copy()
+        del state["_endpoint"]
+        del state["_round_robin"]
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Where it arrives, its members are called from there."""
+        """Restore a pickled group, which then calls with the endpoint of this process."""
         vars(self).update(state)
         self._endpoint = context.get_current().endpoint
-        self._turn = itertools.count(self._endpoint.caller.sent)
+        self._round_robin = itertools.count(self._endpoint.caller.calls_made)
 
-    # -- calling all --------------------------------------------------------------------------
+    # -- calling all members --------------------------------------------------------------------
 
     def call(
         self, method: MethodRef, /, *args: Any, _scatter: bool = False, **kwargs: Any
     ) -> Future[list[Any]]:
-        """Call `method` of every member with the same arguments; results in order. `_scatter`: each
-        argument is a list of as many items as there are members, one for each.
+        """Call `method` of every member with the same arguments. The results come in order.
 
-        Failures come together when all have answered or failed, as one `CallGroupError` that names
-        each member (or stand in the list, see `options`). An empty group gives [].
+        With `_scatter`, each argument is a list that has one item for each member. Failures are
+        raised when all members have answered or failed, as one `CallGroupError` that names each
+        (or stand in the list, see `options`). An empty group gives [].
         """
         if _scatter:
-            given = batch.scatter_arguments(len(self), args, kwargs)
-            requests = [
-                self._request([actor], method, *own) for actor, own in zip(self, given, strict=True)
+            scattered = batch.scatter_arguments(len(self), args, kwargs)
+            prepared_calls = [
+                self._prepare_call([actor], method, *arguments)
+                for actor, arguments in zip(self, scattered, strict=True)
             ]
         else:
-            requests = [self._request(self._actors, method, args, kwargs)] * len(self)
-        future, together, calls = self._gathering(get_rpc_name(method))
-        starts = [
-            (actor.name, request, together.member(place), calls)
-            for place, (actor, request) in enumerate(zip(self, requests, strict=True))
+            prepared_calls = [self._prepare_call(self._actors, method, args, kwargs)] * len(self)
+
+        future, answers, calls = self._create_group_future(get_rpc_name(method))
+        to_start = [
+            (actor.name, prepared_calls[index], answers.make_callback(index), calls)
+            for index, actor in enumerate(self._actors)
         ]
-        self._endpoint.mailbox.run(self._start, starts)
+        self._endpoint.mailbox.run(self._start_calls, to_start)
         return future
 
     def broadcast(
@@ -152,177 +173,208 @@ class RoleGroup(Sequence[RoleActor]):
         *,
         version: int | None = None,
     ) -> Future[list[Any]]:
-        """Give weights to every member: `method(state_dict)` is called once in each, or
-        `method(state_dict, version=version)` where a version is given. What it returns comes in order.
+        """Give weights to every member, by calling `method(state_dict)` once in each.
 
-        The tensors are serialized once and copied once a host; each member gets views of its own, to
-        keep and to write to. They are taken as they are now. What the same caller (one handler, or the
-        program outside of handlers) calls of the members afterwards is sent when they have answered, so
-        that it finds the new weights there.
+        With a `version`, the call is `method(state_dict, version=version)`. The results come in
+        order. The tensors are taken as they are now, serialized once, and copied once for each
+        host. Each member gets views of its own, which it may keep and write to.
+
+        Later calls of the same caller (one handler, or the program outside of handlers) are sent
+        to a member only when it has answered, so they find the new weights there.
         """
         if not isinstance(state_dict, Mapping):
             raise MisuseError(
                 f"broadcast({type(state_dict).__name__}): give a state dict, tensors by name"
             )
-        # A plain dict: an `OrderedDict` as modules make it would travel as one pickle.
-        named = {} if version is None else {"version": version}
+        # Modules return an `OrderedDict`, which would travel as one pickle. A plain dict does not.
+        args = [dict(state_dict)]
+        kwargs = {} if version is None else {"version": version}
         names = [actor.name for actor in self._actors]
-        options = self._options._replace(first=True)
-        request = submit.prepare_call(
-            self._endpoint, names, method, [dict(state_dict)], named, options
-        )
-        future, together, calls = self._gathering(request.method)
-        relays = broadcast.Broadcast(self._endpoint, together, request, calls)
-        self._endpoint.mailbox.run(relays.start, [actor.info for actor in self._actors])
-        future.add_done_callback(relays.over)
+        options = self._options._replace(is_broadcast=True)
+        prepared = submit.prepare_call(self._endpoint, names, method, args, kwargs, options)
+
+        future, answers, calls = self._create_group_future(prepared.method)
+        broadcast = Broadcast(self._endpoint, answers, prepared, calls)
+        self._endpoint.mailbox.run(broadcast.start, [actor.info for actor in self._actors])
+        future.add_done_callback(broadcast.on_done)
         return future
 
     def cast(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> None:
         """Call `method` of every member one way."""
-        name, parcel, options = self._request(self._actors, method, args, kwargs)
-        self._endpoint.check_room_for_cast([actor.name for actor in self._actors], name)
+        name, payload, options = self._prepare_call(self._actors, method, args, kwargs)
+        self._endpoint.check_window_for_cast([actor.name for actor in self._actors], name)
 
-        def send() -> None:
+        def send_casts() -> None:
             for actor in self._actors:
-                self._endpoint.caller.cast(actor.name, name, parcel, options.parent)
+                self._endpoint.caller.cast(actor.name, name, payload, options.parent)
 
-        self._endpoint.mailbox.run(send)
+        self._endpoint.mailbox.run(send_casts)
 
     def stream(
         self, method: MethodRef, /, *args: Any, **kwargs: Any
     ) -> CallStream[tuple[int, Any]]:
-        """Call `method` of every member: (rank, result) as they arrive, for `for` or `async for`; of a
-        generator method (rank, item) for each item. The rank is the member's place in this group.
+        """Call `method` of every member, and return a stream of (rank, result) as they arrive.
 
-        What members fail with is raised together after the results of the others, or comes as a result
-        (see `options`). Closing or dropping the stream gives up what has not arrived.
+        Use it with `for` or `async for`. A generator method gives (rank, item) for each of its
+        items. The rank is the member's index in this group.
+
+        The errors of members are raised together after the results of the others, or come as
+        results (see `options`). Closing or dropping the stream cancels what has not arrived.
         """
-        request = self._request(self._actors, method, args, kwargs)
+        prepared = self._prepare_call(self._actors, method, args, kwargs)
         infos = [actor.info for actor in self._actors]
-        feed = StreamBuffer[tuple[int, Any]](
+        buffer = StreamBuffer[tuple[int, Any]](
             self._endpoint,
-            request.method,
+            prepared.method,
             f"role {self.name}",
-            len(infos),
-            lambda errors: gather.build_group_error(request.method, infos, errors, {}),
+            source_count=len(infos),
+            combine_errors=lambda errors: build_group_error(prepared.method, infos, errors, {}),
         )
         for rank, info in enumerate(infos):
-            source = StreamSource(feed, rank, self._wrap(rank), self._return_exceptions)
-            source.open(info.name, request)
-        return CallStream(feed)
+            add_rank = partial(_pair_with_rank, rank)
+            source = StreamSource(buffer, rank, add_rank, self._return_exceptions)
+            source.open(info.name, prepared)
+        return CallStream(buffer)
 
-    # -- calling some -------------------------------------------------------------------------
+    # -- calling some members -------------------------------------------------------------------
 
     def call_rank0(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call `method` of the first member only."""
-        self._refuse_empty("call_rank0", method)
+        self._refuse_if_empty("call_rank0", method)
         return self[0].call(method, *args, **kwargs)
 
     def call_any(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call `method` of the member that has the fewest calls of this process to answer; equals take
-        turns. An `idempotent` call (see `options`) moves on when its member is lost."""
-        self._refuse_empty("call_any", method)
-        first = next(self._turn) % len(self)
+        """Call `method` of the member that has the fewest calls of this process to answer.
+
+        Members with equally many take turns. An `idempotent` call (see `options`) moves to another
+        member when its own is lost.
+        """
+        self._refuse_if_empty("call_any", method)
+        endpoint = self._endpoint
+        first = next(self._round_robin) % len(self)
         names = [actor.name for actor in (*self._actors[first:], *self._actors[:first])]
-        likely = min(names, key=self._endpoint.caller.load)
-        request = submit.prepare_call(self._endpoint, [likely], method, args, kwargs, self._options)
+        # The peer loop makes the final choice. This guess only says whose send window to wait for.
+        likely_name = min(names, key=endpoint.caller.get_load)
+        prepared = submit.prepare_call(endpoint, [likely_name], method, args, kwargs, self._options)
+
         calls: list[OutgoingCall] = []
-        future = submit.create_future(self._endpoint, request.method, f"any of {self.name}", calls)
-        self._endpoint.mailbox.run(Balanced(self._endpoint, names, request, future, calls).start)
+        future = submit.create_future(endpoint, prepared.method, f"any of {self.name}", calls)
+        balanced_call = BalancedCall(endpoint, names, prepared, future, calls)
+        endpoint.mailbox.run(balanced_call.start)
         return future
 
     def call_batch(
         self, method: MethodRef, size: int, /, *args: Any, **kwargs: Any
     ) -> FutureSequence[Any]:
-        """Cut a batch of `size` items into pieces of ceil(size / members), and call each member that
-        gets one with its piece; the results are one sequence of `size` items.
+        """Split a batch of `size` items among the members, and call each with its piece.
 
-        Sequences, tensors, arrays and `BatchedDataDict`s are cut (tensors along dim 0) and must be
-        `size` long, else `MisuseError`; texts, bytes, dicts and `Whole(x)` go whole to each. `method`
-        returns a sequence as long as its piece.
+        A piece has ceil(size / members) items, and a member that gets none is not called. `method`
+        returns a sequence as long as its piece, and the results form one sequence of `size` items.
+
+        Sequences, tensors, arrays and `BatchedDataDict`s are split (tensors along dim 0). They must
+        have `size` items, or `MisuseError` is raised. Strings, bytes, dicts and `Whole(x)` go whole
+        to each member.
         """
-        self._refuse_empty("call_batch", method)
+        self._refuse_if_empty("call_batch", method)
         name = get_rpc_name(method)
         pieces = batch.split_batch(size, len(self), args, kwargs)
-        members = self._actors[: len(pieces)]
-        requests = [
-            self._request([actor], method, piece.args, piece.kwargs)
-            for actor, piece in zip(members, pieces, strict=True)
+        actors = self._actors[: len(pieces)]
+        # Prepare all calls before starting any, so that a bad argument sends nothing.
+        prepared_calls = [
+            self._prepare_call([actor], method, piece.args, piece.kwargs)
+            for actor, piece in zip(actors, pieces, strict=True)
         ]
-        parts, starts = [], []
-        for actor, piece, request in zip(members, pieces, requests, strict=True):
+
+        results = []
+        to_start = []
+        for actor, piece, prepared in zip(actors, pieces, prepared_calls, strict=True):
             calls: list[OutgoingCall] = []
             future = submit.create_future(self._endpoint, name, actor.name, calls)
-            parts.append(Part(piece.start, piece.stop, actor.info, future))
-            waiter = piece_check(name, actor.info, piece, future)
-            starts.append((actor.name, request, waiter, calls))
-        together: list[OutgoingCall] = []
-        self._endpoint.mailbox.run(self._start, starts, together)
-        return FutureSequence(self._endpoint, name, parts, together, self._return_exceptions)
+            results.append(PieceResult(piece.start, piece.stop, actor.info, future))
+            callback = make_piece_settler(name, actor.info, piece, future)
+            to_start.append((actor.name, prepared, callback, calls))
+        all_calls: list[OutgoingCall] = []
+        self._endpoint.mailbox.run(self._start_calls, to_start, all_calls)
+        return FutureSequence(self._endpoint, name, results, all_calls, self._return_exceptions)
+
+    # -- waiting for the members to start -------------------------------------------------------
 
     def wait_ready(self, timeout: float | None = None) -> None:
-        """Return once every member answers calls, one that dies and is started again from its next start. Raises
-        `Timeout` naming who does not yet, and what calls raise. In async code, await `wait_ready_async`."""
-        self._endpoint.mailbox.refuse_blocking("wait_ready()", "`await group.wait_ready_async()`")
+        """Return once every member answers calls. If one dies, its next process is waited for.
+
+        Raises `Timeout`, which names the members that do not answer yet, and what calls raise.
+        In async code, await `wait_ready_async`.
+        """
+        loop = self._endpoint.mailbox.loop
+        refuse_blocking(loop, "wait_ready()", "`await group.wait_ready_async()`")
         try:
-            self.options(timeout=timeout, **_AGAIN).call(PING).result()
+            self._ping_all(timeout).result()
         except CallGroupError as error:
-            raise self._not_ready(error, timeout) from error
+            raise self._explain_not_ready(error, timeout) from error
 
     async def wait_ready_async(self, timeout: float | None = None) -> None:
-        """`wait_ready`, awaited."""
+        """Wait as `wait_ready` does, without blocking the event loop."""
         try:
-            await self.options(timeout=timeout, **_AGAIN).call(PING)
+            await self._ping_all(timeout)
         except CallGroupError as error:
-            raise self._not_ready(error, timeout) from error
+            raise self._explain_not_ready(error, timeout) from error
 
-    # -- inside -------------------------------------------------------------------------------
+    def _ping_all(self, timeout: float | None) -> Future[list[Any]]:
+        return self.options(timeout=timeout, retry=_READY_RETRIES, idempotent=True).call(PING)
 
-    def _not_ready(self, error: CallGroupError, timeout: float | None) -> RuntimeFault:
-        worse = [cause for cause in error.exceptions if not isinstance(cause, Timeout)]
-        if worse or timeout is None:
-            return error if len(worse) != 1 or not isinstance(worse[0], RuntimeFault) else worse[0]
-        late = ", ".join(f"{failure.role}-{failure.rank}" for failure in error.failures)
-        return Timeout(f"{self!r} is not ready after {timeout:g} s; no answer from {late}", timeout)
+    def _explain_not_ready(self, error: CallGroupError, timeout: float | None) -> RuntimeFault:
+        """Return the error that `wait_ready` raises, given that of its pings."""
+        other_errors = [cause for cause in error.exceptions if not isinstance(cause, Timeout)]
+        if len(other_errors) == 1 and isinstance(other_errors[0], RuntimeFault):
+            return other_errors[0]
+        if other_errors or timeout is None:
+            return error
+        names = ", ".join(f"{failure.role}-{failure.rank}" for failure in error.failures)
+        text = f"{self!r} is not ready after {timeout:g} s; no answer from {names}"
+        return Timeout(text, timeout)
 
-    def _refuse_empty(self, form: str, method: MethodRef) -> None:
+    # -- the steps that all ways of calling share -----------------------------------------------
+
+    def _refuse_if_empty(self, operation: str, method: MethodRef) -> None:
         if not self._actors:
-            raise MisuseError(f"{self!r}.{form}({get_rpc_name(method)!r}): the group is empty")
+            raise MisuseError(f"{self!r}.{operation}({get_rpc_name(method)!r}): the group is empty")
 
-    def _request(
+    def _prepare_call(
         self, actors: Sequence[RoleActor], method: MethodRef, args: Any, kwargs: Any
-    ) -> submit.PreparedCall:
+    ) -> PreparedCall:
         names = [actor.name for actor in actors]
         return submit.prepare_call(self._endpoint, names, method, args, kwargs, self._options)
 
-    def _gathering(
-        self, name: str
-    ) -> tuple[Future[list[Any]], gather.GroupAnswers, list[OutgoingCall]]:
-        """The results of all, who takes them, and the calls behind them, which are still to be made."""
+    def _create_group_future(
+        self, method: str
+    ) -> tuple[Future[list[Any]], GroupAnswers, list[OutgoingCall]]:
+        """Return the future of all results, its collector of answers, and its list of calls."""
         calls: list[OutgoingCall] = []
-        future = submit.create_future(self._endpoint, name, f"role {self.name}", calls)
+        future = submit.create_future(self._endpoint, method, f"role {self.name}", calls)
         infos = [actor.info for actor in self._actors]
-        return future, gather.GroupAnswers(future, infos, name, self._return_exceptions), calls
+        answers = GroupAnswers(future, infos, method, self._return_exceptions)
+        return future, answers, calls
 
-    def _start(
-        self,
-        starts: Sequence[tuple[str, submit.PreparedCall, Any, list[OutgoingCall]]],
-        together: list[OutgoingCall] | None = None,
+    def _start_calls(
+        self, to_start: Sequence[_CallToStart], all_calls: list[OutgoingCall] | None = None
     ) -> None:
-        for target, request, waiter, calls in starts:
-            submit.start_call(self._endpoint, target, request, waiter, calls)
-            if together is not None:
-                together += calls
-
-    def _wrap(self, rank: int) -> Any:
-        return lambda item: (rank, item)
+        """Make the calls in one turn of the peer loop, and also add them to `all_calls`."""
+        for target, prepared, callback, calls in to_start:
+            submit.start_call(self._endpoint, target, prepared, callback, calls)
+            if all_calls is not None:
+                all_calls += calls
 
 
-def _members(role: str, optional: bool) -> list[ActorInfo]:
+def _pair_with_rank(rank: int, item: Any) -> tuple[int, Any]:
+    return rank, item
+
+
+def _find_members(role: str, optional: bool) -> list[ActorInfo]:
+    """Return the actors of `role`. Raise `MisuseError` if it has none and is not `optional`."""
     roles = context.fetch_roles(role)
-    found = roles.get(role)
-    if not found and not optional:
-        known = ", ".join(roles) or "none"
-        near = suggest_name(str(role), roles, quoted=True)
-        raise MisuseError(f"the job has no role {role!r}{near}; its roles are: {known}")
-    return list(found or ())
+    members = roles.get(role)
+    if not members and not optional:
+        known_roles = ", ".join(roles) or "none"
+        suggestion = suggest_name(str(role), roles, quoted=True)
+        raise MisuseError(f"the job has no role {role!r}{suggestion}; its roles are: {known_roles}")
+    return list(members or ())

@@ -1,4 +1,4 @@
-"""The handler that code runs in: who called it, and what it waits for."""
+"""Let code find the incoming call whose handler it runs in."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ if TYPE_CHECKING:
     from runtime.calls.incoming import IncomingCall
 
 current_handler: ContextVar[IncomingCall | None] = ContextVar("runtime_rpc_handler", default=None)
-"""The call that this code answers, if any."""
+"""The call whose handler this code runs in, or None outside of handlers."""
 
 
 def get_current_call() -> IncomingCall:
-    """The call whose handler this code runs in. `MisuseError` outside of one."""
-    running = current_handler.get()
-    if running is None:
+    """Return the call whose handler this code runs in. Raise `MisuseError` outside of handlers."""
+    call = current_handler.get()
+    if call is None:
         raise MisuseError("this is not running in an RPC handler")
-    return running
+    return call

@@ -1,67 +1,103 @@
-"""The calls that run or queue here, and what bounds how many handlers run at once."""
+"""Describe a call that has arrived here, and limit how many handlers run at once."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from runtime.calls.method import ExportedMethod
+from runtime.calls.method_table import ExportedMethod
 from runtime.calls.outgoing import OutgoingCall
 from runtime.transport.base import Link
 
-QUEUED, RUNNING, OVER = range(3)
+QUEUED = 0
+"""The state of a call that waits for its turn."""
+RUNNING = 1
+"""The state of a call that has been given to its handler's thread or loop."""
+CLOSED = 2
+"""The state of a call that needs no answer any more. Its handler may still be running."""
 
 
 class IncomingCall:
-    """One call. `how`: see `messages.CallRecord`. `tells`: its caller is told when it begins. `timed`: its deadline is watched. `lane`
-    is None for handlers that nothing bounds. `stream` has the items of a generator. `waits` are the calls that its
-    handler waits for, by wait (each a sequence that fills as the calls are made).
-    `origin`: see `messages.CallRecord`."""
+    """One call of another process, from its arrival until its handler has ended."""
 
     __slots__ = (
-        "_waits", "blocked", "deadline", "exported", "how", "id", "lane", "link", "origin",
-        "parcel", "state", "stream", "task", "tells", "timed",
-    )  # fmt: skip
+        "_on_wait",
+        "_waits",
+        "deadline",
+        "has_timer",
+        "id",
+        "kind",
+        "limit",
+        "link",
+        "method",
+        "origin",
+        "payload",
+        "reports_start",
+        "state",
+        "stream",
+        "task",
+    )
 
     def __init__(
         self,
         link: Link,
         id: int,
-        exported: ExportedMethod,
-        how: int,
-        parcel: Any,
-        blocked: Callable[[IncomingCall], None],
+        method: ExportedMethod,
+        kind: int,
+        payload: Any,
+        on_wait: Callable[[IncomingCall], None],
     ) -> None:
-        self.link, self.id, self.exported, self.how = link, id, exported, how
-        self.parcel, self.blocked = parcel, blocked
+        """Create a queued call. `on_wait` is called whenever its handler begins to wait."""
+        self.link = link
+        self.id = id
+        self.method = method
+        self.kind = kind
+        """How the call is answered: `UNARY`, `CAST` or `STREAM` of `wire.messages`."""
+        self.payload = payload
+        """The body and the buffers of the arguments. None once the handler has been called."""
+        self._on_wait = on_wait
         self.origin = ""
+        """The process on whose behalf the caller relays this call, or "" if there is none."""
         self.state = QUEUED
-        self.tells = self.timed = False
+        self.reports_start = False
+        """True if the caller is sent a notice when the handler begins."""
+        self.has_timer = False
         self.deadline: float | None = None
-        """When the caller gives up, on the loop's clock; None for never."""
-        self.lane: ConcurrencyLimit | None = None
+        """The time at which the caller gives up, on the loop's clock. None means never."""
+        self.limit: ConcurrencyLimit | None = None
+        """The limit that the call queues for. None if its handler has no limit."""
         self.stream: Any = None
+        """The `StreamProducer` of a streaming call."""
         self.task: Any = None
+        """The asyncio task of an async handler, while it runs."""
         self._waits: dict[int, list[Sequence[OutgoingCall]]] = {}
-        """By `id`, since a handler may await thousands at once. Each has one entry for each waiter."""
+        """The lists of calls that the handler waits for, with one entry for each waiter.
+
+        The key is the list's `id`, since a handler may await thousands at once.
+        """
 
     @property
     def peer(self) -> str:
-        """The calling process."""
+        """Return the id of the calling process."""
         return self.link.peer
 
-    @property
-    def waits(self) -> tuple[Sequence[OutgoingCall], ...]:
-        """The calls that its handler waits for, by wait."""
-        return tuple(calls for entries in self._waits.copy().values() for calls in entries.copy())
+    def list_waits(self) -> list[Sequence[OutgoingCall]]:
+        """Return the calls that the handler waits for, as one sequence for each of its waits."""
+        waits: list[Sequence[OutgoingCall]] = []
+        for entries in self._waits.copy().values():
+            waits += entries.copy()
+        return waits
 
-    def wait_begins(self, calls: Sequence[OutgoingCall]) -> None:
-        """Note, on any thread, that its handler waits for these calls. That lets cycles be found."""
+    def begin_wait(self, calls: Sequence[OutgoingCall]) -> None:
+        """Record that the handler waits for `calls`, so that a deadlock can be found.
+
+        Any thread may call this.
+        """
         self._waits.setdefault(id(calls), []).append(calls)
-        self.blocked(self)
+        self._on_wait(self)
 
-    def wait_ends(self, calls: Sequence[OutgoingCall]) -> None:
-        """Undo one `wait_begins`."""
+    def end_wait(self, calls: Sequence[OutgoingCall]) -> None:
+        """Undo one `begin_wait`."""
         entries = self._waits.get(id(calls), [])
         del entries[-1:]
         if not entries:
@@ -69,15 +105,15 @@ class IncomingCall:
 
 
 class ConcurrencyLimit:
-    """At most `limit` handlers at a time, started in arrival order.
+    """A queue of calls that start in arrival order, with at most `max_running` at a time.
 
-    The plain lane (limit 1) is worked off by a handler thread, the others by the loop. A call is
-    claimed exactly once, by whoever starts or removes it: `claim` is one dict operation, atomic also
-    between threads.
+    Handler threads take the calls of sync handlers from it, and the peer loop those of async ones.
+    Whoever starts or removes a call has to `claim` it first, which only one thread can do.
+    Its length is the number of queued calls.
     """
 
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
+    def __init__(self, max_running: int) -> None:
+        self.max_running = max_running
         self.running: dict[IncomingCall, None] = {}
         self._queue: dict[IncomingCall, None] = {}
 
@@ -89,22 +125,22 @@ class ConcurrencyLimit:
 
     @property
     def holder(self) -> IncomingCall | None:
-        """The handler that runs, on a lane of one."""
+        """Return the call that runs now, for a limit of one."""
         return next(iter(self.running.copy()), None)
 
-    def queue(self, call: IncomingCall) -> None:
-        """`call` waits for its turn."""
-        call.lane = self
+    def enqueue(self, call: IncomingCall) -> None:
+        """Add `call` to the end of the queue."""
+        call.limit = self
         self._queue[call] = None
 
     def claim(self, call: IncomingCall) -> bool:
-        """Take `call` out of the queue. False: somebody else did."""
+        """Remove `call` from the queue. Return False if it was no longer there."""
+        # One dict operation is atomic between threads. Only a missing key gives the default.
         return self._queue.pop(call, self) is None
 
     def start(self, call: IncomingCall) -> bool:
-        """Claim `call` and count it as running. False when it was removed meanwhile."""
-        # It stands among the running before it is gone from the queue: no look at the lane from
-        # another thread may find it in neither.
+        """Claim `call` and count it as running. Return False if it was removed meanwhile."""
+        # Add it to `running` first, so that other threads always find the call in one of the two.
         self.running[call] = None
         if self.claim(call):
             call.state = RUNNING
@@ -113,9 +149,11 @@ class ConcurrencyLimit:
         return False
 
     def finish(self, call: IncomingCall) -> None:
-        """`call` does not run any more."""
+        """Stop counting `call` as running."""
         self.running.pop(call, None)
 
-    def next(self) -> IncomingCall | None:
-        """The call to start now, if there is one and room for it."""
-        return next(iter(self._queue), None) if len(self.running) < self.limit else None
+    def find_startable(self) -> IncomingCall | None:
+        """Return the first queued call, or None if there is none or the limit is reached."""
+        if len(self.running) >= self.max_running:
+            return None
+        return next(iter(self._queue), None)

@@ -1,7 +1,7 @@
-"""Where actors are and what became of processes: what the directory says, and what we know before it does.
+"""Find the living process of an actor, and find out why a process has died.
 
-The directory may lag behind: a process that we were told is dead is never looked at again, and one whose
-link broke is called only after its fate was asked for.
+The directory may lag behind what this process knows. So an address of a process that is known to be
+dead is never used again, and a process whose link broke is called only once it is known to live.
 """
 
 from __future__ import annotations
@@ -16,105 +16,116 @@ from runtime.calls.method import RESERVED_PREFIX
 
 logger = logging.getLogger(__name__)
 
-FATE_S = 2.0
-"""How long a broken link's calls wait for the cause of the process's death."""
+EXIT_CAUSE_TIMEOUT_S = 2.0
+"""How long the calls of a broken link wait to learn the callee's exit cause."""
 
 PING = RESERVED_PREFIX + "ping"
 """The method that every process answers at once."""
 
-_LOOK_AGAIN_S = 0.05
-_KEPT = 4096
+_POLL_INTERVAL_S = 0.05
+"""The pause before the directory is asked the same question again."""
+
+_MAX_REMEMBERED_DEATHS = 4096
+"""Beyond this number of dead processes, the earliest one is forgotten."""
 
 
 class Locator:
-    """Finds living processes. `lost(peer, cause)` is told of a death that was found out here.
-
-    `verdict_s` is how long the job may take to declare a silent host lost.
-    """
+    """Looks actors up in the directory, and remembers which processes are dead."""
 
     def __init__(
         self,
         directory: Directory | None,
-        lost: Callable[[str, str], None],
+        on_death: Callable[[str, str], None],
         fence: Fence,
-        verdict_s: float,
+        verdict_timeout_s: float,
     ) -> None:
+        """Call `on_death(peer, cause)` for each death that a lookup discovers.
+
+        `verdict_timeout_s` is how long the job may take to declare a silent host lost.
+        """
         self.directory = directory
         self.fence = fence
-        self._verdict_s = verdict_s
-        self._lost = lost
-        self._dead: dict[str, str] = {}
-        self._doubtful: dict[str, asyncio.Event] = {}
-        """Processes whose fate is being asked for; the event is set when it is known."""
+        self._verdict_timeout_s = verdict_timeout_s
+        self._on_death = on_death
+        self._exit_causes: dict[str, str] = {}
+        self._lookups: dict[str, asyncio.Event] = {}
+        """The processes whose exit cause is being fetched. The event is set when that ends."""
 
-    def died(self, peer: str, cause: str) -> None:
-        """The process `peer` is dead, for certain."""
-        self._dead[peer] = cause
-        if len(self._dead) > _KEPT:
-            del self._dead[next(iter(self._dead))]
-        if peer in self._doubtful:
-            self._doubtful[peer].set()
+    def mark_dead(self, peer: str, cause: str) -> None:
+        """Record that the process `peer` is certainly dead."""
+        self._exit_causes[peer] = cause
+        if len(self._exit_causes) > _MAX_REMEMBERED_DEATHS:
+            earliest = next(iter(self._exit_causes))
+            del self._exit_causes[earliest]
+        if peer in self._lookups:
+            self._lookups[peer].set()
 
     def is_dead(self, peer: str) -> bool:
-        """Has `died` been told of that process?"""
-        return peer in self._dead
+        """Return whether the process `peer` is known to be dead."""
+        return peer in self._exit_causes
 
-    async def living(self, name: str) -> PeerAddress:
-        """Where the actor `name` is. Waits for its next start where it has died; raises what the
-        directory raises."""
+    async def resolve_living(self, name: str) -> PeerAddress:
+        """Return the address of the actor `name`. If its process is dead, wait for the next one.
+
+        Raise what `Directory.resolve` raises.
+        """
         assert self.directory is not None
         while True:
             address = await self.directory.resolve(name)
-            if address.peer in self._doubtful:
-                await self._doubtful[address.peer].wait()
-            if address.peer not in self._dead:
+            if address.peer in self._lookups:
+                await self._lookups[address.peer].wait()
+            if address.peer not in self._exit_causes:
                 return address
-            await asyncio.sleep(_LOOK_AGAIN_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def fetch_exit_cause(self, peer: str) -> str | None:
-        """What a process died of whose link broke, None if it lives. `lost` is told if it is dead."""
-        if peer in self._dead or self.directory is None:
-            return self._dead.get(peer)
-        if peer in self._doubtful:
-            await self._doubtful[peer].wait()
-            return self._dead.get(peer)
-        known = self._doubtful[peer] = asyncio.Event()
+        """Return the exit cause of a process whose link broke, or None if it seems to live."""
+        if peer in self._exit_causes or self.directory is None:
+            return self._exit_causes.get(peer)
+        if peer in self._lookups:
+            await self._lookups[peer].wait()
+            return self._exit_causes.get(peer)
+
+        # The directory's answer ends the wait, and so does `mark_dead` if that comes sooner.
+        lookup_ended = asyncio.Event()
+        self._lookups[peer] = lookup_ended
         try:
-            async with asyncio.timeout(FATE_S), asyncio.TaskGroup() as group:
-                asking = group.create_task(self._ask(peer), name=f"ask for {peer}")
-                await known.wait()
-                asking.cancel()
+            async with asyncio.timeout(EXIT_CAUSE_TIMEOUT_S), asyncio.TaskGroup() as group:
+                query = group.create_task(self._query_directory(peer), name=f"ask for {peer}")
+                await lookup_ended.wait()
+                query.cancel()
         except TimeoutError:
-            logger.debug("the fate of %s is not known", peer)
+            logger.debug("the exit cause of %s is not known", peer)
         finally:
-            del self._doubtful[peer]
-            known.set()
-        return self._dead.get(peer)
+            del self._lookups[peer]
+            lookup_ended.set()
+        return self._exit_causes.get(peer)
 
     async def wait_for_verdict(
-        self, peer: str, ping: Callable[[], Awaitable[bool]], is_wanted: Callable[[], bool]
+        self, peer: str, ping: Callable[[], Awaitable[bool]], is_needed: Callable[[], bool]
     ) -> str | None:
-        """Wait until a process whose link broke is declared dead, and return the cause.
+        """Wait until a process whose link broke is declared dead, and return its exit cause.
 
         A host that reboots resets its connections long before its heartbeats are missed. Return
-        None if the process answers a `ping`, if the verdict is overdue, or is not wanted any more.
+        None if the process answers a `ping`, or if the verdict is overdue or no longer needed.
         """
         clock = asyncio.get_running_loop().time
-        deadline = clock() + self._verdict_s
-        while peer not in self._dead and clock() < deadline and is_wanted():
+        deadline = clock() + self._verdict_timeout_s
+        while peer not in self._exit_causes and clock() < deadline and is_needed():
             if await ping():
                 return None
             if await self.fetch_exit_cause(peer) is None:
-                await asyncio.sleep(_LOOK_AGAIN_S)  # Both may have failed at once.
-        return self._dead.get(peer)
+                await asyncio.sleep(_POLL_INTERVAL_S)  # Both may have failed without any wait.
+        return self._exit_causes.get(peer)
 
-    async def _ask(self, peer: str) -> None:
+    async def _query_directory(self, peer: str) -> None:
+        """Ask the directory for the exit cause of `peer`, and end the lookup whatever comes."""
         assert self.directory is not None
         try:
             cause = await self.directory.fetch_exit_cause(peer)
             if cause is not None:
-                self._lost(peer, cause)
-        except Exception as error:  # noqa: BLE001 - whatever ails the directory, calls must end
-            logger.debug("the fate of %s is not known: %r", peer, error)
-        if peer in self._doubtful:
-            self._doubtful[peer].set()
+                self._on_death(peer, cause)
+        except Exception as error:  # noqa: BLE001 - calls must end even if the directory fails
+            logger.debug("the exit cause of %s is not known: %r", peer, error)
+        if peer in self._lookups:
+            self._lookups[peer].set()

@@ -1,6 +1,7 @@
-"""How other threads talk to the peer loop: in order, and with one wake-up for many messages.
+"""Let other threads run functions on an event loop, in order, with one wake-up for many.
 
-Waking a loop costs a system call, so it is done only when the mailbox was empty, and by an eventfd: asyncio's own way takes twice as long.
+Waking a loop costs a system call, so that is done only when the mailbox was empty. It uses an
+eventfd, because asyncio's own `call_soon_threadsafe` takes twice as long.
 """
 
 from __future__ import annotations
@@ -21,111 +22,120 @@ from runtime.errors import Closed, MisuseError
 logger = logging.getLogger(__name__)
 
 FORKED_MESSAGE = (
-    "this process was forked from a worker (as DataLoader workers are) and has no connections of its "
-    "own: call other workers from the worker itself"
+    "this process was forked from a worker (as DataLoader workers are) and has no connections of "
+    "its own: call other workers from the worker itself"
 )
-_ENDED = "the job has ended for this process: its peer loop has been closed"
+_CLOSED_MESSAGE = "the job has ended for this process: its peer loop has been closed"
 
 
-class _ParentsLoop:
-    """What a forked child has for the loop of its parent."""
+class _ForbiddenLoop:
+    """Replaces the loop of a mailbox in a forked child, where any use of it is an error."""
 
     def __getattr__(self, name: str) -> Any:
         raise MisuseError(FORKED_MESSAGE)
 
 
 class Mailbox:
-    """Work for the loop from any thread. Made on the loop's thread. In a forked child its use raises
-    `MisuseError`."""
+    """A queue of work for one event loop, to which any thread may post.
+
+    Create it on the loop's thread. In a forked child, using it raises `MisuseError`.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         _mailboxes.add(self)
         self.loop = loop
-        self._thread = threading.get_ident()
+        self._loop_thread_id = threading.get_ident()
         self._queue: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
-        self._woken = False
-        self._closed = False
-        self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        Context().run(loop.add_reader, self._fd, self._read)  # not in that of who makes it
-        self.delivering = False
-        """Does what runs on the loop now come from another thread?"""
+        self._is_wakeup_pending = False
+        self._is_closed = False
+        self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        # The reader gets an empty context, or all work would see the creator's context variables.
+        Context().run(loop.add_reader, self._eventfd, self._on_wakeup)
+        self.is_delivering = False
+        """True while the loop runs work that was posted."""
 
     def is_loop_thread(self) -> bool:
-        """Is the caller on the loop's own thread?"""
-        return threading.get_ident() == self._thread
+        """Return whether the calling thread is the loop's own."""
+        return threading.get_ident() == self._loop_thread_id
 
     def refuse_blocking(self, what: str, instead: str) -> None:
-        """Raises `MisuseError` on the loop's own thread."""
+        """Raise `MisuseError` on the loop's own thread."""
         if self.is_loop_thread():
             raise build_refusal(what, instead)
 
-    def waiting(self) -> int:
-        """From any thread: how much was posted and is not done."""
+    def count_pending(self) -> int:
+        """Count the functions that were posted and have not begun. Any thread may ask."""
         return len(self._queue)
 
     def post(self, work: Callable[..., None], *args: Any) -> None:
-        """Run `work(*args)` on the loop, after everything posted before it. Raises `Closed` when the
-        mailbox is, or the loop."""
+        """Run `work(*args)` on the loop, after everything that was posted before.
+
+        Raise `Closed` if the mailbox or its loop is closed.
+        """
         if self.loop.is_closed():
-            raise Closed(_ENDED)
+            raise Closed(_CLOSED_MESSAGE)
         try:
             self._queue.append((work, args))
-        finally:  # also after a signal, or the work would lie there until the next comes
-            if not self._woken:
-                self._woken = True
-                os.eventfd_write(self._fd, 1)
-        if self._closed:
-            raise Closed(_ENDED)
+        finally:
+            # Wake the loop even after a signal, or the work would lie there until the next post.
+            if not self._is_wakeup_pending:
+                self._is_wakeup_pending = True
+                os.eventfd_write(self._eventfd, 1)
+        if self._is_closed:
+            raise Closed(_CLOSED_MESSAGE)
 
     def run(self, work: Callable[..., None], *args: Any) -> None:
-        """From any thread: at once where this is the loop's, else as `post`."""
+        """Run `work(*args)` at once if this is the loop's thread, and else `post` it."""
         if self.is_loop_thread():
             work(*args)
         else:
             self.post(work, *args)
 
-    def _forked(self) -> None:
-        self.loop = cast("Any", _ParentsLoop())
-        self._thread, self._woken = 0, False
-
     def close(self) -> None:
-        """On the loop: do what was posted, and take nothing more."""
-        self._closed = True
-        self.loop.remove_reader(self._fd)
+        """Run the work that was posted, and accept no more. Call this on the loop."""
+        self._is_closed = True
+        self.loop.remove_reader(self._eventfd)
         while self._queue:
             self._deliver()
 
     def __del__(self) -> None:
-        os.close(self._fd)  # not before: other threads may be about to write
+        # `close` leaves the descriptor open, since other threads may be about to write to it.
+        os.close(self._eventfd)
 
-    def _read(self) -> None:
-        os.eventfd_read(self._fd)
+    def _on_wakeup(self) -> None:
+        os.eventfd_read(self._eventfd)
         self._deliver()
 
     def _deliver(self) -> None:
-        # The flag goes down first: whoever appends after this line wakes the loop again, whoever
-        # appended before it is found below.
-        self._woken = False
+        """Run the work that is queued now. What is posted meanwhile waits for the next turn."""
+        # Clear the flag first. A thread that appends after this line wakes the loop again, and
+        # what was appended before it is found below.
+        self._is_wakeup_pending = False
         queue = self._queue
-        self.delivering = True
+        self.is_delivering = True
         for _ in range(len(queue)):
             work, args = queue.popleft()
             try:
                 work(*args)
-            except Exception:  # what one message does wrong must not keep back the others
+            except Exception:  # One failure must not hold back the other work.
                 logger.exception("%r failed on the peer loop", work)
-        self.delivering = False
-        if queue and not self._woken and not self._closed:
-            self._woken = True
+        self.is_delivering = False
+        if queue and not self._is_wakeup_pending and not self._is_closed:
+            self._is_wakeup_pending = True
             self.loop.call_soon(self._deliver)
+
+    def _disable_after_fork(self) -> None:
+        self.loop = cast("Any", _ForbiddenLoop())
+        self._loop_thread_id = 0
+        self._is_wakeup_pending = False
 
 
 _mailboxes = weakref.WeakSet[Mailbox]()
 
 
-def _after_fork() -> None:
+def _disable_mailboxes_after_fork() -> None:
     for mailbox in _mailboxes:
-        mailbox._forked()
+        mailbox._disable_after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=_disable_mailboxes_after_fork)

@@ -1,36 +1,35 @@
-"""What `@rpc` records, and the table of methods that a process exposes.
+"""Define `@rpc`, which marks the functions that other processes may call.
 
-`@rpc` runs when a module is imported, long before there is a node, so it only writes down what was
-said (`RpcOptions`). `Exports` is the table that calls are looked up in; its refusals name what exists,
-what was probably meant, and the signature that arguments did not fit. Who runs the methods, and
-where, is decided in `execution`.
+`@rpc` runs when a module is imported, long before there is a node. So it only records its options
+on the function, as `RpcOptions`. An endpoint later adds the function to its `method_table`, and
+`execution` runs it.
 """
 
 from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, overload
 
 from runtime.calls import empty_stubs
-from runtime.errors import ArgumentError, MisuseError, NotExposedError, suggest_name
+from runtime.errors import MisuseError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 RESERVED_PREFIX = "runtime."
-"""Prefix of the methods that every endpoint has."""
+"""The prefix of the methods that every endpoint has."""
 
-_HIDDEN = (RESERVED_PREFIX, "control.")
-"""What is not listed to users: our own methods."""
+_INTERNAL_PREFIXES = (RESERVED_PREFIX, "control.")
+"""The prefixes of the runtime's own methods, which are not listed to users."""
 
-_MARK = "__rpc__"
-_LISTED = 40
+_OPTIONS_ATTRIBUTE = "__rpc__"
+"""The attribute of a marked function that holds its `RpcOptions`."""
 
 
 class RpcOptions(NamedTuple):
-    """What was said to `@rpc`. `concurrency` None: the default of its kind (see `rpc`)."""
+    """The name and the options that `@rpc` has recorded for a function. See `rpc` for each."""
 
     name: str
     export: bool = False
@@ -39,42 +38,30 @@ class RpcOptions(NamedTuple):
     thread: bool = True
 
 
-class _PeerLoopMethod(RpcOptions):
-    """The mark of `peer_loop_rpc`."""
+class PeerLoopRpcOptions(RpcOptions):
+    """The options of a function that is marked with `peer_loop_rpc`."""
 
 
 class StubBase:
-    """Base of stubs (see `stub`): `function` has the name and the signature of what providers are to
-    export."""
+    """The base of `stub.Stub`. Its `function` has the name and signature that providers export."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.function = function
 
 
-class _Declared:
-    """Functions that are exported by themselves: declared with `@rpc(export=True)`, or at the top
-    level of the script that this process runs. And who wants to hear of further ones. Methods are
-    exported with their object.
+class _AutoExports:
+    """The functions that are exported without a call to do so, and the listener for new ones.
 
-    They are declared at import, when no node exists yet; a node that starts takes them all over.
+    These are the functions with `@rpc(export=True)`, and the `@rpc` functions at the top level of
+    the script that this process runs. They are declared at import, and a node that starts later
+    exports them all. Methods are never among them, since they are exported with their object.
     """
 
-    functions: list[Callable[..., Any]] = []  # noqa: RUF012 - one list for the process, see above
+    functions: list[Callable[..., Any]] = []  # noqa: RUF012 - there is one list for the process
     listener: Callable[[Callable[..., Any]], None] | None = None
 
 
-_declared = _Declared()
-
-
-def set_export_listener(listener: Callable[[Callable[..., Any]], None] | None) -> None:
-    """Tell `listener` of every function that is exported by itself (declared with `export=True`, or
-    at the top level of the script that runs), past and future; None: nobody."""
-    _declared.listener = listener
-    empty_stubs.watch(listener is not None)
-    if listener is not None:
-        for function in _declared.functions:
-            made = _defined(function)  # with the decorators that stand above `@rpc`
-            listener(made if get_rpc_options(made) is get_rpc_options(function) else function)
+_auto_exports = _AutoExports()
 
 
 @overload
@@ -104,38 +91,46 @@ def rpc(
 ) -> Any:
     """Mark a function or method as callable by other processes of the job.
 
-    `@rpc`, `@rpc()`, `@rpc("name")`, `@rpc(export=True)` and so on. `@rpc(stub)` takes the name of a
-    stub: any function that is defined already, as those of a `remote_call.py` are (`rpc()(function)`
-    marks such a one itself). The signature is checked against a stub made by `remote`. Methods of the
-    entry class, and functions of the entry module, are exported by themselves; elsewhere a top-level
-    function says `export=True`. `@rpc` stands above other decorators.
+    Write `@rpc`, `@rpc()`, `@rpc("name")`, `@rpc(export=True)` and so on, above other decorators.
+    Methods of the entry class, and functions of the entry module, are exported by themselves.
+    Elsewhere, a top-level function needs `export=True`.
 
-    `async def` handlers run on the user loop, side by side; `concurrency` bounds how many at once.
-    Plain functions run one at a time, in arrival order; `concurrency=n` gives the method n threads
-    of its own; `thread=False` runs a quick one, that never waits, on the user loop. Generators (both
-    kinds) are called with `stream`. `pickle=False` refuses arguments that only pickle can carry.
-    Calls of one caller start in the order they were made, among plain functions and among async ones.
+    `@rpc(stub)` takes the name of a stub, which is any function that is defined already, as those
+    of a `remote_call.py` are. To mark such a function itself, write `rpc()(function)`. If the stub
+    was made by `remote`, the signature is checked against it.
+
+    `async def` handlers run side by side on the user loop, and `concurrency` bounds how many at
+    once. `def` handlers run one at a time, in arrival order. For them, `concurrency=n` gives the
+    method n threads of its own, and `thread=False` runs a quick one, which never waits, on the user
+    loop. Generators of both kinds are called with `stream`. `pickle=False` refuses arguments that
+    only pickle can carry. The calls of one caller start in the order in which they were made, among
+    `def` handlers and among `async def` ones.
 
     Raises `MisuseError` for options that make no sense, and for a signature that is not the stub's.
     """
     stub = name if isinstance(name, StubBase) else None
-    if callable(name) and stub is None and (inspect.isclass(name) or _defined(name) is not name):
-        return _mark(name, RpcOptions(_own_name(name)))  # a bare `@rpc`, and what stands below it
+    # A bare `@rpc` gets a function that its module does not have yet. `@rpc(stub)` gets one that
+    # it has. A class is passed on only to be refused.
+    if callable(name) and stub is None and (inspect.isclass(name) or _look_up(name) is not name):
+        return _mark(name, RpcOptions(_get_function_name(name)))
+
     if not callable(name) and name is not None and (not isinstance(name, str) or not name):
         raise MisuseError(f"@rpc({name!r}): the name must be a text that is not empty")
-    if concurrency is not None and (
-        isinstance(concurrency, bool) or not isinstance(concurrency, int) or concurrency < 1
-    ):
-        raise MisuseError(f"@rpc(concurrency={concurrency!r}): allowed are whole numbers from 1")
+    if concurrency is not None:
+        is_integer = isinstance(concurrency, int) and not isinstance(concurrency, bool)
+        if not is_integer or concurrency < 1:
+            raise MisuseError(
+                f"@rpc(concurrency={concurrency!r}): allowed are whole numbers from 1"
+            )
 
     def decorate(function: F) -> F:
         if stub is not None:
-            _check_like(stub, function)
+            _check_against_stub(stub, function)
         empty_stubs.guard(name)
         if not thread:
-            _check_quick(function, concurrency)
-        called = _own_name(function) if name is None else get_rpc_name(name)
-        return _mark(function, RpcOptions(called, export, concurrency, pickle, thread))
+            _check_fit_for_loop(function, concurrency)
+        rpc_name = _get_function_name(function) if name is None else get_rpc_name(name)
+        return _mark(function, RpcOptions(rpc_name, export, concurrency, pickle, thread))
 
     return decorate
 
@@ -145,146 +140,100 @@ def peer_loop_rpc(name: str) -> Callable[[F], F]:
 
     It runs on the peer loop, so it must not block, import, unpickle or start CUDA.
     """
-    return lambda function: _mark(function, _PeerLoopMethod(name, thread=False))
+    return lambda function: _mark(function, PeerLoopRpcOptions(name, thread=False))
 
 
-def _defined(function: Any) -> Any:
-    """What the module of `function` has under its name; None while `function` is being defined."""
-    try:
-        return attrgetter(function.__qualname__)(sys.modules[function.__module__])
-    except (AttributeError, KeyError):
-        return None
+def set_export_listener(listener: Callable[[Callable[..., Any]], None] | None) -> None:
+    """Pass every function that is exported automatically, past and future, to `listener`.
+
+    None removes the listener.
+    """
+    _auto_exports.listener = listener
+    empty_stubs.watch_imports(listener is not None)
+    if listener is None:
+        return
+    for function in _auto_exports.functions:
+        # Prefer what the module has under that name, which includes the decorators above `@rpc`.
+        decorated = _look_up(function)
+        if get_rpc_options(decorated) is get_rpc_options(function):
+            listener(decorated)
+        else:
+            listener(function)
 
 
-def _check_quick(function: Any, concurrency: int | None) -> None:
-    inner = getattr(function, "__func__", function)
-    if concurrency is not None:
-        raise MisuseError("@rpc(thread=False, concurrency=...): on the loop one runs at a time")
-    if inspect.isgeneratorfunction(inner):
-        raise MisuseError(
-            f"@rpc(thread=False) on the generator {_where(inner)}: make it an `async def` one"
-        )
-
-
-def _check_like(stub: StubBase, function: Any) -> None:
-    """Every call that fits the stub must fit `function`, and mean the same."""
-    inner = getattr(function, "__func__", function)
-    wanted, found = inspect.signature(stub.function), inspect.signature(inner)
-    own = list(found.parameters.values())
-    if own and own[0].name in ("self", "cls"):
-        found = found.replace(parameters=own[1:])
-    if not _takes_all(found, list(wanted.parameters.values())):
-        raise MisuseError(
-            f"@rpc({stub.function.__name__}): {_where(inner)}{found} does not take what its stub "
-            f"{_where(stub.function)}{wanted} promises"
-        )
-
-
-def _takes_all(found: inspect.Signature, wanted: list[inspect.Parameter]) -> bool:
-    kinds = inspect.Parameter
-    open_ended = {kinds.VAR_POSITIONAL, kinds.VAR_KEYWORD}
-    if not {p.kind for p in wanted} & open_ended <= {p.kind for p in found.parameters.values()}:
-        return False
-    every = [p for p in wanted if p.kind not in open_ended]
-    for given in (every, [p for p in every if p.default is kinds.empty]):
-        for by_name in (False, True):
-            named = {kinds.KEYWORD_ONLY, kinds.POSITIONAL_OR_KEYWORD if by_name else None}
-            args = [p.name for p in given if p.kind not in named]
-            kwargs = {p.name: p.name for p in given if p.kind in named}
-            try:
-                bound = found.bind(*args, **kwargs).arguments
-            except TypeError:
-                return False
-            if any(name in found.parameters and bound.get(name) != name for name in args):
-                return False  # the same names in another order
-    return True
-
-
-def _mark(function: F, method: RpcOptions) -> F:
+def _mark(function: F, options: RpcOptions) -> F:
+    """Record `options` on `function`, export it if that is automatic, and return it."""
     if inspect.isclass(function):
         raise MisuseError(
-            f"@rpc on the class {function.__name__}: it belongs on the methods that are to be called"
+            f"@rpc on the class {function.__name__}: "
+            "it belongs on the methods that are to be called"
         )
-    inner = getattr(function, "__func__", function)  # of a staticmethod or classmethod
+    inner = _unwrap_method(function)
     if not callable(inner):
         raise MisuseError(f"@rpc: {function!r} cannot be called")
-    setattr(inner, _MARK, method)
-    if (method.export and not _is_method(inner)) or _is_of_script(inner):
-        _declared.functions = [*(f for f in _declared.functions if not _redefines(inner, f)), inner]
-        if _declared.listener is not None:
-            _declared.listener(inner)
+    setattr(inner, _OPTIONS_ATTRIBUTE, options)
+
+    if (options.export and not _is_method(inner)) or _is_top_level_of_script(inner):
+        kept = [other for other in _auto_exports.functions if not is_redefinition(inner, other)]
+        _auto_exports.functions = [*kept, inner]
+        if _auto_exports.listener is not None:
+            _auto_exports.listener(inner)
     return function
 
 
-def _is_method(function: Any) -> bool:
-    scope = getattr(function, "__qualname__", "").rpartition(".")[0]
-    return bool(scope) and not scope.endswith("<locals>")
+# -- reading the marks --------------------------------------------------------------------------
 
 
-def _is_of_script(function: Any) -> bool:
-    where = getattr(function, "__module__", None)
-    return where == "__main__" and "." not in getattr(function, "__qualname__", ".")
-
-
-def _redefines(new: Any, old: Any) -> bool:
-    """As when the cell of a notebook is run again."""
-    named = new is not old and _is_of_script(new) and new.__qualname__.isidentifier()
-    return named and _where(new) == _where(old)
+def get_rpc_options(function: Any) -> RpcOptions | None:
+    """Return the options that `@rpc` has recorded on `function`, or None if it is not marked."""
+    options = getattr(function, _OPTIONS_ATTRIBUTE, None)
+    return options if isinstance(options, RpcOptions) else None
 
 
 def copy_rpc_options(source: Any, target: F) -> F:
     """Give `target` the options that `@rpc` has recorded on `source`, and return it."""
-    method = get_rpc_options(source)
-    if method is not None:
-        setattr(target, _MARK, method)
+    options = get_rpc_options(source)
+    if options is not None:
+        setattr(target, _OPTIONS_ATTRIBUTE, options)
     return target
 
 
-def get_rpc_options(function: Any) -> RpcOptions | None:
-    """What `@rpc` recorded on `function`; None when it is not marked."""
-    found = getattr(function, _MARK, None)
-    return found if isinstance(found, RpcOptions) else None
-
-
 def get_rpc_name(method: str | Callable[..., Any] | StubBase) -> str:
-    """The name to call `method` by: itself, its name as given to `@rpc`, or its `__name__`; of a stub,
-    that of its function."""
+    """Return the name by which `method`, a string, a stub or a function, is called.
+
+    A function has the name that was given to its `@rpc`, or else its `__name__`.
+    """
     if isinstance(method, str):
         if not method:
             raise MisuseError("the method to call is an empty text; give its name")
         return method
     if isinstance(method, StubBase):
-        return _own_name(method.function)
-    recorded = get_rpc_options(method)
-    return recorded.name if recorded is not None else _own_name(method)
-
-
-def _own_name(function: Any) -> str:
-    inner = getattr(function, "__func__", function)
-    name = getattr(inner, "__name__", None)
-    if not isinstance(name, str):
-        raise MisuseError(
-            f"{function!r} is neither a method's name nor a function that has one; say @rpc('name')"
-        )
-    return name
+        return _get_function_name(method.function)
+    options = get_rpc_options(method)
+    if options is not None:
+        return options.name
+    return _get_function_name(method)
 
 
 def find_rpc_methods(cls: type) -> dict[str, RpcOptions]:
-    """The `@rpc` methods of a class by attribute. A method that overrides a marked one is marked
-    like it, so that a subclass need not say `@rpc` again."""
-    found: dict[str, RpcOptions] = {}
+    """Return the options of the `@rpc` methods of a class, by attribute name.
+
+    A method that overrides a marked one inherits its options, so a subclass need not repeat `@rpc`.
+    """
+    methods: dict[str, RpcOptions] = {}
     for base in reversed(cls.__mro__):
         for attribute, value in vars(base).items():
-            method = get_rpc_options(getattr(value, "__func__", value))
-            if method is not None:
-                found[attribute] = method
-            elif attribute in found and not callable(getattr(value, "__func__", value)):
-                del found[attribute]  # hidden by something that cannot be called
-    return found
+            function = _unwrap_method(value)
+            options = get_rpc_options(function)
+            if options is not None:
+                methods[attribute] = options
+            elif attribute in methods and not callable(function):
+                del methods[attribute]  # A subclass hides it with something that cannot be called.
+    return methods
 
 
 def list_rpc_functions(module: Any) -> list[Callable[..., Any]]:
-    """The `@rpc` functions that `module` itself defines, in the order they stand there."""
+    """Return the `@rpc` functions that `module` itself defines, in their order there."""
     return [
         value
         for value in vars(module).values()
@@ -295,133 +244,124 @@ def list_rpc_functions(module: Any) -> list[Callable[..., Any]]:
 
 
 def is_internal(name: str) -> bool:
-    """Tell whether the method `name` belongs to the runtime, not to the user."""
-    return name.startswith(_HIDDEN)
+    """Return whether the method `name` belongs to the runtime, and not to the user."""
+    return name.startswith(_INTERNAL_PREFIXES)
 
 
-class ExportedMethod(NamedTuple):
-    """One exposed method."""
-
-    name: str
-    function: Callable[..., Any]
-    is_async: bool
-    concurrency: int | None
-    pickle: bool
-    raw: bool = False
-    stream: bool = False
-    thread: bool = True
-    """False: a plain function that runs on an event loop."""
-    on_peer_loop: bool = False
-    """True: a handler of the runtime's own, which does not go to the user loop."""
-
-    @property
-    def is_internal(self) -> bool:
-        """Tell whether the method belongs to the runtime, not to the user."""
-        return is_internal(self.name)
+# -- inspecting functions -----------------------------------------------------------------------
 
 
-class Exports:
-    """What a process exposes, by name. `owner` appears in texts ("evaluator-0")."""
+def get_qualified_name(function: Callable[..., Any]) -> str:
+    """Return the module and the name of `function`, for a message."""
+    inner = _unwrap_method(function)
+    module = getattr(inner, "__module__", "?")
+    name = getattr(inner, "__qualname__", repr(inner))
+    return f"{module}.{name}"
 
-    def __init__(self, owner: str) -> None:
-        self.owner = owner
-        self._methods: dict[str, ExportedMethod] = {}
 
-    def add(
-        self,
-        name: str,
-        function: Callable[..., Any],
-        *,
-        concurrency: int | None = None,
-        pickle: bool | None = None,
-        raw: bool = False,
-        said: RpcOptions | None = None,
-    ) -> ExportedMethod:
-        """From any thread: expose `function` as `name`. What is not given is taken from `said`, by default its `@rpc`. A `raw` one is called
-        with the `Encoded` of its arguments as it came in, and may return the `Encoded` to answer.
+def is_redefinition(new: Any, old: Any) -> bool:
+    """Return whether `new` replaces `old` in the script, as when a notebook's cell runs again."""
+    if new is old or not _is_top_level_of_script(new) or not new.__qualname__.isidentifier():
+        return False
+    return get_qualified_name(new) == get_qualified_name(old)
 
-        The same function under the same name again changes nothing. Raises `MisuseError` when the
-        name belongs to another function, or `function` cannot be exposed.
-        """
-        if not isinstance(name, str) or not name:
-            raise MisuseError(f"{name!r} is no name to export by: give a text that is not empty")
-        if not callable(function):
-            raise MisuseError(f"{name!r} cannot be exported: {function!r} is not callable")
-        taken = self._methods.get(name)
-        if taken is not None and not _redefines(function, taken.function):
-            if taken.function == function:
-                return taken
-            raise MisuseError(
-                f"{self.owner} exposes {name!r} already, as {_where(taken.function)}; "
-                f"{_where(function)} needs another name"
-            )
-        said = said or get_rpc_options(function) or RpcOptions(name)
-        call = getattr(function, "__call__", None)  # noqa: B004 - an object may have an async one
-        is_async_stream = inspect.isasyncgenfunction(function)
-        exported = ExportedMethod(
-            name,
-            function,
-            is_async_stream
-            or inspect.iscoroutinefunction(function)
-            or inspect.iscoroutinefunction(call),
-            concurrency if concurrency is not None else said.concurrency,
-            pickle if pickle is not None else said.pickle,
-            raw,
-            is_async_stream or inspect.isgeneratorfunction(function),
-            said.thread,
-            isinstance(said, _PeerLoopMethod) or is_internal(name),
+
+def _unwrap_method(function: Any) -> Any:
+    """Return the function inside a bound method, a staticmethod or a classmethod."""
+    return getattr(function, "__func__", function)
+
+
+def _get_function_name(function: Any) -> str:
+    name = getattr(_unwrap_method(function), "__name__", None)
+    if not isinstance(name, str):
+        raise MisuseError(
+            f"{function!r} is neither a method's name nor a function that has one; say @rpc('name')"
         )
-        self._methods[name] = exported
-        return exported
-
-    def remove(self, name: str) -> None:
-        """Expose `name` no longer."""
-        self._methods.pop(name, None)
-
-    def find(self, name: str) -> ExportedMethod:
-        """The method of that name. Raises `NotExposedError` saying what there is."""
-        try:
-            return self._methods[name]
-        except KeyError:
-            raise self._unknown(name) from None
-
-    def names(self) -> list[str]:
-        """What is exposed to users, sorted."""
-        return sorted(name for name, method in self._methods.items() if not method.is_internal)
-
-    def _unknown(self, name: str) -> NotExposedError:
-        names = self.names()
-        return NotExposedError(
-            f"{self.owner} exposes no method {name!r}{suggest_name(name, names, quoted=True)}; "
-            f"it exposes {_list(names)}. Mark a function with @rpc to expose it",
-            names,
-        )
+    return name
 
 
-def check_arguments(
-    owner: str, exported: ExportedMethod, args: Iterable[Any], kwargs: dict[str, Any]
-) -> ArgumentError | None:
-    """The error for arguments that do not fit the method's signature; None if they do fit."""
+def _look_up(function: Any) -> Any:
+    """Return what the module of `function` has under its name, or None during its definition."""
     try:
-        signature = inspect.signature(exported.function)
-    except (TypeError, ValueError):
-        return None  # a builtin without one: whatever it raised was its own
-    try:
-        signature.bind(*args, **kwargs)
-    except TypeError as error:
-        return ArgumentError(
-            f"{owner}.{exported.name}(): {error}; its signature is {exported.name}{signature}"
+        return attrgetter(function.__qualname__)(sys.modules[function.__module__])
+    except (AttributeError, KeyError):
+        return None
+
+
+def _is_method(function: Any) -> bool:
+    scope = getattr(function, "__qualname__", "").rpartition(".")[0]
+    return bool(scope) and not scope.endswith("<locals>")
+
+
+def _is_top_level_of_script(function: Any) -> bool:
+    module = getattr(function, "__module__", None)
+    return module == "__main__" and "." not in getattr(function, "__qualname__", ".")
+
+
+# -- checking the options -----------------------------------------------------------------------
+
+
+def _check_fit_for_loop(function: Any, concurrency: int | None) -> None:
+    """Raise `MisuseError` if `function` cannot have `thread=False`."""
+    inner = _unwrap_method(function)
+    if concurrency is not None:
+        raise MisuseError("@rpc(thread=False, concurrency=...): on the loop one runs at a time")
+    if inspect.isgeneratorfunction(inner):
+        raise MisuseError(
+            f"@rpc(thread=False) on the generator {get_qualified_name(inner)}: "
+            "make it an `async def` one"
         )
-    return None
 
 
-def _list(names: list[str]) -> str:
-    if not names:
-        return "nothing yet"
-    more = f" and {len(names) - _LISTED} more" if len(names) > _LISTED else ""
-    return ", ".join(names[:_LISTED]) + more
+def _check_against_stub(stub: StubBase, function: Any) -> None:
+    """Raise `MisuseError` unless each call that fits `stub` fits `function`, and means the same."""
+    inner = _unwrap_method(function)
+    promised = inspect.signature(stub.function)
+    provided = inspect.signature(inner)
+    parameters = list(provided.parameters.values())
+    if parameters and parameters[0].name in ("self", "cls"):
+        provided = provided.replace(parameters=parameters[1:])
+    if not _accepts_all_calls(provided, list(promised.parameters.values())):
+        raise MisuseError(
+            f"@rpc({stub.function.__name__}): {get_qualified_name(inner)}{provided} does not take "
+            f"what its stub {get_qualified_name(stub.function)}{promised} promises"
+        )
 
 
-def _where(function: Callable[..., Any]) -> str:
-    inner = getattr(function, "__func__", function)
-    return f"{getattr(inner, '__module__', '?')}.{getattr(inner, '__qualname__', repr(inner))}"
+def _accepts_all_calls(provided: inspect.Signature, promised: list[inspect.Parameter]) -> bool:
+    """Return whether `provided` accepts every call that a function with `promised` accepts."""
+    variadic_kinds = {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
+    promised_kinds = {parameter.kind for parameter in promised}
+    provided_kinds = {parameter.kind for parameter in provided.parameters.values()}
+    if not promised_kinds & variadic_kinds <= provided_kinds:
+        return False
+
+    # Try the four extreme calls: all arguments or only the required ones, by position or by name.
+    every = [parameter for parameter in promised if parameter.kind not in variadic_kinds]
+    required = [parameter for parameter in every if parameter.default is parameter.empty]
+    for parameters in (every, required):
+        for by_name in (False, True):
+            if not _accepts_call(provided, parameters, by_name):
+                return False
+    return True
+
+
+def _accepts_call(
+    provided: inspect.Signature, parameters: list[inspect.Parameter], by_name: bool
+) -> bool:
+    """Return whether `provided` accepts a call with `parameters`, each under its own name."""
+    # Each argument has its name as its value, which shows where it ends up.
+    args = []
+    kwargs = {}
+    for parameter in parameters:
+        may_be_named = parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+        if parameter.kind is parameter.KEYWORD_ONLY or (by_name and may_be_named):
+            kwargs[parameter.name] = parameter.name
+        else:
+            args.append(parameter.name)
+    try:
+        bound = provided.bind(*args, **kwargs).arguments
+    except TypeError:
+        return False
+    # The same names in another order would silently swap the arguments.
+    return all(bound.get(name) == name for name in args if name in provided.parameters)

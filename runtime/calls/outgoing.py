@@ -1,4 +1,4 @@
-"""One call of ours: what it is, how it is made, and who waits for its answer."""
+"""Describe a call that this process makes: its options, its state, and who gets its answer."""
 
 from __future__ import annotations
 
@@ -12,72 +12,96 @@ from runtime.wire.codec import Encoded
 from runtime.wire.frames import Buffer
 
 CALL_OVERHEAD_BYTES = 256
-"""What a call counts beside its arguments: what a queued one costs its receiver."""
+"""The memory that a queued call costs its callee, apart from the arguments."""
 
 
 class CallOptions(NamedTuple):
-    """How a call is made. `timeout` in seconds, None for no limit; it travels as the call's deadline.
-
-    `retry`: how often an `idempotent` call is sent again, to the next start of an actor that died
-    before it answered. `within`: the handler that makes it, whose calls are never held back for want of room
-    (the handler may be what these wait for). `first`: what the same caller calls of the callee afterwards is
-    sent when this call is answered. `how`: see `messages.CallRecord`. `raw`: the answer is given as `Encoded`.
-    `unpack`: makes the result of an answer that has several encoded values, off the peer loop.
-    `origin`: the process for which the call is only passed on; if that is lost, the callee refuses.
-    `awaits_verdict`: as with `retry`, a broken connection fails the call only once it is known
-    whether the callee lives.
-    """
+    """The settings of one call."""
 
     timeout: float | None = None
+    """Seconds until the call fails, or None for no limit. The callee learns the deadline, too."""
     retry: int = 0
+    """How often an idempotent call is sent again, each time to the actor's next process."""
     idempotent: bool = False
+    """True if the call may safely run twice."""
     parent: Any = None
-    first: bool = False
-    how: int = messages.UNARY
+    """The `IncomingCall` whose handler makes this call, or a label for a call of the runtime's own.
+
+    A call with a parent ignores the send window, because the calls that fill the window may be
+    waiting for that very handler.
+    """
+    is_broadcast: bool = False
+    """True if later calls of the same parent to this callee wait until this one is answered."""
+    kind: int = messages.UNARY
+    """How the call is answered: `UNARY`, `CAST` or `STREAM` of `wire.messages`."""
     raw: bool = False
+    """True if the answer is delivered still encoded."""
     unpack: Callable[[Encoded], Any] | None = None
+    """Decodes an answer that consists of several payloads. It runs off the peer loop."""
     origin: str = ""
+    """The process on whose behalf the call is relayed. The callee refuses it if that is lost."""
     awaits_verdict: bool = False
+    """True if a broken link fails the call only once it is known whether the callee lives."""
 
 
 DEFAULT_OPTIONS = CallOptions()
 
-
 AnswerCallback = Callable[["OutgoingCall", Any, Exception | None], object]
-"""Who waits for a call: is told its answer or its error, once, on the loop."""
+"""Receives a call with its result or its error. It is called once, on the peer loop."""
 
 
 class OutgoingCall:
-    """One call of ours. `link` is what it was sent by, None before that. `parcel` is kept until the answer is here: it may
-    have to be sent again. `counts`: its size is on the way. `waiter` None: nobody waits any more."""
+    """One call that this process has made, from its creation until its answer."""
 
     __slots__ = (
-        "counts", "deadline", "id", "link", "method", "options", "parcel", "retry", "route", "size",
-        "staging", "started", "target", "waiter",
-    )  # fmt: skip
+        "callback",
+        "deadline",
+        "id",
+        "is_in_flight",
+        "link",
+        "method",
+        "options",
+        "payload",
+        "retries_left",
+        "route",
+        "size",
+        "staging",
+        "started_at",
+        "target",
+    )
 
     route: Any
-    """A `routes.Route`."""
+    """The `routes.Route` to the callee. `Caller.call` sets it."""
 
     def __init__(
-        self, id: int, target: str, method: str, parcel: Encoded, options: CallOptions
+        self, id: int, target: str, method: str, payload: Encoded, options: CallOptions
     ) -> None:
-        self.id, self.target, self.method, self.options = id, target, method, options
-        self.parcel: Encoded | None = parcel
-        self.size = measure_size(*parcel)
-        self.staging = find_staging(parcel.buffers) if parcel.buffers else None
-        """Done when the GPU tensors among its arguments have been copied. None if there are none."""
-        self.retry = options.retry if options.idempotent else 0
-        self.counts = False
-        self.started = 0.0
+        self.id = id
+        self.target = target
+        self.method = method
+        self.options = options
+        self.payload: Encoded | None = payload
+        """The arguments. They are kept until the answer comes, since a retry sends them again."""
+        self.size = measure_size(*payload)
+        self.staging = find_staging(payload.buffers) if payload.buffers else None
+        """Done when the GPU tensors among the arguments are copied. None if there are none."""
+        self.retries_left = options.retry if options.idempotent else 0
+        self.is_in_flight = False
+        """True while the call's size counts against the send window of its route."""
+        self.started_at = 0.0
         self.deadline: float | None = None
-        self.waiter: AnswerCallback | None = None
+        self.callback: AnswerCallback | None = None
+        """Receives the answer. None once the call is settled or abandoned."""
         self.link: Link | None = None
+        """The link that the call was sent on. None until it is sent."""
 
     def __repr__(self) -> str:
         return f"{self.target}.{self.method}()"
 
 
 def measure_size(body: Buffer, buffers: Sequence[Buffer]) -> int:
-    """What a call counts."""
-    return CALL_OVERHEAD_BYTES + len(body) + (sum(map(len, buffers)) if buffers else 0)
+    """Return the bytes that a payload counts against a send window."""
+    size = CALL_OVERHEAD_BYTES + len(body)
+    if buffers:
+        size += sum(map(len, buffers))
+    return size

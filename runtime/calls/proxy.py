@@ -1,7 +1,8 @@
-"""An object over there, called like one here: `proxy.method(...)` for every `@rpc` method of its class.
+"""Call an object in another process as if it were local, and export objects to be called so.
 
-Plain methods block until the answer is there; `async def` methods give a future to await, generators a
-stream to iterate. The class is only looked at for its methods: it is never constructed here.
+A proxy has every `@rpc` method of the object's class. A sync method blocks until its answer is
+there, an async one returns a future to await, and a generator returns a stream. The class is only
+inspected for its methods, and is never instantiated here.
 """
 
 from __future__ import annotations
@@ -13,16 +14,21 @@ from typing import Any, TypeVar, cast
 
 from runtime.calls import context
 from runtime.calls.actor import RoleActor
+from runtime.calls.directory import Directory
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.method import find_rpc_methods
+from runtime.calls.peer_loop import refuse_blocking
 from runtime.errors import MisuseError, NotExposedError, suggest_name
 from runtime.job import ActorInfo
 
 C = TypeVar("C")
 
+_MAX_LISTED_ACTORS = 40
+"""The error for an unknown actor lists at most this many known ones."""
+
 
 class UserRpcProxy:
-    """Made by `create_rpc_proxy`."""
+    """A stand-in for an object in another process. `create_rpc_proxy` makes it."""
 
     def __init__(
         self, actor: RoleActor, namespace: str | None, cls: type, endpoint: Endpoint
@@ -30,34 +36,39 @@ class UserRpcProxy:
         methods = find_rpc_methods(cls)
         if not methods:
             raise MisuseError(f"{cls.__qualname__} has no method marked with @rpc")
-        self._actor, self._namespace, self._cls, self._endpoint = actor, namespace, cls, endpoint
-        # In the instance's own dict, so that a user's method named like one of ours wins.
-        for attribute, method in methods.items():
-            name = f"{namespace}.{method.name}" if namespace else method.name
-            self.__dict__[attribute] = self._method(getattr(cls, attribute), name)
+        self._actor = actor
+        self._namespace = namespace
+        self._cls = cls
+        self._endpoint = endpoint
+        # They go into the instance's dict, so that a user's method named like one of ours wins.
+        for attribute, options in methods.items():
+            name = f"{namespace}.{options.name}" if namespace else options.name
+            self.__dict__[attribute] = self._make_forwarder(getattr(cls, attribute), name)
 
     def options(
         self, *, timeout: float | None = None, retry: int = 0, idempotent: bool = False
     ) -> UserRpcProxy:
-        """The same object, called with a deadline of `timeout` seconds; see `RoleActor.options`."""
+        """Return a proxy of the same object, with the options of `RoleActor.options`."""
         actor = self._actor.options(timeout=timeout, retry=retry, idempotent=idempotent)
         return UserRpcProxy(actor, self._namespace, self._cls, self._endpoint)
 
-    def _method(self, function: Any, name: str) -> Callable[..., Any]:
-        actor, mailbox = self._actor, self._endpoint.mailbox
-        streams = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-        waits = not inspect.iscoroutinefunction(function)
+    def _make_forwarder(self, function: Any, name: str) -> Callable[..., Any]:
+        """Return a function that calls the remote method `name`, and is used as `function` is."""
+        actor = self._actor
+        mailbox = self._endpoint.mailbox
+        is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        is_async = inspect.iscoroutinefunction(function)
 
-        def call(*args: Any, **kwargs: Any) -> Any:
-            if streams:
+        def forward(*args: Any, **kwargs: Any) -> Any:
+            if is_generator:
                 return actor.stream(name, *args, **kwargs)
-            if waits:
-                mailbox.refuse_blocking(f"{name}()", f"`await RoleActor.call({name!r}, ...)`")
-            future = actor.call(name, *args, **kwargs)
-            return future.result() if waits else future
+            if is_async:
+                return actor.call(name, *args, **kwargs)
+            refuse_blocking(mailbox.loop, f"{name}()", f"`await RoleActor.call({name!r}, ...)`")
+            return actor.call(name, *args, **kwargs).result()
 
-        call.__name__ = name
-        return call
+        forward.__name__ = name
+        return forward
 
     def __getattr__(self, attribute: str) -> Any:
         if attribute.startswith("__"):
@@ -70,49 +81,62 @@ class UserRpcProxy:
         )
 
     def __repr__(self) -> str:
-        inner = f"{self._namespace}: " if self._namespace else ""
-        return f"<proxy of {inner}{self._cls.__qualname__} in {self._actor.name}>"
+        prefix = f"{self._namespace}: " if self._namespace else ""
+        return f"<proxy of {prefix}{self._cls.__qualname__} in {self._actor.name}>"
 
 
 def create_rpc_proxy(owner: str | RoleActor | ActorInfo, name: str | None, cls: type[C]) -> C:
-    """The instance exported as `name` by `owner`: an actor's name ("actor-3"; "actor" is its rank 0),
-    a `RoleActor` or an `ActorInfo`. `name` None or "": one exported without a name, as the entry class
-    is. The result is a `UserRpcProxy`; it is typed as `cls`, whose methods it has.
+    """Return a proxy of the instance that `owner` has exported as `name`.
+
+    `owner` is a `RoleActor`, an `ActorInfo`, or an actor's name such as "actor-3". A role's name
+    means its rank 0. Pass None or "" as `name` for an instance that was exported without one, as
+    the entry class is. The result is a `UserRpcProxy`, but is typed as `cls`, whose methods it has.
 
     Raises `MisuseError` for an unknown owner, or a class without `@rpc` methods.
     """
-    here = context.get_current()
+    node = context.get_current()
     if isinstance(owner, RoleActor):
         actor = owner
     elif isinstance(owner, ActorInfo):
-        actor = RoleActor(owner, here.endpoint)
+        actor = RoleActor(owner, node.endpoint)
     else:
-        context.fetch_roles(re.sub(r"-\d+$", "", str(owner)))  # its role may be new
-        actor = RoleActor(find_actor(here.directory, owner), here.endpoint)
-    return cast(C, UserRpcProxy(actor, name, cls, here.endpoint))
+        # The role may be newer than what this process knows of the job.
+        role = re.sub(r"-\d+$", "", str(owner))
+        context.fetch_roles(role)
+        actor = RoleActor(find_actor(node.directory, owner), node.endpoint)
+    return cast(C, UserRpcProxy(actor, name, cls, node.endpoint))
 
 
-def find_actor(directory: context.Directory, name: str) -> ActorInfo:
-    """The planned actor of that name; a role's name means its rank 0. `MisuseError` listing all."""
+def find_actor(directory: Directory, name: str) -> ActorInfo:
+    """Return the planned actor `name`, or rank 0 of the role `name`. Else raise `MisuseError`."""
     roles = directory.roles()
     if roles.get(name):
         return roles[name][0]
-    known = {info.name: info for actors in roles.values() for info in actors}
-    if name in known:
-        return known[name]
-    listed = ", ".join(list(known)[:40]) or "none"
-    raise MisuseError(
-        f"the job has no actor {name!r}{suggest_name(str(name), known, quoted=True)}; its actors are: {listed}"
-    )
+    actors_by_name = {}
+    for infos in roles.values():
+        for info in infos:
+            actors_by_name[info.name] = info
+    if name in actors_by_name:
+        return actors_by_name[name]
+
+    suggestion = suggest_name(str(name), actors_by_name, quoted=True)
+    listing = ", ".join(list(actors_by_name)[:_MAX_LISTED_ACTORS]) or "none"
+    raise MisuseError(f"the job has no actor {name!r}{suggestion}; its actors are: {listing}")
 
 
 def export_rpc_method(name: str, func: Callable[..., Any]) -> None:
-    """Let other processes call `func` as `name`. Again for the same function: nothing. Raises
-    `MisuseError` when the name belongs to another one."""
+    """Let other processes call `func` as `name`.
+
+    Exporting the same function again does nothing. Raises `MisuseError` if the name belongs to
+    another function.
+    """
     context.get_current().endpoint.export(name, func)
 
 
 def export_rpc_instance(namespace: str | None, instance: object) -> None:
-    """Let other processes call every `@rpc` method of `instance`, as "namespace.method" (or "method").
-    Raises `MisuseError` as `export_rpc_method` does, and for an object without such methods."""
+    """Let other processes call every `@rpc` method of `instance`, as "namespace.method".
+
+    Without a namespace, the name is just "method". Raises `MisuseError` as `export_rpc_method`
+    does, and for an object without such methods.
+    """
     context.get_current().endpoint.export_instance(namespace, instance)

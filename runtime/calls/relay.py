@@ -1,70 +1,135 @@
-"""A broadcast to several members of another host: the bytes go there once, to the first of them, who calls the others.
+"""Pass a broadcast on to the other members of this host, so that its bytes cross the network once.
 
-    caller ── RELAY, the bytes ──▶ first member of a host ── the call itself ──▶ each member of the host
+    caller ── RELAY, with the payload ──▶ first member of a host ── the call ──▶ each member there
 
-It receives the bytes into shared memory, so there is one copy for all, and gives the answers of all
-as its own. This is its side; the caller's stands in `broadcast`.
+The relay receives the payload into shared memory, so one copy serves all members. It returns their
+answers together as its own. `broadcast` decides when a relay is used.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
+from runtime.base.messages import Payload, decode, encode
 from runtime.calls.caller import Caller, CallFuture
 from runtime.calls.handler_context import get_current_call
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import CallOptions
 from runtime.errors import RemoteError, RuntimeFault
+from runtime.job import ActorInfo
 from runtime.transport import shared_memory
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
 RELAY = RESERVED_PREFIX + "relay"
+"""The method that relays a broadcast."""
+
+
+class RelayRequest(Payload):
+    """The calls that a relay is to make. Their arguments travel beside it, as one payload."""
+
+    method: str
+    targets: list[str]
+    retry: int
+    idempotent: bool
+
+
+class RelayAnswer(Payload):
+    """The head of a relay's answer. One payload for each target follows: a result or an error."""
+
+    failed_peers: list[str]
+    """For each target, the process in which its call has failed, or "" if it has succeeded."""
+
+
+def pack_request(
+    method: str, targets: list[str], options: CallOptions, arguments: Encoded
+) -> Encoded:
+    """Return the payload that has a relay call `method` of `targets` with `arguments`."""
+    # The user's name may be of a subclass of `str`, such as numpy's, which a message refuses.
+    exact_name = str.__str__(method)
+    request = RelayRequest(exact_name, targets, options.retry, options.idempotent)
+    return codec.join_payloads(encode(request), [arguments])
+
+
+def unpack_answers(
+    targets: Sequence[ActorInfo], answer: Encoded
+) -> list[tuple[Any, Exception | None]]:
+    """Return the result and the error of each target, from the answer of their relay."""
+    head, payloads = codec.split_payloads(answer)
+    failed_peers = decode(head, RelayAnswer).failed_peers
+    outcomes: list[tuple[Any, Exception | None]] = []
+    for info, peer, payload in zip(targets, failed_peers, payloads, strict=True):
+        try:
+            if peer:
+                error = codec.decode_error(*payload, peer=peer, role=info.role, rank=info.rank)
+                outcomes.append((None, error))
+            else:
+                outcomes.append((codec.decode(*payload), None))
+        except RuntimeFault as decoding_error:
+            outcomes.append((None, decoding_error))
+    return outcomes
 
 
 class Relay:
-    """The handler. `stage` makes a copy that processes of this host can share."""
+    """Serves the method `RELAY`. `stage` makes a copy that the processes of this host can share."""
 
     def __init__(self, caller: Caller, stage: Callable[[Encoded, bool], Encoded]) -> None:
-        self._caller, self._stage = caller, stage
+        self._caller = caller
+        self._stage = stage
 
-    async def relay(self, request: Encoded) -> Encoded:
-        """Call others with what came, and give what they answered; for each the process that it failed in, or ""."""
-        (method, names, retry, idempotent), [parcel] = codec.split_payloads(request)
-        deadline, clock = get_current_call().deadline, asyncio.get_running_loop().time
-        del request  # or the buffers that are replaced by shared ones would stay
-        parcel = await self._share(parcel)
-        left = None if deadline is None else max(0.0, deadline - clock())
-        options = CallOptions(left, retry, idempotent, raw=True, origin=get_current_call().peer)
-        calls = [self._caller.future(name, method, parcel, options) for name in names]
+    async def relay(self, packed_request: Encoded) -> Encoded:
+        """Make the calls of a `RelayRequest`, and return all their answers, still encoded."""
+        head, [arguments] = codec.split_payloads(packed_request)
+        request = decode(head, RelayRequest)
+        # This name would keep the buffers alive that are about to be replaced by shared ones.
+        del packed_request
+        arguments = await self._move_to_shared_memory(arguments)
+
+        incoming = get_current_call()
+        seconds_left = None
+        if incoming.deadline is not None:
+            seconds_left = max(0.0, incoming.deadline - asyncio.get_running_loop().time())
+        options = CallOptions(
+            seconds_left, request.retry, request.idempotent, raw=True, origin=incoming.peer
+        )
+        answers = [
+            self._caller.call_async(target, request.method, arguments, options)
+            for target in request.targets
+        ]
         try:
-            await asyncio.wait(calls)
+            await asyncio.wait(answers)
         finally:
-            for call in calls:
-                call.cancel()
-        outcomes = [self._outcome(name, call) for name, call in zip(names, calls, strict=True)]
-        return codec.join_payloads([peer for peer, _ in outcomes], [item for _, item in outcomes])
+            for answer in answers:
+                answer.cancel()
 
-    async def _share(self, parcel: Encoded) -> Encoded:
+        outcomes = list(map(_encode_outcome, request.targets, answers))
+        failed_peers = [peer for peer, _ in outcomes]
+        payloads = [payload for _, payload in outcomes]
+        return codec.join_payloads(encode(RelayAnswer(failed_peers)), payloads)
+
+    async def _move_to_shared_memory(self, payload: Encoded) -> Encoded:
         """Move the buffers into shared memory that were too small to be received there."""
-        private = [
-            buffer for buffer in parcel.buffers if shared_memory.find_segment_use(buffer) is None
-        ]
-        if sum(map(len, private)) < shared_memory.MIN_SHARED_BYTES:
-            return parcel
-        staged = await asyncio.to_thread(self._stage, Encoded(b"", private), True)
+        private_buffers = [buffer for buffer in payload.buffers if not _is_shared(buffer)]
+        if sum(map(len, private_buffers)) < shared_memory.MIN_SHARED_BYTES:
+            return payload
+        staged = await asyncio.to_thread(self._stage, Encoded(b"", private_buffers), True)
         moved = iter(staged.buffers)
-        buffers = [
-            next(moved) if shared_memory.find_segment_use(buffer) is None else buffer
-            for buffer in parcel.buffers
-        ]
-        return Encoded(parcel.body, buffers)
+        buffers = [buffer if _is_shared(buffer) else next(moved) for buffer in payload.buffers]
+        return Encoded(payload.body, buffers)
 
-    @staticmethod
-    def _outcome(name: str, call: CallFuture) -> tuple[str, Encoded]:
-        error = call.exception()
-        if error is None:
-            return "", call.result()
-        own = isinstance(error, RuntimeFault) and not isinstance(error, RemoteError)
-        return getattr(error, "peer", None) or name, codec.encode_error(error, own=own)
+
+def _is_shared(buffer: Any) -> bool:
+    return shared_memory.find_segment_use(buffer) is not None
+
+
+def _encode_outcome(target: str, answer: CallFuture) -> tuple[str, Encoded]:
+    """Return the process in which a relayed call has failed, or "", and its error or result."""
+    error = answer.exception()
+    if error is None:
+        return "", answer.result()
+    is_runtimes_own = isinstance(error, RuntimeFault) and not isinstance(error, RemoteError)
+    # A user's error may have a `peer` of its own, which need not be a string.
+    peer = str(getattr(error, "peer", None) or target)
+    return peer, codec.encode_error(error, own=is_runtimes_own)

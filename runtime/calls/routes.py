@@ -1,14 +1,19 @@
-"""The way of our calls to one actor, or to one process: what is on it, and what waits to go.
+"""Decide when a call may leave for its callee. Each callee has one `Route`.
 
-A call waits while the actor is not found, while too much is on its way to it, and behind a broadcast: a plain `load_weights`
-has ended before an async `generate` of the same caller begins. It also waits until its GPU tensors have been copied, and later calls wait
-behind it.
+A call waits on its route for any of four reasons:
+
+- The callee has not been found yet, so there is no link.
+- The send window is full: too many bytes were sent that the callee has not begun to work on.
+- An earlier broadcast is unanswered. A sync `load_weights` has therefore ended before an async
+  `generate` of the same caller begins.
+- Its GPU tensors, or those of an earlier call, have not been copied yet.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
@@ -23,13 +28,14 @@ from runtime.wire import messages
 logger = logging.getLogger(__name__)
 
 Target = str | PeerAddress
-"""Whom to call: the name of an actor, or one start of a process."""
+"""A callee: the name of an actor, whose process may change, or the address of one process."""
 
 Connect = Callable[[PeerAddress, TrafficClass], Link]
 Spawn = Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
+Transmit = Callable[[OutgoingCall, Link], None]
 
 SEND_WINDOW_BYTES = 16 * 1024**2
-"""No call leaves while so much is on the way to its actor.
+"""No call leaves while this many bytes are in flight to its callee.
 
 The size of the call itself plays no part. Small calls count until they are answered, and their
 handlers may wait for a large one, as `generate` does for weights.
@@ -37,311 +43,353 @@ handlers may wait for a large one, as `generate` does for weights.
 
 
 class Route:
-    """Decides when a call may leave. Everything is called on the loop's thread, except `full`. `transmit` sends a call by a link
-    (see `Caller._transmit`)."""
+    """The link to one callee, and the calls that wait to be sent on it.
 
-    def __init__(
-        self,
-        name: str,
-        transmit: Callable[[OutgoingCall, Link], None],
-        address: PeerAddress | None = None,
-    ) -> None:
-        """`address`: where `name` is, if it is one process and no actor."""
+    Its methods run on the peer loop, except for `is_full`.
+    """
+
+    def __init__(self, name: str, transmit: Transmit, address: PeerAddress | None = None) -> None:
+        """Create a route to the actor `name` or, with an `address`, to that one process."""
         self.name = name
         self.address = address
-        self.fixed = address is not None
+        self.is_fixed = address is not None
+        """True if the route leads to one process, and does not follow an actor's restarts."""
         self.link: Link | None = None
         self.task: asyncio.Task[None] | None = None
-        """Finds the actor, or out what became of it."""
-        self.on_way = self.waiting = 0
-        """Bytes that were sent and not begun, and bytes that wait here."""
-        self.losses_told = 0
+        """The task that looks up the callee's address, or its exit cause after a lost link."""
+        self.bytes_in_flight = 0
+        """The size of the calls that were sent, and that the callee is not known to have begun."""
+        self.bytes_waiting = 0
+        """The size of the calls that wait on this route."""
+        self.losses_sent = 0
         """How many of the fence's lost processes were named on `link`."""
         self._transmit = transmit
-        self._limit: float = SEND_WINDOW_BYTES
+        self._window_bytes: float = SEND_WINDOW_BYTES
+        self._window_callbacks: list[Callable[[], None]] = []
+
+        # These dicts serve as ordered sets.
         self._queue: dict[OutgoingCall, None] = {}
-        self._broadcasts: dict[OutgoingCall, None] = {}
-        """Those that are not answered."""
-        self._later: dict[OutgoingCall, None] = {}
-        """What was called after them."""
-        self._staging: dict[OutgoingCall, None] = {}
+        """The calls that wait for a link or for the send window."""
+        self._open_broadcasts: dict[OutgoingCall, None] = {}
+        self._behind_broadcast: dict[OutgoingCall, None] = {}
+        """The calls that wait until the open broadcasts are answered."""
+        self._behind_gpu: dict[OutgoingCall, None] = {}
         """The first call whose GPU tensors are not copied yet, and all that were made after it."""
-        self._gates: list[Callable[[], None]] = []
 
     def __str__(self) -> str:
-        return f"{self.on_way} bytes are under way and {self.waiting} wait"
+        return f"{self.bytes_in_flight} bytes are under way and {self.bytes_waiting} wait"
 
-    def open(self, link: Link, *, limited: bool) -> None:
-        """Send by `link` from now on."""
+    def open(self, link: Link, *, has_window: bool) -> None:
+        """Send on `link` from now on, beginning with the calls that wait."""
         self.link = link
-        self.losses_told = 0
-        self._limit = SEND_WINDOW_BYTES if limited else float("inf")
-        self._pump()
-        # A handler's calls do not wait for room, or its later ones would overtake these.
+        self.losses_sent = 0
+        self._window_bytes = SEND_WINDOW_BYTES if has_window else math.inf
+        self._flush_queue()
+        # A handler's calls ignore the send window, so its later ones would overtake these.
         for call in list(self._queue):
             if call.options.parent is not None and self.link is link and call in self._queue:
                 self.withdraw(call)
-                self._leave(call, link)
+                self._put_in_flight(call, link)
 
     def close(self) -> None:
-        """The link has ended."""
-        self.link, self.on_way = None, 0
+        """Forget the link, which has ended, and what was in flight on it."""
+        self.link = None
+        self.bytes_in_flight = 0
 
     # -- sending --------------------------------------------------------------------------------
 
     def send(self, call: OutgoingCall) -> None:
-        """`call` leaves now or when it may."""
-        if self._staging or call.staging is not None:
-            self._staging[call] = None
-            self.waiting += call.size
+        """Send `call` now if nothing holds it back, else as soon as it may leave."""
+        if self._behind_gpu or call.staging is not None:
+            self._behind_gpu[call] = None
+            self.bytes_waiting += call.size
         else:
-            self._send(call)
+            self._send_or_queue(call)
 
     def send_staged(self) -> None:
         """Send the calls that no longer wait for a GPU, in order."""
-        while self._staging:
-            call = next(iter(self._staging))
+        while self._behind_gpu:
+            call = next(iter(self._behind_gpu))
             if call.staging is not None and not call.staging.done():
                 return
             self.withdraw(call)
-            self._send(call)
+            self._send_or_queue(call)
 
-    def _send(self, call: OutgoingCall) -> None:
-        overdraws = call.options.parent is not None
-        if self._is_behind(call):
-            self._later[call] = None
-            self.waiting += call.size
+    def release(self, call: OutgoingCall) -> None:
+        """Free the share of the send window that `call` has, and send what may now leave."""
+        if call.is_in_flight:
+            call.is_in_flight = False
+            self.bytes_in_flight -= call.size
+        if self._queue or self._window_callbacks:
+            self._flush_queue()
+        if self._behind_gpu:
+            self.send_staged()
+
+    def _send_or_queue(self, call: OutgoingCall) -> None:
+        """Send a call whose payload is complete, unless a broadcast or the window holds it back."""
+        if self._is_behind_broadcast(call):
+            self._behind_broadcast[call] = None
+            self.bytes_waiting += call.size
             return
-        if call.options.first:
-            self._broadcasts[call] = None
-        if self.link and (overdraws or (not self._queue and self._has_room())):
-            self._leave(call, self.link)
+        if call.options.is_broadcast:
+            self._open_broadcasts[call] = None
+
+        ignores_window = call.options.parent is not None
+        if self.link and (ignores_window or (not self._queue and self._is_window_open())):
+            self._put_in_flight(call, self.link)
         else:
             self._queue[call] = None
-            self.waiting += call.size
+            self.bytes_waiting += call.size
 
-    def hold(self, broadcast: OutgoingCall) -> None:
-        """`broadcast` goes another way; what comes after it waits here until it is over."""
-        self._broadcasts[broadcast] = None
+    def _is_window_open(self) -> bool:
+        return self.bytes_in_flight < self._window_bytes
 
-    def is_clear(self) -> bool:
-        """Tell whether all calls have left, and all broadcasts are answered."""
-        return not self.waiting and not self._broadcasts
-
-    def _is_behind(self, call: OutgoingCall) -> bool:
-        """Does it come after a broadcast? Not what queues and the like ask: a handler may wait for it."""
-        if not self._broadcasts or call.method.startswith(RESERVED_PREFIX):
-            return False
-        within = call.options.parent
-        return within is None or any(b.options.parent is within for b in self._broadcasts)
-
-    def _has_room(self) -> bool:
-        return self.on_way < self._limit
-
-    def _leave(self, call: OutgoingCall, link: Link) -> None:
-        call.counts = True
-        self.on_way += call.size
+    def _put_in_flight(self, call: OutgoingCall, link: Link) -> None:
+        call.is_in_flight = True
+        self.bytes_in_flight += call.size
         self._transmit(call, link)
 
-    def _pump(self) -> None:
-        """Send what waits, as far as there is room."""
+    def _flush_queue(self) -> None:
+        """Send the queued calls for as long as the send window is open."""
         while self._queue and self.link is not None:
-            if not self._has_room():
+            if not self._is_window_open():
                 return
             call = next(iter(self._queue))
             self.withdraw(call)
-            self._leave(call, self.link)
-        if self._gates and self.on_way * 2 <= self._limit:
-            self._open_gates()  # not at each answer: who is woken is to get something done
+            self._put_in_flight(call, self.link)
+        # Blocked threads wake only at half the window, so that each gets more than one call done.
+        if self._window_callbacks and self.bytes_in_flight * 2 <= self._window_bytes:
+            self._run_window_callbacks()
 
-    def over(self, call: OutgoingCall, again: OutgoingCall | None = None) -> None:
-        """`call` is answered, has failed, or was given up: if it was a broadcast, what waits for that may leave, but first
-        the call that takes its place."""
-        if call in self._broadcasts:
-            del self._broadcasts[call]
-            later, self._later = self._later, {}
-            if again is not None and again in self._staging:
-                # The broadcast is sent again but still waits for the GPU, so the calls that it has
-                # held back now wait in that queue, behind it. They stay counted as waiting.
-                self._staging = {again: None, **later, **self._staging}
-                self.send_staged()
-                return
-            if again in later:
-                later = {again: None, **later}
-            for held in later:
-                self.waiting -= held.size
-                self._send(held)
+    # -- broadcasts -----------------------------------------------------------------------------
 
-    def release(self, call: OutgoingCall) -> None:
-        """`call` takes up no room any more: it has begun, ended, or was never sent."""
-        if call.counts:
-            call.counts = False
-            self.on_way -= call.size
-        if self._queue or self._gates:
-            self._pump()
-        if self._staging:
+    def begin_broadcast(self, placeholder: OutgoingCall) -> None:
+        """Hold back later calls for a broadcast that reaches the callee through a relay."""
+        self._open_broadcasts[placeholder] = None
+
+    def end_broadcast(self, call: OutgoingCall, replacement: OutgoingCall | None = None) -> None:
+        """Let the calls go on that `call` has held back. Do nothing if it is no open broadcast.
+
+        `replacement` is the direct call that repeats a failed relay. It leaves first.
+        """
+        if call not in self._open_broadcasts:
+            return
+        del self._open_broadcasts[call]
+        held_calls = self._behind_broadcast
+        self._behind_broadcast = {}
+
+        if replacement is not None and replacement in self._behind_gpu:
+            # The replacement still waits for the GPU, so the held calls now wait in that queue,
+            # behind it. They stay counted as waiting.
+            self._behind_gpu = {replacement: None, **held_calls, **self._behind_gpu}
             self.send_staged()
+            return
+        if replacement in held_calls:
+            held_calls = {replacement: None, **held_calls}
+        for held_call in held_calls:
+            self.bytes_waiting -= held_call.size
+            self._send_or_queue(held_call)
 
-    # -- what waits -----------------------------------------------------------------------------
+    def is_clear(self) -> bool:
+        """Return whether all calls have left, and all broadcasts are answered."""
+        return not self.bytes_waiting and not self._open_broadcasts
+
+    def _is_behind_broadcast(self, call: OutgoingCall) -> bool:
+        """Return whether `call` has to wait until an earlier broadcast is answered."""
+        # The runtime's own calls, such as those of queues, pass: the broadcast may depend on them.
+        if not self._open_broadcasts or call.method.startswith(RESERVED_PREFIX):
+            return False
+        parent = call.options.parent
+        if parent is None:
+            return True
+        return any(broadcast.options.parent is parent for broadcast in self._open_broadcasts)
+
+    # -- the calls that wait --------------------------------------------------------------------
 
     def withdraw(self, call: OutgoingCall) -> None:
-        """Do not send `call`, if it waits here."""
-        for calls in (self._queue, self._later, self._staging):
+        """Remove `call` from this route, if it waits here."""
+        for calls in (self._queue, self._behind_broadcast, self._behind_gpu):
             if call in calls:
                 del calls[call]
-                self.waiting -= call.size
+                self.bytes_waiting -= call.size
 
     def withdraw_all(self) -> list[OutgoingCall]:
-        """Everything that waits here, in order."""
+        """Remove all calls that wait here, and return them in order."""
         calls = self._list_waiting()
         self._queue = {}
-        self._later = {}
-        self._staging = {}
-        self.waiting = 0
-        self._open_gates()
+        self._behind_broadcast = {}
+        self._behind_gpu = {}
+        self.bytes_waiting = 0
+        self._run_window_callbacks()
         return calls
 
-    def _list_waiting(self) -> list[OutgoingCall]:
-        return [*self._queue, *self._later, *self._staging]
+    def requeue(self, calls: Iterable[OutgoingCall]) -> None:
+        """Put calls that were sent to a dead process at the front of the queue."""
+        retried = dict.fromkeys(calls)
+        self.bytes_waiting += sum(call.size for call in retried)
+        self._queue = {**retried, **self._queue}
 
-    def put_back(self, calls: Iterable[OutgoingCall]) -> None:
-        """These have been on their way to a process that is dead: they are the next to leave."""
-        again = dict.fromkeys(calls)
-        self.waiting += sum(call.size for call in again)
-        self._queue = {**again, **self._queue}
-
-    def why(self, call: OutgoingCall) -> str:
-        """What `call`, which waits here, waits for."""
-        if call in self._staging:
+    def explain_delay(self, call: OutgoingCall) -> str:
+        """Say why `call`, which waits here, has not been sent."""
+        if call in self._behind_gpu:
             return "its tensors, or those of an earlier call, wait for work on this process's GPU"
-        if call in self._later:
+        if call in self._behind_broadcast:
             return f"{self.name} has not answered the broadcast before it"
         if self.link is None:
             return f"{self.name} is starting, restarting or not known yet"
         return f"{self.name} is behind with what it was sent before"
 
-    def casts(self) -> list[OutgoingCall]:
-        """Of what waits here, what nobody waits for."""
-        return [call for call in self._list_waiting() if call.options.how == messages.CAST]
+    def list_waiting_casts(self) -> list[OutgoingCall]:
+        """Return the casts among the calls that wait here."""
+        return [call for call in self._list_waiting() if call.options.kind == messages.CAST]
 
-    # -- room -----------------------------------------------------------------------------------
+    def _list_waiting(self) -> list[OutgoingCall]:
+        return [*self._queue, *self._behind_broadcast, *self._behind_gpu]
 
-    def full(self) -> bool:
-        """Tell whether another call would have to wait for room. Any thread may ask."""
-        before = self.on_way + self.waiting
-        if self._staging:  # it is not the callee that these wait for
-            before -= sum(call.size for call in self._staging.copy())
-        return before >= self._limit
+    # -- the send window ------------------------------------------------------------------------
 
-    def when_room(self, tell: Callable[[], None]) -> None:
-        """Call `tell` when there may be room."""
-        self._gates.append(tell)
+    def is_full(self) -> bool:
+        """Return whether another call would have to wait for the window. Any thread may ask."""
+        bytes_ahead = self.bytes_in_flight + self.bytes_waiting
+        if self._behind_gpu:
+            # These calls wait for our own GPU, which says nothing about the callee.
+            bytes_ahead -= sum(call.size for call in self._behind_gpu.copy())
+        return bytes_ahead >= self._window_bytes
 
-    def _open_gates(self) -> None:
-        gates, self._gates = self._gates, []
-        for tell in gates:
-            tell()
+    def add_window_callback(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once, when the send window may have opened."""
+        self._window_callbacks.append(callback)
+
+    def _run_window_callbacks(self) -> None:
+        callbacks = self._window_callbacks
+        self._window_callbacks = []
+        for callback in callbacks:
+            callback()
 
 
-class Routes:
-    """The ways to all whom this process calls: finds actors, makes links. `transmit` sends a call, `fail` tells that one
-    cannot be made. On the loop's thread, except `full`."""
+class RouteTable:
+    """The routes to all callees of this process. It finds their addresses and makes their links.
+
+    Its methods run on the peer loop, except for `list_full`.
+    """
 
     def __init__(
         self,
         connect: Connect,
-        finder: Locator,
+        locator: Locator,
         spawn: Spawn,
-        transmit: Callable[[OutgoingCall, Link], None],
+        transmit: Transmit,
         fail: Callable[[OutgoingCall, Exception], None],
         *,
         control_only: bool,
     ) -> None:
-        self._connect, self._finder, self._spawn = connect, finder, spawn
-        self._transmit, self._fail = transmit, fail
+        """Send calls with `transmit`, and pass those that cannot reach their callee to `fail`."""
+        self._connect = connect
+        self._locator = locator
+        self._spawn = spawn
+        self._transmit = transmit
+        self._fail = fail
         self._control_only = control_only
         self._loop = asyncio.get_running_loop()
         self._routes: dict[str, Route] = {}
 
-    def all(self) -> list[Route]:
-        """Every one."""
+    def list_all(self) -> list[Route]:
+        """Return all routes."""
         return list(self._routes.values())
 
-    def to(self, target: Target) -> Route:
-        """The way to `target`. Raises `MisuseError`."""
-        name = target.peer if isinstance(target, PeerAddress) else target
-        route = self._routes.get(name)
-        if route is None:
-            if isinstance(target, PeerAddress):
-                route = Route(target.peer.rpartition(".")[0] or name, self._transmit, target)
-            elif self._finder.directory is None:
-                raise MisuseError(
-                    f"{target!r} is a name, and this endpoint has no directory to look it up in; "
-                    "call a PeerAddress"
-                )
-            else:
-                route = Route(target, self._transmit)
-            self._routes[name] = route
+    def get_or_create(self, target: Target) -> Route:
+        """Return the route to `target`. Raise `MisuseError` for a name if there is no directory."""
+        key = target.peer if isinstance(target, PeerAddress) else target
+        route = self._routes.get(key)
+        if route is not None:
+            return route
+
+        if isinstance(target, PeerAddress):
+            actor_name = target.peer.rpartition(".")[0] or target.peer
+            route = Route(actor_name, self._transmit, target)
+        elif self._locator.directory is None:
+            raise MisuseError(
+                f"{target!r} is a name, and this endpoint has no directory to look it up in; "
+                "call a PeerAddress"
+            )
+        else:
+            route = Route(target, self._transmit)
+        self._routes[key] = route
         return route
 
-    def reach(self, route: Route) -> None:
-        """See that there is a link, or somebody looks for one."""
-        if route.link is None and route.task is None:
-            if route.fixed:
-                self._open(route)
-            else:
-                route.task = self._spawn(self._find(route), f"find {route.name}")
+    def remove(self, route: Route) -> None:
+        """Forget the fixed route to a process that is no longer called."""
+        assert route.address is not None
+        self._routes.pop(route.address.peer, None)
 
-    async def _find(self, route: Route) -> None:
+    def connect(self, route: Route) -> None:
+        """Make a link for `route`, unless it has one or a task is already working on that."""
+        if route.link is not None or route.task is not None:
+            return
+        if route.is_fixed:
+            self._open_link(route)
+        else:
+            route.task = self._spawn(self._resolve_and_open(route), f"find {route.name}")
+
+    async def _resolve_and_open(self, route: Route) -> None:
+        """Look up the actor of `route` and open a link to it, or fail the calls that wait."""
         error: RuntimeFault | None = None
         try:
-            route.address = await self._finder.living(route.name)
+            route.address = await self._locator.resolve_living(route.name)
         except RuntimeFault as fault:
             error = fault
         except Exception as failure:
-            # A fault of the directory: its calls must end all the same, and no others.
+            # This is a bug in the directory. It must end the calls of this route, and no others.
             logger.exception("looking up %s failed", route.name)
             error = RuntimeFault(f"cannot look up {route.name!r}: {failure!r}")
         route.task = None
         if error is None:
-            self._open(route)
+            self._open_link(route)
         else:
             self._fail_waiting(route, error)
 
-    def _open(self, route: Route) -> None:
-        """Its process is known: connect, and send what waits."""
+    def _open_link(self, route: Route) -> None:
+        """Connect to the address of `route`, and send the calls that wait."""
         address = route.address
         assert address is not None
-        control = self._control_only or address.peer.startswith("@")
+        # The ids of agents, and of other processes that are not workers, begin with "@".
+        is_control = self._control_only or address.peer.startswith("@")
+        traffic_class = TrafficClass.CONTROL if is_control else TrafficClass.RPC
         try:
-            link = self._connect(address, TrafficClass.CONTROL if control else TrafficClass.RPC)
+            link = self._connect(address, traffic_class)
         except RuntimeFault as error:
-            self._loop.call_soon(self._fail_waiting, route, error)  # who calls waits there by then
+            # The call that needs this link is not on the route yet, so fail it one turn later.
+            self._loop.call_soon(self._fail_waiting, route, error)
         else:
-            route.open(link, limited=not control)
-
-    def forget(self, route: Route) -> None:
-        """The process that it led to is called no more."""
-        assert route.address is not None
-        self._routes.pop(route.address.peer, None)
+            route.open(link, has_window=not is_control)
 
     def _fail_waiting(self, route: Route, error: Exception) -> None:
         for call in route.withdraw_all():
             self._fail(call, error)
 
-    def full(self, names: Sequence[str]) -> list[str]:
-        """Return those of these actors that have no room for a call. Any thread may ask."""
-        return [n for n in names if (route := self._routes.get(n)) and route.full()]
+    def list_full(self, names: Sequence[str]) -> list[str]:
+        """Return those of the named actors whose send window is full. Any thread may ask."""
+        full_names = []
+        for name in names:
+            route = self._routes.get(name)
+            if route is not None and route.is_full():
+                full_names.append(name)
+        return full_names
 
-    def when_room(self, names: Sequence[str], tell: Callable[[], None]) -> None:
-        """Call `tell` when the first that is full may not be so any more; at once if none is."""
-        full = self.full(names)
-        if full:
-            self._routes[full[0]].when_room(tell)
+    def add_window_callback(self, names: Sequence[str], callback: Callable[[], None]) -> None:
+        """Call `callback` when the first full window among `names` may have opened.
+
+        If none is full, call it at once.
+        """
+        full_names = self.list_full(names)
+        if full_names:
+            self._routes[full_names[0]].add_window_callback(callback)
         else:
-            tell()
+            callback()
 
-    def unsent(self) -> int:
-        """Bytes that were sent and have not left yet."""
-        links = {route.link for route in self.all() if route.link is not None}
-        return sum(r.waiting for r in self.all()) + sum(link.count_queued_bytes() for link in links)
+    def count_unsent_bytes(self) -> int:
+        """Count the bytes of calls that wait on a route or in the queue of a link."""
+        routes = self.list_all()
+        links = {route.link for route in routes if route.link is not None}
+        bytes_on_routes = sum(route.bytes_waiting for route in routes)
+        return bytes_on_routes + sum(link.count_queued_bytes() for link in links)

@@ -1,7 +1,7 @@
-"""The results of a batch, item by item, each there as soon as its piece is.
+"""Present the results of `RoleGroup.call_batch` as one sequence, whose items arrive piece by piece.
 
-A piece is what one member was called with; all pieces but the last have the same length, so item i is
-found by division. What the pieces are is decided in `batch`.
+A *piece* is the part of the batch that one member was called with (see `batch`). All pieces but the
+last have the same length, so the piece of an item is found by division.
 """
 
 from __future__ import annotations
@@ -11,14 +11,16 @@ import concurrent.futures
 import contextlib
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast, overload
 
 from runtime.base.futures import cancel_all
 from runtime.calls import batch
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.future import Future, Pending
+from runtime.calls.future import Future, SharedAwaitable
 from runtime.calls.gather import build_group_error
 from runtime.calls.outgoing import AnswerCallback, OutgoingCall
+from runtime.calls.peer_loop import refuse_blocking
 from runtime.calls.stream_consumer import CallStream, StreamBuffer
 from runtime.errors import CallGroupError, MisuseError
 from runtime.job import ActorInfo
@@ -26,8 +28,8 @@ from runtime.job import ActorInfo
 T = TypeVar("T")
 
 
-class Part(NamedTuple):
-    """The result of one member: items `start` to `stop` of the whole."""
+class PieceResult(NamedTuple):
+    """The future result of one member, which holds the items `start` to `stop` of the batch."""
 
     start: int
     stop: int
@@ -35,32 +37,32 @@ class Part(NamedTuple):
     future: Future[Any]
 
 
-class FutureSequence(Pending[list[T]], Sequence[T]):
-    """What `call_batch` gives: a sequence whose length is known at once.
+class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
+    """The result of `call_batch`: a sequence whose length is known at once.
 
-    `[i]`, `[a:b]` (a list) and iteration block for the pieces that they touch, no others; `wait(timeout)`
-    blocks for all. In async code `await` it, which gives the list of all items, or go through
-    `as_completed()`. `[i]` raises what the piece of item i failed with; slices and waits raise one
-    `CallGroupError` that names each failed member among those they touch.
+    `[i]`, `[a:b]` (a list) and iteration block only for the pieces that they touch, and
+    `wait(timeout)` blocks for all. In async code, `await` it for the list of all items, or iterate
+    over `as_completed()`. `[i]` raises the error of the piece that has item i. Slices and waits
+    raise one `CallGroupError`, which names each failed member among those that they touch.
     """
 
     def __init__(
         self,
         endpoint: Endpoint,
         method: str,
-        parts: list[Part],
+        parts: list[PieceResult],
         calls: list[OutgoingCall],
         return_exceptions: bool,
     ) -> None:
         self._endpoint = endpoint
         self._method = method
-        self._parts = parts
+        self._pieces = parts
         self._calls = calls
         self._return_exceptions = return_exceptions
-        self._each = parts[0].stop if parts else 1
+        self._piece_size = parts[0].stop if parts else 1
 
     def __len__(self) -> int:
-        return self._parts[-1].stop if self._parts else 0
+        return self._pieces[-1].stop if self._pieces else 0
 
     @overload
     def __getitem__(self, index: int) -> T: ...
@@ -70,150 +72,193 @@ class FutureSequence(Pending[list[T]], Sequence[T]):
 
     def __getitem__(self, index: int | slice) -> T | list[T]:
         if isinstance(index, slice):
-            return self._items(range(*index.indices(len(self))), None)
-        place = index + len(self) if index < 0 else index
-        if not 0 <= place < len(self):
+            return self._wait_for_items(range(*index.indices(len(self))), None)
+        position = index + len(self) if index < 0 else index
+        if not 0 <= position < len(self):
             raise IndexError(f"{self!r} has no item {index}")
-        part = self._parts[place // self._each]
-        self._block([part], None)
-        error = self._error(part) if self._return_exceptions else None
-        if error is not None:
-            return cast(T, error)
+
+        piece = self._pieces[position // self._piece_size]
+        self._wait_for_pieces([piece], None)
+        if self._return_exceptions:
+            error = _get_error(piece)
+            if error is not None:
+                return cast(T, error)
         try:
-            item: T = batch.get_item(part.future.result(), place - part.start)
+            item: T = batch.get_item(piece.future.result(), position - piece.start)
             return item
         finally:
-            del self, part  # or the error, by its traceback, would hold on to itself
+            # The traceback of the piece's error holds this frame, so the names would close a cycle.
+            del self, piece
 
     def __iter__(self) -> Iterator[T]:
-        # Not that of `Sequence`, which takes an IndexError for the end: it may be a handler's.
+        # The iterator of `Sequence` would take a handler's `IndexError` for the end.
         for index in range(len(self)):
             yield self[index]
 
     def wait(self, timeout: float | None = None) -> list[T]:
-        """All items, once the last piece is there. `timeout` in seconds bounds the wait, not the calls:
-        `Timeout`."""
-        return self._items(range(len(self)), timeout)
+        """Wait for all pieces, and return the list of all items.
+
+        Raises `Timeout` after `timeout` seconds. That ends only the wait, and the calls go on.
+        """
+        return self._wait_for_items(range(len(self)), timeout)
 
     def __await__(self) -> Generator[Any, None, list[T]]:
-        return self._all().__await__()
+        return self._wait_async().__await__()
 
     def as_completed(self) -> CallStream[tuple[int, T]]:
-        """(index, item) of each item, as the pieces arrive: for `for` or `async for`. What pieces failed
-        with is raised together after the items of all others."""
-        feed = StreamBuffer[tuple[int, T]](
-            self._endpoint, self._method, "a batch", len(self._parts), self._failure, self._calls
+        """Return a stream of (index, item), as the pieces arrive, for `for` or `async for`.
+
+        The errors of failed pieces are raised together, after the items of all the others.
+        """
+        buffer = StreamBuffer[tuple[int, T]](
+            self._endpoint,
+            self._method,
+            "a batch",
+            source_count=len(self._pieces),
+            combine_errors=self._build_error,
+            calls=self._calls,
         )
-        for place, part in enumerate(self._parts):
-
-            def arrived(done: Future[Any], place: int = place, part: Part = part) -> None:
-                error = self._error(part)
-                if error is None or self._return_exceptions:
-                    indices, error = range(part.start, part.stop), None
-                    for pair in zip(indices, self._settled(indices, [place]), strict=True):
-                        feed.put(pair)
-                feed.end(place, error)
-
-            part.future.add_done_callback(arrived)
-        return CallStream(feed)
+        for piece_index, piece in enumerate(self._pieces):
+            piece.future.add_done_callback(partial(self._stream_piece, buffer, piece_index))
+        return CallStream(buffer)
 
     def done(self) -> bool:
-        """Has every piece arrived, failed, or been cancelled?"""
-        return all(part.future.done() for part in self._parts)
+        """Return whether every piece has arrived, has failed, or was cancelled."""
+        return all(piece.future.done() for piece in self._pieces)
 
     def cancel(self) -> None:
-        """Give up the pieces that have not arrived."""
-        cancel_all([part.future for part in self._parts])
+        """Cancel the calls of the pieces that have not arrived."""
+        cancel_all([piece.future for piece in self._pieces])
 
     def __repr__(self) -> str:
-        there = sum(part.future.done() for part in self._parts)
-        return f"<{len(self)} items of {self._method}(): {there} of {len(self._parts)} pieces are done>"
+        done_count = sum(piece.future.done() for piece in self._pieces)
+        progress = f"{done_count} of {len(self._pieces)} pieces are done"
+        return f"<{len(self)} items of {self._method}(): {progress}>"
 
-    # -- inside -------------------------------------------------------------------------------
+    def _stream_piece(
+        self, buffer: StreamBuffer[tuple[int, T]], piece_index: int, _done: Future[Any]
+    ) -> None:
+        """Put the items of a piece that is done into `buffer`, or report its error there."""
+        piece = self._pieces[piece_index]
+        error = _get_error(piece)
+        if error is not None and not self._return_exceptions:
+            buffer.end(piece_index, error)
+            return
+        indices = range(piece.start, piece.stop)
+        items = self._collect_items(indices, [piece_index])
+        for indexed_item in zip(indices, items, strict=True):
+            buffer.put(indexed_item)
+        buffer.end(piece_index)
 
-    def _items(self, indices: range, timeout: float | None) -> list[T]:
-        touched = sorted({index // self._each for index in indices})
-        parts = [self._parts[place] for place in touched]
-        self._block(parts, timeout)
-        return self._settled(indices, touched)
+    def _wait_for_items(self, indices: range, timeout: float | None) -> list[T]:
+        piece_indices = sorted({index // self._piece_size for index in indices})
+        pieces = [self._pieces[piece_index] for piece_index in piece_indices]
+        self._wait_for_pieces(pieces, timeout)
+        return self._collect_items(indices, piece_indices)
 
-    def _block(self, parts: Iterable[Part], timeout: float | None) -> None:
-        until = None if timeout is None else time.monotonic() + timeout
-        for part in parts:
-            if part.future.done():
+    def _wait_for_pieces(self, pieces: Iterable[PieceResult], timeout: float | None) -> None:
+        """Block until `pieces` are done, with whatever outcome, or raise `Timeout`."""
+        deadline = None if timeout is None else time.monotonic() + timeout
+        for piece in pieces:
+            if piece.future.done():
                 continue
-            what, instead = (
+            refuse_blocking(
+                self._endpoint.mailbox.loop,
                 f"to wait for {self!r}",
                 "`await`, or `async for` over its as_completed(),",
             )
-            self._endpoint.mailbox.refuse_blocking(what, instead)
-            left = None if until is None else max(0.0, until - time.monotonic())
-            with contextlib.suppress(concurrent.futures.CancelledError):  # told with its items
-                part.future.exception(left)
+            seconds_left = None
+            if deadline is not None:
+                seconds_left = max(0.0, deadline - time.monotonic())
+            # A cancellation is raised when the items of the piece are read.
+            with contextlib.suppress(concurrent.futures.CancelledError):
+                piece.future.exception(seconds_left)
 
-    async def _all(self) -> list[T]:
+    async def _wait_async(self) -> list[T]:
+        """Await all pieces, and return all items. Cancelling this cancels the calls."""
         try:
-            for part in self._parts:
-                with contextlib.suppress(Exception):  # raised below, with those of the others
-                    await part.future
+            for piece in self._pieces:
+                # An error is raised below, together with those of the other pieces.
+                with contextlib.suppress(Exception):
+                    await piece.future
         except asyncio.CancelledError:
             self.cancel()
             raise
-        return self._settled(range(len(self)), range(len(self._parts)))
+        return self._collect_items(range(len(self)), range(len(self._pieces)))
 
-    def _settled(self, indices: range, touched: Iterable[int]) -> list[T]:
-        errors = {place: self._error(self._parts[place]) for place in touched}
-        failed = {place: error for place, error in errors.items() if error is not None}
-        if failed and not self._return_exceptions:
+    def _collect_items(self, indices: range, piece_indices: Sequence[int]) -> list[T]:
+        """Return the items at `indices`. They lie in the pieces `piece_indices`, which are done."""
+        errors = self._collect_errors(piece_indices)
+        if errors and not self._return_exceptions:
             try:
-                raise self._failure(failed)
+                raise self._build_error(errors)
             finally:
-                del errors, failed  # or they, by their traceback, would hold on to themselves
+                # The error's traceback holds this frame, so the name would close a cycle.
+                del errors
+
         results = {
-            place: self._parts[place].future.result() for place in errors if place not in failed
+            piece_index: self._pieces[piece_index].future.result()
+            for piece_index in piece_indices
+            if piece_index not in errors
         }
-        found: list[Any] = []
+        items: list[Any] = []
         for index in indices:
-            place, inner = divmod(index, self._each)
-            error = failed.get(place)
-            found.append(batch.get_item(results[place], inner) if error is None else error)
-        return found
+            piece_index, offset = divmod(index, self._piece_size)
+            if piece_index in errors:
+                items.append(errors[piece_index])
+            else:
+                items.append(batch.get_item(results[piece_index], offset))
+        return items
 
-    def _error(self, part: Part) -> Exception | None:
-        try:
-            error = part.future.exception()
-        except concurrent.futures.CancelledError as cancelled:
-            return cancelled
-        assert error is None or isinstance(error, Exception)
-        return error
+    def _collect_errors(self, piece_indices: Iterable[int]) -> dict[int, Exception]:
+        errors = {}
+        for piece_index in piece_indices:
+            error = _get_error(self._pieces[piece_index])
+            if error is not None:
+                errors[piece_index] = error
+        return errors
 
-    def _failure(self, errors: dict[int, Exception]) -> CallGroupError:
-        partial = {
-            place: part.future.result()
-            for place, part in enumerate(self._parts)
-            if part.future.done() and self._error(part) is None
+    def _build_error(self, errors: dict[int, Exception]) -> CallGroupError:
+        """Combine the errors of pieces with the results of those that have arrived so far."""
+        partial_results = {
+            piece_index: piece.future.result()
+            for piece_index, piece in enumerate(self._pieces)
+            if piece.future.done() and _get_error(piece) is None
         }
-        return build_group_error(
-            self._method, [part.member for part in self._parts], errors, partial
-        )
+        members = [piece.member for piece in self._pieces]
+        return build_group_error(self._method, members, errors, partial_results)
 
 
-def piece_check(
+def _get_error(piece: PieceResult) -> Exception | None:
+    """Return the error of a piece that is done. A cancellation counts as one."""
+    try:
+        error = piece.future.exception()
+    except concurrent.futures.CancelledError as cancellation:
+        return cancellation
+    assert error is None or isinstance(error, Exception)
+    return error
+
+
+def make_piece_settler(
     method: str, member: ActorInfo, piece: batch.BatchPiece, future: Future[Any]
 ) -> AnswerCallback:
-    """Settles `future`; refuses a result that is not one item for each of `piece`."""
-    wanted = piece.stop - piece.start
+    """Return a callback that settles `future`, and refuses a result of the wrong length."""
+    expected_count = piece.stop - piece.start
 
-    def told(_: OutgoingCall, result: Any, error: Exception | None) -> None:
-        found = None if error else batch.count_items(result)
-        if error or found == wanted:
+    def settle(_: OutgoingCall, result: Any, error: Exception | None) -> None:
+        """Settle the future with the answer, or with an error that describes the wrong result."""
+        item_count = None if error else batch.count_items(result)
+        if error or item_count == expected_count:
             future.settle(result, error)
             return
-        what = type(result).__name__ + ("" if found is None else f" of {found}")
-        refused = MisuseError(
-            f"{member.name}.{method}() returned a {what} for items {piece.start} to {piece.stop - 1} of "
-            f"the batch; what is called by call_batch returns a sequence of as many items: {wanted}"
+        description = type(result).__name__
+        if item_count is not None:
+            description += f" of {item_count}"
+        refusal = MisuseError(
+            f"{member.name}.{method}() returned a {description} for items {piece.start} to "
+            f"{piece.stop - 1} of the batch; what is called by call_batch returns a sequence of "
+            f"as many items: {expected_count}"
         )
-        future.settle(error=refused)
+        future.settle(error=refusal)
 
-    return told
+    return settle

@@ -1,11 +1,13 @@
-"""What arrives little by little: the items of streaming calls, for a thread or any loop.
+"""Receive the items of streaming calls, and hand them to a thread or to any event loop.
 
-A `StreamBuffer` collects, on the peer loop, what its sources deliver; a `CallStream` is the user's end of it. The
-two are apart so that a stream that nobody holds any more can be noticed: it closes its feed, and that
-gives up the calls behind it, which closes the generators over there.
+    StreamSource ─┐
+    StreamSource ─┴─▶ StreamBuffer ─▶ CallStream ─▶ the user's `for` loop
 
-A source asks for more items while few wait to be taken: a slow consumer slows the generator down. Waiting for an item is
-waiting for a `Future`, with all that one knows of threads, loops and cycles.
+Each `StreamSource` fetches the items of one call on the peer loop (see `stream_producer`). It asks
+for more only while few wait in the buffer, so a slow consumer slows the generator down.
+
+Only the user refers to the `CallStream`. It is therefore collected when the user drops it, which
+closes the buffer, cancels the calls, and closes the generators in the other processes.
 """
 
 from __future__ import annotations
@@ -18,265 +20,276 @@ from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
 from runtime.calls import role_owners, submit
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.future import Future, end_left_over
+from runtime.calls.future import Future, exit_if_orphaned
 from runtime.calls.outgoing import OutgoingCall, measure_size
-from runtime.calls.stream_producer import AHEAD_BYTES, NEXT
+from runtime.calls.peer_loop import refuse_blocking
+from runtime.calls.stream_producer import AHEAD_BYTES, NEXT_ITEMS
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout, WireError
 from runtime.wire import codec, messages
 
 T = TypeVar("T")
 
-ENOUGH = 8
-"""No more items are asked for while so many of a source wait to be taken."""
+MAX_BUFFERED_ITEMS = 8
+"""A source fetches no more while this many of its items wait in the buffer."""
 
 
-class Mark(NamedTuple):
-    """How much a source has delivered, up to and including one item."""
+class StreamOffset(NamedTuple):
+    """The items and bytes that a source has received, up to and including one item."""
 
     items: int
     bytes: int
 
 
-_NOTHING = Mark(0, 0)
+_START = StreamOffset(0, 0)
 
 
-class _Entry(NamedTuple):
+class _BufferedItem(NamedTuple):
     """An item that waits to be taken. It is still encoded if it has a `source`."""
 
     item: Any
     source: StreamSource | None
-    mark: Mark
+    offset: StreamOffset
 
 
 class StreamBuffer(Generic[T]):
-    """What `sources` deliver, until the last has ended. `failure` makes one error of theirs, by place."""
+    """A queue of the items that several sources deliver. It ends when the last source has ended."""
 
-    # There is no lock: a signal handler may wait for the loop in the midst of `take`, and a stream
-    # may be collected, so closed, in the midst of anything.
+    # There is no lock. A signal handler may wait for the loop in the midst of `take`, and the
+    # garbage collector may close a stream in the midst of anything.
 
     def __init__(
         self,
         endpoint: Endpoint,
         method: str,
         target: str,
-        sources: int,
-        failure: Callable[[dict[int, Exception]], Exception],
+        source_count: int,
+        combine_errors: Callable[[dict[int, Exception]], Exception],
         calls: list[OutgoingCall] | None = None,
     ) -> None:
-        """`calls`: those that it waits for, if they are somebody else's."""
+        """Create an empty buffer. `method` and `target` serve to describe a wait for it.
+
+        `combine_errors` makes the stream's error from those of the sources, by their index.
+        Pass `calls` if the items come from existing calls, and not from `StreamSource` objects.
+        """
         self.endpoint = endpoint
         self.calls = [] if calls is None else calls
-        """Those that are waited for."""
+        """The calls that a consumer of this buffer waits for."""
         self.sources: list[StreamSource] = []
-        """Whose calls are given up when nobody wants more."""
-        self._open_places = set(range(sources))
-        self._failure = failure
+        """The sources to stop when the buffer is closed."""
+        self._open_indices = set(range(source_count))
+        self._combine_errors = combine_errors
         self._errors: dict[int, Exception] = {}
-        self._items: deque[_Entry] = deque()
-        self._arrivals: set[Future[None]] = set()
-        """What consumers wait for."""
-        self._closed = False
+        self._items: deque[_BufferedItem] = deque()
+        self._wakeups: set[Future[None]] = set()
+        """The futures that consumers wait for while the buffer is empty."""
+        self._is_closed = False
         self.describe = partial(submit.describe_wait, endpoint.caller, method, target, self.calls)
 
-    # -- from the sources ---------------------------------------------------------------------
+    # -- for the sources ------------------------------------------------------------------------
 
-    def put(self, item: Any, source: StreamSource | None = None, mark: Mark = _NOTHING) -> None:
-        """An item has arrived. Also from threads."""
-        if not self._closed:
-            self._items.append(_Entry(item, source, mark))
+    def put(
+        self, item: Any, source: StreamSource | None = None, offset: StreamOffset = _START
+    ) -> None:
+        """Add an item, unless the buffer is closed. Any thread may call this."""
+        if not self._is_closed:
+            self._items.append(_BufferedItem(item, source, offset))
             self._wake_consumers()
 
-    def end(self, place: int, error: Exception | None = None) -> None:
-        """The source of that place has nothing more."""
+    def end(self, index: int, error: Exception | None = None) -> None:
+        """Record that the source `index` has no more items, or has failed with `error`."""
         if error is not None:
-            self._errors[place] = error
-        self._open_places.discard(place)
-        if not self._open_places:
+            self._errors[index] = error
+        self._open_indices.discard(index)
+        if not self._open_indices:
             self._wake_consumers()
 
     def _wake_consumers(self) -> None:
-        for arrival in self._arrivals.copy():
-            arrival.settle()
-            self._arrivals.discard(arrival)
+        for wakeup in self._wakeups.copy():
+            wakeup.settle()
+            self._wakeups.discard(wakeup)
 
-    # -- on the thread of the consumer --------------------------------------------------------
+    # -- on the thread of the consumer ----------------------------------------------------------
 
     def take(self) -> tuple[T] | Future[None]:
-        """The next item; else what to wait for before asking again. Raises `StopIteration` after the
-        last, or what the sources failed with."""
-        while not self._closed:
-            has_ended = not self._open_places  # Read first: a source ends after its last item.
+        """Return the next item in a tuple of one, or a future to wait for before trying again.
+
+        After the last item, raise the error of the sources, or else `StopIteration`.
+        """
+        while not self._is_closed:
+            # Read this first, since a source ends only after it has put its last item.
+            has_ended = not self._open_indices
             try:
                 entry = self._pop()
             except IndexError:
                 if has_ended:
                     self._raise_end()
-                return self._expect_arrival()
+                return self._create_wakeup()
             if entry.source is None:
                 return (entry.item,)
             try:
-                found = entry.source.read(entry.item)
+                decoded = entry.source.decode_item(entry.item)
             except (KeyboardInterrupt, SystemExit):
                 self._items.appendleft(entry)
                 raise
-            if found is not None:
-                return found
+            if decoded is not None:
+                return decoded
         raise StopIteration
 
-    def _pop(self) -> _Entry:
-        """Remove the first entry and return it. Raises `IndexError` if there is none."""
-        first = self._items[0]
-        # Its source is told first, or a signal in between would leave it waiting for room.
-        self._note_taken(first)
-        taken = self._items.popleft()
-        if taken is not first:  # Another consumer was quicker.
-            self._note_taken(taken)
-        return taken
-
-    def _raise_end(self) -> NoReturn:
-        errors = self._errors
-        self._errors = {}
-        try:
-            raise self._failure(errors) if errors else StopIteration
-        finally:
-            del errors  # or they, by their traceback, would hold on to themselves
-
-    def _note_taken(self, entry: _Entry) -> None:
-        _, source, mark = entry
-        if source is not None and source.taken(mark):
-            with contextlib.suppress(Closed):  # what has arrived can still be taken
-                self.endpoint.mailbox.run(source.ask)
-
-    def _expect_arrival(self) -> Future[None]:
-        given_up = [old for old in self._arrivals.copy() if old.done()]
-        self._arrivals.difference_update(given_up)
-        arrival: Future[None] = Future(
-            self.endpoint.mailbox, self.calls, self.describe, lambda _: None
-        )
-        self._arrivals.add(arrival)
-        if self._items or self._closed or not self._open_places:  # It has happened meanwhile.
-            arrival.settle()
-        return arrival
-
     def close(self) -> None:
-        """Take no more: give up the calls that have not ended."""
-        self._closed = True
+        """Drop the buffered items, and cancel the calls that have not ended."""
+        self._is_closed = True
         self._items.clear()
         self._wake_consumers()
-        if self._open_places and self.sources:
-            # Posted even on the loop's thread: a stream is collected in the midst of anything, and
-            # behind calls that another thread may have posted.
-            with contextlib.suppress(Closed):  # and so are the calls
-                self.endpoint.mailbox.post(self._stop)
+        if self._open_indices and self.sources:
+            # This is posted even on the loop's thread. The garbage collector may have called us in
+            # the midst of anything, and calls that another thread has posted must come first.
+            with contextlib.suppress(Closed):  # The calls have ended with their endpoint.
+                self.endpoint.mailbox.post(self._stop_sources)
 
-    def _stop(self) -> None:
+    def _pop(self) -> _BufferedItem:
+        """Remove the first entry and return it. Raise `IndexError` if there is none."""
+        first = self._items[0]
+        # Tell its source first, or a signal in between would keep it from ever fetching again.
+        self._acknowledge(first)
+        taken = self._items.popleft()
+        if taken is not first:  # Another consumer was quicker.
+            self._acknowledge(taken)
+        return taken
+
+    def _acknowledge(self, entry: _BufferedItem) -> None:
+        """Tell the source of `entry` that it has been taken, and let it fetch more if it may."""
+        _, source, offset = entry
+        if source is not None and source.note_taken(offset):
+            with contextlib.suppress(Closed):  # What has arrived can still be taken.
+                self.endpoint.mailbox.run(source.fetch_more)
+
+    def _raise_end(self) -> NoReturn:
+        """Raise the error of the sources, the first time only, and else `StopIteration`."""
+        errors = self._errors
+        self._errors = {}
+        if not errors:
+            raise StopIteration
+        try:
+            raise self._combine_errors(errors)
+        finally:
+            # The error's traceback holds this frame, so the name would close a cycle.
+            del errors
+
+    def _create_wakeup(self) -> Future[None]:
+        """Return a future that is done when an item has arrived or the stream has ended."""
+        cancelled_wakeups = [wakeup for wakeup in self._wakeups.copy() if wakeup.done()]
+        self._wakeups.difference_update(cancelled_wakeups)
+        wakeup: Future[None] = Future(
+            self.endpoint.mailbox, self.calls, self.describe, lambda _: None
+        )
+        self._wakeups.add(wakeup)
+        # The event may have happened before the peer loop could see this future.
+        if self._items or self._is_closed or not self._open_indices:
+            wakeup.settle()
+        return wakeup
+
+    def _stop_sources(self) -> None:
         for source in self.sources:
             source.stop()
 
 
 class StreamSource:
-    """One streaming call of a feed, and those for its further items. `wrap` makes the item that is fed of one that
-    arrived; with `errors_too` the call's failure is fed as one. On the loop, but for `taken` and `read`."""
+    """Fetches the items of one streaming call into a buffer.
+
+    Its methods run on the peer loop, except for `open`, `note_taken` and `decode_item`.
+    """
 
     def __init__(
         self,
-        feed: StreamBuffer[Any],
-        place: int,
+        buffer: StreamBuffer[Any],
+        index: int,
         wrap: Callable[[Any], Any] = lambda item: item,
-        errors_too: bool = False,
+        return_exceptions: bool = False,
     ) -> None:
-        self._feed = feed
-        self._place = place
+        """Become the source `index` of `buffer`. The consumer gets `wrap(item)` for each item.
+
+        With `return_exceptions`, the error of the call is delivered like an item.
+        """
+        self._buffer = buffer
+        self._index = index
         self.role = ""
         self._wrap = wrap
-        self._errors_too = errors_too
-        self._caller = feed.endpoint.caller
-        self._clock = feed.endpoint.mailbox.loop.time
-        self._fed = _NOTHING
-        self._taken = _NOTHING
-        self._first: OutgoingCall | None = None
-        self._asked: OutgoingCall | None = None
-        self._over = False
+        self._return_exceptions = return_exceptions
+        self._caller = buffer.endpoint.caller
+        self._clock = buffer.endpoint.mailbox.loop.time
+        self._received = _START
+        self._taken = _START
+        self._opening_call: OutgoingCall | None = None
+        self._pending_call: OutgoingCall | None = None
+        """The call for items that has no answer yet: the opening one, or one of `NEXT_ITEMS`."""
+        self._has_ended = False
         self._is_unreadable = False
-        feed.sources.append(self)
+        """True once an item could not be decoded, which ends the stream at that item."""
+        buffer.sources.append(self)
 
-    def open(self, target: str, request: submit.PreparedCall) -> None:
-        """Make the call. From any thread."""
+    def open(self, target: str, prepared: submit.PreparedCall) -> None:
+        """Make the streaming call. Any thread may call this."""
         self.role = target.rpartition("-")[0]
-        self._feed.endpoint.mailbox.run(self._open, target, request)
+        self._buffer.endpoint.mailbox.run(self._open_on_loop, target, prepared)
 
-    def _open(self, target: str, request: submit.PreparedCall) -> None:
-        method, parcel, options = request
-        self._until = None if options.timeout is None else self._clock() + options.timeout
+    def _open_on_loop(self, target: str, prepared: submit.PreparedCall) -> None:
+        """Make the opening call. Its deadline holds for the whole stream."""
+        method, payload, options = prepared
+        self._deadline = None
+        if options.timeout is not None:
+            self._deadline = self._clock() + options.timeout
+        # A stream is never retried, since the consumer may have used some of its items.
         self._options = options._replace(retry=0, idempotent=False, raw=True)
         try:
-            how = self._options._replace(how=messages.STREAM)
-            self._first = self._caller.call(target, method, parcel, self._told, how)
-            self._await(self._first)
+            opening_options = self._options._replace(kind=messages.STREAM)
+            call = self._caller.call(target, method, payload, self._on_answer, opening_options)
+            self._opening_call = call
+            self._set_pending(call)
         except RuntimeFault as error:
             self._end(error)
 
-    def _await(self, call: OutgoingCall) -> None:
-        calls = self._feed.calls
-        calls[:] = [other for other in calls if other is not self._asked] + [call]
-        self._asked = call
+    def fetch_more(self) -> None:
+        """Ask for more items, unless a request is under way or enough of them are buffered."""
+        opening_call = self._opening_call
+        if self._has_ended or self._is_unreadable or opening_call is None:
+            return
+        if self._pending_call is not None or self._has_enough_buffered():
+            return
 
-    def ask(self) -> None:
-        """Ask for more items, unless that is done or there are enough."""
-        first = self._first
-        if self._over or self._is_unreadable or first is None:
-            return
-        if self._asked is not None or self._enough():
-            return
-        left = None if self._until is None else self._until - self._clock()
+        seconds_left = None
+        if self._deadline is not None:
+            seconds_left = self._deadline - self._clock()
         try:
-            if left is not None and left <= 0:
-                raise Timeout(f"{first!r}: the stream did not end in time", 0.0)
-            options = self._options._replace(timeout=left)
-            request = codec.encode_arguments([first.id])
-            self._await(self._caller.call(first.target, NEXT, request, self._told, options))
+            if seconds_left is not None and seconds_left <= 0:
+                raise Timeout(f"{opening_call!r}: the stream did not end in time", 0.0)
+            options = self._options._replace(timeout=seconds_left)
+            request = codec.encode_arguments([opening_call.id])
+            target = opening_call.target
+            call = self._caller.call(target, NEXT_ITEMS, request, self._on_answer, options)
+            self._set_pending(call)
         except RuntimeFault as error:
             self.stop()
             self._end(error)
-
-    def _told(self, call: OutgoingCall, value: codec.Encoded, error: Exception | None) -> None:
-        """Some items, and whether these were the last; or what the generator failed with, or the way to it."""
-        self._asked = None
-        if error is not None:
-            self.stop()
-            self._end(error)
-            return
-        try:
-            [over], items = codec.split_payloads(value)
-            for item in items:
-                self._fed = Mark(self._fed.items + 1, self._fed.bytes + measure_size(*item))
-                self._feed.put(item, self, self._fed)
-        except WireError as unreadable:
-            self.stop()
-            self._end(self._refuse_item(unreadable))
-            return
-        if over:
-            self._end(None)
-        else:
-            self.ask()
 
     def stop(self) -> None:
-        """Nobody wants more."""
-        if self._asked is not None:
-            self._caller.abandon(self._asked)
-        if self._first is not None and not self._over:
-            self._caller.dismiss(self._first)
+        """Abandon the pending request, and have the callee close its generator."""
+        if self._pending_call is not None:
+            self._caller.abandon(self._pending_call)
+        if self._opening_call is not None and not self._has_ended:
+            self._caller.cancel_stream(self._opening_call)
 
-    def taken(self, mark: Mark) -> bool:
-        """Note that the consumer has come to `mark`. Return whether to `ask`."""
-        if mark.items > self._taken.items:
-            self._taken = mark
-        return self._asked is None and not self._over and not self._enough()
+    def note_taken(self, offset: StreamOffset) -> bool:
+        """Record that the consumer has reached `offset`. Return whether to call `fetch_more`."""
+        if offset.items > self._taken.items:
+            self._taken = offset
+        is_idle = self._pending_call is None and not self._has_ended
+        return is_idle and not self._has_enough_buffered()
 
-    def read(self, item: codec.Encoded) -> tuple[Any] | None:
-        """Decode an item for the consumer, on its thread, since that may import a large library.
+    def decode_item(self, item: codec.Encoded) -> tuple[Any] | None:
+        """Return a decoded item in a tuple of one.
 
-        One that cannot be read ends the source. It gives None, and so do the items behind it.
+        This runs on the consumer's thread, since it may import a large library. An item that cannot
+        be read ends the source with an error. Return None for it, and for all items behind it.
         """
         if self._is_unreadable:
             return None
@@ -285,41 +298,73 @@ class StreamSource:
         except WireError as error:
             self._is_unreadable = True
             with contextlib.suppress(Closed):
-                self._feed.endpoint.mailbox.post(self.stop)
-            self._tell_end(self._refuse_item(error))
+                self._buffer.endpoint.mailbox.post(self.stop)
+            self._report_end(self._build_unreadable_error(error))
             return None
 
-    def _refuse_item(self, error: WireError) -> MisuseError:
-        return MisuseError(f"an item of {self._first!r} cannot be read here: {error}")
+    def _set_pending(self, call: OutgoingCall) -> None:
+        """Make `call` the one that this source, and with it the buffer's consumer, waits for."""
+        calls = self._buffer.calls
+        other_calls = [other for other in calls if other is not self._pending_call]
+        calls[:] = [*other_calls, call]
+        self._pending_call = call
 
-    def _enough(self) -> bool:
-        fed = self._fed
+    def _on_answer(self, call: OutgoingCall, value: codec.Encoded, error: Exception | None) -> None:
+        """Put the items of an answer into the buffer, and then fetch more or end."""
+        self._pending_call = None
+        if error is not None:
+            self.stop()
+            self._end(error)
+            return
+        try:
+            [is_last], items = codec.split_payloads(value)
+            for item in items:
+                received_bytes = self._received.bytes + measure_size(*item)
+                self._received = StreamOffset(self._received.items + 1, received_bytes)
+                self._buffer.put(item, self, self._received)
+        except WireError as wire_error:
+            self.stop()
+            self._end(self._build_unreadable_error(wire_error))
+            return
+        if is_last:
+            self._end(None)
+        else:
+            self.fetch_more()
+
+    def _has_enough_buffered(self) -> bool:
+        # Two threads change these, so read each only once.
+        received = self._received
         taken = self._taken
-        return fed.items - taken.items >= ENOUGH or fed.bytes - taken.bytes >= AHEAD_BYTES
+        buffered_items = received.items - taken.items
+        buffered_bytes = received.bytes - taken.bytes
+        return buffered_items >= MAX_BUFFERED_ITEMS or buffered_bytes >= AHEAD_BYTES
+
+    def _build_unreadable_error(self, error: WireError) -> MisuseError:
+        return MisuseError(f"an item of {self._opening_call!r} cannot be read here: {error}")
 
     def _end(self, error: Exception | None) -> None:
-        self._over = True
-        if not self._is_unreadable:
-            self._tell_end(error)
+        self._has_ended = True
+        if not self._is_unreadable:  # Otherwise `decode_item` has reported the end already.
+            self._report_end(error)
 
-    def _tell_end(self, error: Exception | None) -> None:
-        if error is not None and self._errors_too:
-            self._feed.put(self._wrap(error))
+    def _report_end(self, error: Exception | None) -> None:
+        if error is not None and self._return_exceptions:
+            self._buffer.put(self._wrap(error))
             error = None
-        self._feed.end(self._place, error)
+        self._buffer.end(self._index, error)
 
 
 class CallStream(Generic[T]):
-    """Items as they arrive: `for item in stream` in a thread, `async for` on the peer loop or any other.
+    """The items of streaming calls, as they arrive. Use `for` in a thread, or `async for`.
 
-    `close()`, or dropping the stream, gives up what has not arrived. Raises, after the items that had
-    arrived, what the calls behind it failed with.
+    Closing or dropping the stream cancels what has not arrived. If the calls fail, their error is
+    raised after the items that had arrived.
     """
 
-    def __init__(self, feed: StreamBuffer[T]) -> None:
-        self._feed = feed
-        self._owners = [role_owners.find_owner(source.role) for source in feed.sources]
-        """The worker groups that this keeps alive."""
+    def __init__(self, buffer: StreamBuffer[T]) -> None:
+        self._buffer = buffer
+        self._owners = [role_owners.find_owner(source.role) for source in buffer.sources]
+        """The worker groups that this stream keeps alive."""
 
     def __iter__(self) -> Iterator[T]:
         return self
@@ -327,14 +372,14 @@ class CallStream(Generic[T]):
     def __next__(self) -> T:
         while True:
             try:
-                found = self._feed.take()
+                item_or_wakeup = self._buffer.take()
             except Closed:
-                end_left_over()
+                exit_if_orphaned()
                 raise
-            if isinstance(found, tuple):
-                return found[0]
-            self._feed.endpoint.mailbox.refuse_blocking("`for`", "`async for`")
-            found.result()
+            if isinstance(item_or_wakeup, tuple):
+                return item_or_wakeup[0]
+            refuse_blocking(self._buffer.endpoint.mailbox.loop, "`for`", "`async for`")
+            item_or_wakeup.result()
 
     def __aiter__(self) -> AsyncIterator[T]:
         return self
@@ -342,16 +387,16 @@ class CallStream(Generic[T]):
     async def __anext__(self) -> T:
         while True:
             try:
-                found = self._feed.take()
+                item_or_wakeup = self._buffer.take()
             except StopIteration:
                 raise StopAsyncIteration from None
-            if isinstance(found, tuple):
-                return found[0]
-            await found
+            if isinstance(item_or_wakeup, tuple):
+                return item_or_wakeup[0]
+            await item_or_wakeup
 
     def close(self) -> None:
-        """Give up what has not arrived. Again: nothing."""
-        self._feed.close()
+        """Cancel the items that have not arrived. Closing a stream twice does no harm."""
+        self._buffer.close()
 
     def __del__(self) -> None:
-        self._feed.close()
+        self._buffer.close()

@@ -1,8 +1,10 @@
-"""Calls whose answer is a stream: a generator that runs some items ahead of those that were asked for.
+"""Run the generator of a streaming call, a few items ahead of what its consumer has asked for.
 
-The call is answered with the first items; its caller asks for more by `NEXT`, as long as there are some. An async generator runs on the
-user loop, as one handler. A plain one runs where plain handlers do, each `next` as a piece of work of its own: between two items
-other plain handlers of the process have their turn. When nobody wants more, the generator is closed where it runs.
+The call itself is answered with the first items. The consumer (see `stream_consumer`) fetches more
+by calling `NEXT_ITEMS`. When it wants no more, the generator is closed where it runs.
+
+An async generator runs on the user loop, as one handler. A sync generator runs on the thread of the
+sync handlers, one item at a time, so that other handlers get their turn between two items.
 """
 
 from __future__ import annotations
@@ -17,107 +19,122 @@ from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import measure_size
 from runtime.wire.codec import Encoded, join_payloads
 
-NEXT = RESERVED_PREFIX + "next"
-"""The method that gives further items of the call with that id."""
+NEXT_ITEMS = RESERVED_PREFIX + "next"
+"""The method that returns further items of a stream. Its argument is the id of the opening call."""
 
 AHEAD_ITEMS = 16
+"""A generator pauses while this many of its items wait to be fetched."""
+
 AHEAD_BYTES = 8 * 1024**2
-"""So much is made before anybody has asked for it; one item in any case."""
+"""A generator pauses while this many bytes wait to be fetched. One item may be larger."""
 
-END = object()
-"""What `next` gives after the last item."""
+END_OF_STREAM = object()
+"""What `StreamProducer.produce_next` returns after the last item."""
 
-Tell = Callable[[Any, BaseException | None], None]
+ItemsCallback = Callable[[Any, BaseException | None], None]
+"""Receives a batch of items as one payload, or else the generator's error."""
 
 
 class StreamProducer:
-    """A generator's items that nobody has taken. Only `run` and `step` run off the peer loop."""
+    """The generator of one streaming call, and its items that have not been fetched yet.
+
+    Only `produce_all` and `produce_next` run off the peer loop.
+    """
 
     def __init__(self) -> None:
         self.generator: Generator[Any, Any, Any] | None = None
-        """A plain one, once it has begun."""
+        """The sync generator, once it has been created. It stays None for an async one."""
         self.context: Context = copy_context()
-        self.idle = False
-        """A plain generator that waits until items are taken."""
-        self._made: deque[Encoded] = deque()
-        # The maker and the taker may be on two threads, so each has counts that only it changes.
-        self._items_made = 0
-        self._bytes_made = 0
-        self._items_taken = 0
-        self._bytes_taken = 0
-        self._ended = False
+        """The context in which every step of a sync generator runs."""
+        self.is_paused = False
+        """True while a sync generator waits for its items to be fetched."""
+        self._items: deque[Encoded] = deque()
+        # Producing and fetching may be on two threads, so each has counts that only it changes.
+        self._items_produced = 0
+        self._bytes_produced = 0
+        self._items_fetched = 0
+        self._bytes_fetched = 0
+        self._has_ended = False
         self._error: BaseException | None = None
-        self._tell: Tell | None = None
-        self._room: asyncio.Future[None] | None = None
-        """What an async generator awaits while it is too far ahead."""
+        self._callback: ItemsCallback | None = None
+        self._fetched: asyncio.Future[None] | None = None
+        """The future that an async generator awaits while it is too far ahead."""
 
     @property
-    def open(self) -> bool:
-        """May the next item be made?"""
-        items_ahead = self._items_made - self._items_taken
-        bytes_ahead = self._bytes_made - self._bytes_taken
+    def may_produce(self) -> bool:
+        """Return whether the generator may make another item without getting too far ahead."""
+        items_ahead = self._items_produced - self._items_fetched
+        bytes_ahead = self._bytes_produced - self._bytes_fetched
         return items_ahead < AHEAD_ITEMS and bytes_ahead < AHEAD_BYTES
 
     @property
-    def finished(self) -> bool:
-        """Will nothing more come of it?"""
-        return self._ended and not self._made and self._error is None
+    def is_exhausted(self) -> bool:
+        """Return whether the generator has ended, and its items and error have been fetched."""
+        return self._has_ended and not self._items and self._error is None
 
     def put(self, item: Encoded) -> None:
-        """Keep the next item."""
-        self._count(item)
-        self._keep(item)
-
-    def _count(self, item: Encoded) -> None:
-        self._items_made += 1
-        self._bytes_made += measure_size(*item)
-
-    def _keep(self, item: Encoded) -> None:
-        self._made.append(item)
-        self._give()
+        """Add the next item of a sync generator."""
+        self._count_item(item)
+        self._store_item(item)
 
     def end(self, error: BaseException | None = None) -> None:
-        """There are no more, or it failed."""
-        self._ended, self._error = True, error
-        self._give()
+        """Record that the generator has returned, or has raised `error`."""
+        self._has_ended = True
+        self._error = error
+        self._serve_request()
 
-    def ask(self, tell: Tell) -> None:
-        """Call `tell` with what there is, as soon as there is something: [over], and the items; or what came of it."""
-        self._tell = tell
-        self._give()
+    def request_items(self, callback: ItemsCallback) -> None:
+        """Call `callback` once, as soon as there are items or the generator has ended."""
+        self._callback = callback
+        self._serve_request()
 
-    def _give(self) -> None:
-        if self._tell is None or not (self._made or self._ended):
+    def _count_item(self, item: Encoded) -> None:
+        self._items_produced += 1
+        self._bytes_produced += measure_size(*item)
+
+    def _store_item(self, item: Encoded) -> None:
+        self._items.append(item)
+        self._serve_request()
+
+    def _serve_request(self) -> None:
+        """Answer the open request, if there is one and there is something to answer it with."""
+        callback = self._callback
+        if callback is None or not (self._items or self._has_ended):
             return
-        tell, self._tell = self._tell, None
-        if not self._made and self._error is not None:
-            error, self._error = self._error, None
-            tell(None, error)
-            return
-        items = list(self._made)
-        self._made.clear()
-        self._items_taken += len(items)
-        self._bytes_taken += sum(measure_size(*item) for item in items)
-        room = self._room
-        if room is not None and not room.done():
-            room.get_loop().call_soon_threadsafe(_resolve, room)
-        tell(join_payloads([self.finished], items), None)
+        self._callback = None
 
-    async def run(
+        # An error is delivered only after all items that came before it.
+        if not self._items and self._error is not None:
+            error = self._error
+            self._error = None
+            callback(None, error)
+            return
+
+        items = list(self._items)
+        self._items.clear()
+        self._items_fetched += len(items)
+        self._bytes_fetched += sum(measure_size(*item) for item in items)
+        fetched = self._fetched
+        if fetched is not None and not fetched.done():
+            fetched.get_loop().call_soon_threadsafe(_resolve, fetched)
+        # The head of the payload tells the consumer whether these items are the last.
+        callback(join_payloads([self.is_exhausted], items), None)
+
+    async def produce_all(
         self,
         work: AsyncGenerator[Any, None] | Awaitable[Any],
         encode: Callable[[Any], Awaitable[Encoded]],
-        on_peer_loop: Callable[..., None],
+        run_on_peer_loop: Callable[..., None],
     ) -> None:
-        """Make the items of an async generator. A coroutine's result is its only item.
+        """Produce all items of an async generator. A coroutine's result is its only item.
 
-        This runs on the handler's loop. `on_peer_loop(function, *args)` leads back from there.
+        This runs on the handler's loop. `run_on_peer_loop(function, *args)` leads back from there.
         """
 
         async def put(value: Any) -> None:
             item = await encode(value)
-            self._count(item)
-            on_peer_loop(self._keep, item)
+            self._count_item(item)
+            run_on_peer_loop(self._store_item, item)
 
         if not isinstance(work, AsyncGenerator):
             await put(await work)
@@ -125,28 +142,33 @@ class StreamProducer:
         try:
             async for value in work:
                 await put(value)
-                await self._wait_for_room()
+                await self._wait_for_consumer()
         finally:
             await work.aclose()
 
-    async def _wait_for_room(self) -> None:
-        while not self.open:
-            self._room = asyncio.get_running_loop().create_future()
-            # Items may have been taken before the taker could see that future.
-            if not self.open:
-                await self._room
+    async def _wait_for_consumer(self) -> None:
+        while not self.may_produce:
+            self._fetched = asyncio.get_running_loop().create_future()
+            # Look again: the peer loop may have fetched items before it could see that future.
+            if not self.may_produce:
+                await self._fetched
 
-    def step(self, start: Callable[[], Any], encode: Callable[[Any], Encoded]) -> Any:
-        """On a handler thread: the next item of a plain generator, encoded, or `END`; `start` makes the
-        generator. A plain function's result is its only item."""
+    def produce_next(self, invoke: Callable[[], Any], encode: Callable[[Any], Encoded]) -> Any:
+        """Return the next item of a sync generator, encoded, or `END_OF_STREAM`.
+
+        This runs on a handler thread. The first step calls the handler with `invoke`. If that
+        returns no generator, its result is the only item.
+        """
         if self.generator is None:
-            made = start()
-            if not isinstance(made, Generator):
-                self.generator = _nothing()
-                return encode(made)
-            self.generator = made
-        item = next(self.generator, END)
-        return END if item is END else encode(item)
+            result = invoke()
+            if not isinstance(result, Generator):
+                self.generator = _yield_nothing()
+                return encode(result)
+            self.generator = result
+        item = next(self.generator, END_OF_STREAM)
+        if item is END_OF_STREAM:
+            return END_OF_STREAM
+        return encode(item)
 
 
 def _resolve(future: asyncio.Future[None]) -> None:
@@ -154,5 +176,5 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-def _nothing() -> Generator[Any, Any, Any]:
+def _yield_nothing() -> Generator[Any, Any, Any]:
     yield from ()

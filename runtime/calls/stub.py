@@ -1,8 +1,9 @@
-"""Typed stubs of what other roles provide: `@remote("reward", how="batch")` in a `remote_call.py`.
+"""Declare typed stubs for the functions of other roles, with `@remote("reward", how="batch")`.
 
-A stub is a function whose body is never run: it has a name, a signature and a role. Callers import it and
-call it, as if it were here; type checkers see its parameters, and the result that `how` gives. Providers
-say `@rpc(remote_call.stub)`, which takes its name and holds them to its signature.
+A stub is a function whose body never runs. It has only a name, a signature and a role. Callers
+import it, usually from a `remote_call.py`, and call it as if it were local. Type checkers see its
+parameters and the result that `how` gives. The provider writes `@rpc(remote_call.stub)`, which
+takes the stub's name and checks the provider's signature against it.
 """
 
 from __future__ import annotations
@@ -16,20 +17,27 @@ from runtime.calls import batch, context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import StubBase
+from runtime.calls.peer_loop import refuse_blocking
 from runtime.calls.sequence import FutureSequence
 from runtime.errors import MisuseError, suggest_name
 
 P = ParamSpec("P")
 R = TypeVar("R")
-V = TypeVar("V", covariant=True)
-W = TypeVar("W", covariant=True)
+ValueT = TypeVar("ValueT", covariant=True)
+"""The type that calling a stub returns."""
+FutureT = TypeVar("FutureT", covariant=True)
+"""The type that a stub's `future` returns."""
 
-_FORMS = ("call", "rank0", "batch", "any")
+_CALL_MODES = ("call", "rank0", "batch", "any")
+"""The values that `how` may have."""
 
 
-class Stub(StubBase, Generic[P, V, W]):
-    """Made by `remote`. Calling it calls its role, and gives the value (an `async def` stub: something to
-    await); `future(...)` gives the `Future` (how="batch": the `FutureSequence`) instead."""
+class Stub(StubBase, Generic[P, ValueT, FutureT]):
+    """A function that calls a role. `remote` makes it.
+
+    Calling it returns the result, or for an `async def` stub an awaitable. `future(...)` returns
+    the `Future` instead, or the `FutureSequence` for how="batch".
+    """
 
     __name__: str
 
@@ -38,23 +46,25 @@ class Stub(StubBase, Generic[P, V, W]):
     ) -> None:
         super().__init__(function)
         functools.update_wrapper(self, function)
-        self._role, self._how, self._options = role, how, options
+        self._role = role
+        self._how = how
+        self._options = options
         self._signature = inspect.signature(function)
-        self._awaited = inspect.iscoroutinefunction(function)
+        self._is_async = inspect.iscoroutinefunction(function)
         self._group: RoleGroup | None = None
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> V:
-        """Call the role; blocks, unless the stub is an `async def` or how="batch"."""
-        if self._awaited or self._how == "batch":
-            return cast(V, self.future(*args, **kwargs))
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> ValueT:
+        """Call the role. This blocks, unless the stub is an `async def` or has how="batch"."""
+        if self._is_async or self._how == "batch":
+            return cast(ValueT, self.future(*args, **kwargs))
         name = self.function.__name__
-        mailbox = context.get_current().endpoint.mailbox
-        mailbox.refuse_blocking(f"the stub {name}()", f"`await {name}.future(...)`")
+        loop = context.get_current().loop
+        refuse_blocking(loop, f"the stub {name}()", f"`await {name}.future(...)`")
         future: Any = self.future(*args, **kwargs)
-        return cast(V, future.result())
+        return cast(ValueT, future.result())
 
-    def future(self, *args: P.args, **kwargs: P.kwargs) -> W:
-        """Call the role without waiting. `MisuseError` for arguments that do not fit the signature."""
+    def future(self, *args: P.args, **kwargs: P.kwargs) -> FutureT:
+        """Call the role without waiting. Raise `MisuseError` if the arguments do not fit."""
         name = self.function.__name__
         try:
             self._signature.bind(*args, **kwargs)
@@ -62,18 +72,18 @@ class Stub(StubBase, Generic[P, V, W]):
             raise MisuseError(
                 f"{name}(): {error}; its signature is {name}{self._signature}"
             ) from None
-        group: Any = self._members()
-        made: Any
+        group: Any = self._get_group()
+        future: Any
         if self._how == "batch":
             size = batch.find_common_size(args, kwargs)
-            made = group.call_batch(name, size, *args, **kwargs)
+            future = group.call_batch(name, size, *args, **kwargs)
         elif self._how == "call":
-            made = group.call(name, *args, **kwargs)
+            future = group.call(name, *args, **kwargs)
         elif self._how == "rank0":
-            made = group.call_rank0(name, *args, **kwargs)
+            future = group.call_rank0(name, *args, **kwargs)
         else:
-            made = group.call_any(name, *args, **kwargs)
-        return cast(W, made)
+            future = group.call_any(name, *args, **kwargs)
+        return cast(FutureT, future)
 
     def options(
         self,
@@ -82,8 +92,8 @@ class Stub(StubBase, Generic[P, V, W]):
         retry: int = 0,
         idempotent: bool = False,
         return_exceptions: bool = False,
-    ) -> Stub[P, V, W]:
-        """The same stub, called as `RoleGroup.options` says."""
+    ) -> Stub[P, ValueT, FutureT]:
+        """Return the same stub, whose calls have the options of `RoleGroup.options`."""
         options = {
             "timeout": timeout,
             "retry": retry,
@@ -92,7 +102,8 @@ class Stub(StubBase, Generic[P, V, W]):
         }
         return Stub(self.function, self._role, self._how, options)
 
-    def _members(self) -> RoleGroup:
+    def _get_group(self) -> RoleGroup:
+        """Return the group of the stub's role. It is made anew for each node of this process."""
         endpoint = context.get_current().endpoint
         if self._group is None or self._group._endpoint is not endpoint:
             self._group = RoleGroup(self._role).options(**self._options)
@@ -102,7 +113,9 @@ class Stub(StubBase, Generic[P, V, W]):
         return f"<stub {self.function.__name__} of role {self._role!r}, how={self._how!r}>"
 
 
-class _All(Protocol):
+class _AllMembersDecorator(Protocol):
+    """The type of `remote(how="call")`, whose stubs give a list with the result of each member."""
+
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self, function: Callable[P, Coroutine[Any, Any, R]], /
@@ -111,7 +124,9 @@ class _All(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Stub[P, list[R], Future[list[R]]]: ...
 
 
-class _One(Protocol):
+class _OneMemberDecorator(Protocol):
+    """The type of `remote(how="rank0")` and `remote(how="any")`, whose stubs give one result."""
+
     @overload
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, R]], /
@@ -120,7 +135,9 @@ class _One(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Stub[P, R, Future[R]]: ...
 
 
-class _Pieces(Protocol):
+class _BatchDecorator(Protocol):
+    """The type of `remote(how="batch")`, whose stubs give a `FutureSequence`."""
+
     @overload
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, Sequence[R]]], /
@@ -132,23 +149,23 @@ class _Pieces(Protocol):
 
 
 @overload
-def remote(role: str, *, how: Literal["call"] = "call") -> _All: ...
+def remote(role: str, *, how: Literal["call"] = "call") -> _AllMembersDecorator: ...
 @overload
-def remote(role: str, *, how: Literal["rank0", "any"]) -> _One: ...
+def remote(role: str, *, how: Literal["rank0", "any"]) -> _OneMemberDecorator: ...
 @overload
-def remote(role: str, *, how: Literal["batch"]) -> _Pieces: ...
+def remote(role: str, *, how: Literal["batch"]) -> _BatchDecorator: ...
 def remote(role: str, *, how: str = "call") -> Any:
     """Make a typed stub: calling the decorated function calls `role` instead.
 
-    `how`: "call" calls every member and gives the list of results, "rank0" the first member, "any" the
-    least busy one, "batch" cuts the arguments into pieces (see `RoleGroup.call_batch`; the size is that
-    of the arguments that can be cut) and gives a `FutureSequence`.
+    With `how="call"`, the stub calls every member and returns the list of results. "rank0" calls
+    the first member, and "any" the least busy one. "batch" splits the arguments into pieces and
+    returns a `FutureSequence` (see `RoleGroup.call_batch`). The size of the batch is the length of
+    the arguments that can be split.
     """
     if not isinstance(role, str) or not role:
         raise MisuseError(f"@remote({role!r}): say the role, as @remote('actor', how='call')")
-    if how not in _FORMS:
-        raise MisuseError(
-            f"@remote(how={how!r}): no such way{suggest_name(str(how), _FORMS, quoted=True)}; allowed are: "
-            f"{', '.join(_FORMS)}"
-        )
+    if how not in _CALL_MODES:
+        suggestion = suggest_name(str(how), _CALL_MODES, quoted=True)
+        allowed = ", ".join(_CALL_MODES)
+        raise MisuseError(f"@remote(how={how!r}): no such way{suggestion}; allowed are: {allowed}")
     return lambda function: Stub(function, role, how, {})

@@ -1,4 +1,12 @@
-"""Take a call from the thread that makes it to the peer loop."""
+"""Take a call from the thread that makes it to the peer loop. Every call of a program starts here.
+
+`RoleActor.call` shows the steps, and the methods of `RoleGroup` repeat them for each member:
+
+1. `prepare_call` encodes and copies the arguments on the calling thread. What cannot be sent is
+   therefore refused before anything is sent.
+2. `create_future` makes the future that the program gets.
+3. The mailbox runs `start_call` on the peer loop, which hands the call to `caller.Caller.call`.
+"""
 
 from __future__ import annotations
 
@@ -18,26 +26,28 @@ from runtime.calls.outgoing import AnswerCallback, CallOptions, OutgoingCall, me
 from runtime.errors import RuntimeFault
 from runtime.wire.codec import Encoded, encode_arguments
 
-
-def check_options(timeout: float | None, retry: int, idempotent: bool) -> CallOptions:
-    """The options of a call, if they are any; else `MisuseError`."""
-    limit, tries = check_seconds("timeout", timeout, above_0=True), check_int("retry", retry, 0)
-    return CallOptions(limit, tries, bool(idempotent))
-
-
 MethodRef = str | Callable[..., Any] | StubBase
-"""What to call: a name, a function that has one, or a stub."""
+"""The ways to say which method to call: by its name, by the function itself, or by a stub."""
+
+_MAX_DESCRIBED_CALLS = 4
+"""The description of a wait names at most this many unanswered calls."""
 
 
 class PreparedCall(NamedTuple):
-    """What is asked of a member: the method, its arguments, and how it is called."""
+    """A call whose arguments are encoded and copied. It can be sent to any number of targets."""
 
     method: str
-    parcel: Encoded
+    payload: Encoded
     options: CallOptions
 
 
-# the way there
+def check_options(timeout: float | None, retry: int, idempotent: bool) -> CallOptions:
+    """Return the user's settings as `CallOptions`. Raise `MisuseError` for an invalid one."""
+    return CallOptions(
+        timeout=check_seconds("timeout", timeout, above_0=True),
+        retry=check_int("retry", retry, 0),
+        idempotent=bool(idempotent),
+    )
 
 
 def prepare_call(
@@ -48,56 +58,67 @@ def prepare_call(
     kwargs: Mapping[str, Any],
     options: CallOptions,
 ) -> PreparedCall:
-    """On the caller's thread: a call to be sent to each of `targets`. What is changed after this does not travel. Waits
-    while a target is behind with what it was sent. Raises `MisuseError`."""
+    """Encode and copy the arguments of a call, so that later changes to them do not travel.
+
+    This runs on the calling thread, and blocks while the send window of a target is full.
+    Raise `MisuseError` for arguments that cannot be sent.
+    """
     name = get_rpc_name(method)
-    parcel = encode_arguments(args, kwargs, wait_for_gpu=not is_in_event_loop(), for_staging=True)
-    endpoint.admit(targets, measure_size(*parcel), options.timeout)
-    within = current_handler.get()  # the handler that this code runs in
-    options = options if within is None else options._replace(parent=within)
-    # `first` is what makes a call a broadcast.
-    return PreparedCall(name, endpoint.stage(parcel, broadcast=options.first), options)
+    payload = encode_arguments(args, kwargs, wait_for_gpu=not is_in_event_loop(), for_staging=True)
+    endpoint.wait_for_window(targets, measure_size(*payload), options.timeout)
+
+    # Only this thread knows which handler it runs, so the peer loop has to be told.
+    handler = current_handler.get()
+    if handler is not None:
+        options = options._replace(parent=handler)
+    return PreparedCall(name, endpoint.stage(payload, broadcast=options.is_broadcast), options)
 
 
 def create_future(
     endpoint: Endpoint, method: str, target: str, calls: Sequence[OutgoingCall]
 ) -> Future[Any]:
-    """The result of `calls`: empty now, `start_call` appends to it on the loop."""
+    """Create the future of `calls`. That list is still empty: `start_call` fills it on the loop."""
     caller = endpoint.caller
     describe = partial(describe_wait, caller, method, target, calls)
     return Future(endpoint.mailbox, calls, describe, caller.abandon_all)
 
 
-def describe_wait(caller: Caller, method: str, target: str, calls: Sequence[OutgoingCall]) -> str:
-    """In words, what the result of `calls` waits for."""
-    open_calls = [call for call in list(calls) if call.waiter is not None]
-    text = f"the result of {method}() of {target}"
-    if not open_calls:
-        return text
-    waits = "; ".join(f"{call.target}: {caller.why(call)}" for call in open_calls[:4])
-    more = f"; and {len(open_calls) - 4} more" if len(open_calls) > 4 else ""
-    return f"{text}: no answer yet from {waits}{more}"
+def make_settler(future: Future[Any]) -> AnswerCallback:
+    """Return a callback that settles `future` with the answer of a single call."""
+    return lambda _, value, error: future.settle(value, error)
 
 
 def start_call(
     endpoint: Endpoint,
     target: str,
-    request: PreparedCall,
-    waiter: AnswerCallback,
+    prepared: PreparedCall,
+    callback: AnswerCallback,
     calls: list[OutgoingCall],
 ) -> None:
-    """On the loop: make one call, and note it in `calls`."""
-    method, parcel, options = request
+    """Make one call and append it to `calls`. This runs on the peer loop.
+
+    Errors go to `callback` and are never raised, since the program waits on another thread.
+    """
+    method, payload, options = prepared
     try:
-        calls.append(endpoint.caller.call(target, method, parcel, waiter, options))
+        calls.append(endpoint.caller.call(target, method, payload, callback, options))
     except RuntimeFault as error:
-        waiter(OutgoingCall(0, target, method, parcel, options), None, error)
-    except Exception as error:  # noqa: BLE001 - the caller waits on another thread
+        callback(OutgoingCall(0, target, method, payload, options), None, error)
+    except Exception as error:  # noqa: BLE001 - see the docstring
         fault = RuntimeFault(f"{target}.{method}() cannot be sent: {limits.explain(error)}")
         fault.__cause__ = error
-        waiter(OutgoingCall(0, target, method, parcel, options), None, fault)
+        callback(OutgoingCall(0, target, method, payload, options), None, fault)
 
 
-def make_settler(future: Future[Any]) -> AnswerCallback:
-    """Of a call whose answer is the future's."""
-    return lambda _, value, error: future.settle(value, error)
+def describe_wait(caller: Caller, method: str, target: str, calls: Sequence[OutgoingCall]) -> str:
+    """Say which of `calls` are still unanswered, and why."""
+    open_calls = [call for call in list(calls) if call.callback is not None]
+    subject = f"the result of {method}() of {target}"
+    if not open_calls:
+        return subject
+
+    described = open_calls[:_MAX_DESCRIBED_CALLS]
+    reasons = [f"{call.target}: {caller.explain_delay(call)}" for call in described]
+    if len(open_calls) > len(described):
+        reasons.append(f"and {len(open_calls) - len(described)} more")
+    return f"{subject}: no answer yet from {'; '.join(reasons)}"

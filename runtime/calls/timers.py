@@ -1,4 +1,4 @@
-"""One timer of the loop for many deadlines: a handle per call would cost more than the call."""
+"""Watch many deadlines with one timer of the loop, since a timer costs more than a whole call."""
 
 from __future__ import annotations
 
@@ -8,67 +8,77 @@ from collections.abc import Callable
 from itertools import count
 from typing import Generic, Protocol, TypeVar
 
+_MIN_STALE_ENTRIES = 64
+"""The heap is never rebuilt to drop this many stale entries or fewer."""
 
-class Limited(Protocol):
-    """Something with a time limit; `deadline` None once it is over."""
+
+class HasDeadline(Protocol):
+    """An object with a time limit."""
 
     deadline: float | None
+    """The limit, on the loop's clock. It becomes None when the object expires or is forgotten."""
 
 
-T = TypeVar("T", bound=Limited)
+T = TypeVar("T", bound=HasDeadline)
 
 
 class Timers(Generic[T]):
-    """Calls `due(item)` on the loop when the deadline of an item has passed. Whoever ends early says `forget`."""
+    """Calls `on_expired(item)` on the loop for each item whose deadline has passed."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, due: Callable[[T], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_expired: Callable[[T], None]) -> None:
         self._loop = loop
-        self._due = due
+        self._on_expired = on_expired
         self._heap: list[tuple[float, int, T]] = []
-        self._order = count()
-        self._over = 0
-        self._handle: asyncio.TimerHandle | None = None
+        self._tie_breaker = count()
+        self._stale_count = 0
+        """The number of heap entries whose items have been forgotten."""
+        self._timer: asyncio.TimerHandle | None = None
 
     def add(self, item: T) -> None:
-        """Watch `item`, whose `deadline` (loop time) is set."""
+        """Watch `item`, whose `deadline` must be set."""
         assert item.deadline is not None
-        heapq.heappush(self._heap, (item.deadline, next(self._order), item))
-        if self._handle is None or item.deadline < self._handle.when():
-            self._arm()
+        heapq.heappush(self._heap, (item.deadline, next(self._tie_breaker), item))
+        if self._timer is None or item.deadline < self._timer.when():
+            self._reset_timer()
 
     def forget(self, item: T) -> None:
-        """`item` is over. Its place is cleared when half of all are such, so memory stays bounded by what is alive
-        even where limits are long and calls quick. The timer stays: what fires early costs less than setting it anew."""
+        """Stop watching `item`, if it is watched."""
         if item.deadline is None:
             return
+        # The timer is left as it is, since firing early costs less than setting it anew.
         item.deadline = None
-        self._over += 1
-        if self._over > 64 and self._over * 2 > len(self._heap):
+        self._stale_count += 1
+        # Rebuild the heap when half of it is stale, or quick calls with long limits would fill it.
+        if self._stale_count > _MIN_STALE_ENTRIES and self._stale_count * 2 > len(self._heap):
             self._heap = [entry for entry in self._heap if entry[2].deadline is not None]
             heapq.heapify(self._heap)
-            self._over = 0
+            self._stale_count = 0
 
     def close(self) -> None:
-        """Nothing is due any more."""
-        if self._handle is not None:
-            self._handle.cancel()
-            self._handle = None
+        """Cancel the timer, so that no item expires any more."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
-    def _arm(self) -> None:
+    def _reset_timer(self) -> None:
+        """Set the timer to the earliest deadline that is still watched."""
         self.close()
-        while self._heap and self._heap[0][2].deadline is None:
+        while self._heap:
+            deadline, _, item = self._heap[0]
+            if item.deadline is not None:
+                self._timer = self._loop.call_at(deadline, self._expire_items)
+                return
             heapq.heappop(self._heap)
-            self._over -= 1
-        if self._heap:
-            self._handle = self._loop.call_at(self._heap[0][0], self._fire)
+            self._stale_count -= 1
 
-    def _fire(self) -> None:
+    def _expire_items(self) -> None:
+        """Report the items whose deadline has passed, and set the timer for the next one."""
         now = self._loop.time()
         while self._heap and self._heap[0][0] <= now:
-            item = heapq.heappop(self._heap)[2]
+            _, _, item = heapq.heappop(self._heap)
             if item.deadline is None:
-                self._over -= 1
+                self._stale_count -= 1
                 continue
             item.deadline = None
-            self._due(item)
-        self._arm()
+            self._on_expired(item)
+        self._reset_timer()

@@ -1,4 +1,4 @@
-"""The calls that a program still waits for when it ends their workers: awaited, or else cut off."""
+"""Wait for a program's open calls before it ends their workers, and fail the late ones."""
 
 from __future__ import annotations
 
@@ -16,17 +16,22 @@ from runtime.wire import messages
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.01
+_POLL_INTERVAL_S = 0.01
+"""How often the open calls are counted."""
+
 _NOTICE_S = 3.0
-_NAMED_CALLS = 4
+"""After this long, a warning says which calls are waited for."""
+
+_MAX_NAMED_CALLS = 4
+"""A message names at most this many calls."""
 
 
 def list_calls(endpoint: Endpoint, roles: Collection[str]) -> list[OutgoingCall]:
     """Return this process's open calls to the user's methods in these roles."""
     return [
         call
-        for call in endpoint.caller.open_calls()
-        if call.target.rpartition("-")[0] in roles and _is_work(call)
+        for call in endpoint.caller.list_open_calls()
+        if call.target.rpartition("-")[0] in roles and _is_worth_waiting_for(call)
     ]
 
 
@@ -52,28 +57,30 @@ async def finish_calls(
 
     if at_exit:
         for call in list_calls(endpoint, roles):
-            _fail_program_with(call, unless=cause)
+            _fail_program_on_error(call, expected_cause=cause)
     notice = loop.call_later(_NOTICE_S, _announce_wait, endpoint, roles, timeout_s)
     try:
-        while list_calls(endpoint, roles) and loop.time() < deadline:  # noqa: ASYNC110 - calls have no event
-            await asyncio.sleep(_LOOK_S)
+        # This polls, because no event tells when a call is settled.
+        while list_calls(endpoint, roles) and loop.time() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
     finally:
         notice.cancel()
 
-    late = list_calls(endpoint, roles)
-    for call in late:
-        waiter = call.waiter
-        if waiter is None:  # it was given up together with an earlier one
+    late_calls = list_calls(endpoint, roles)
+    for call in late_calls:
+        callback = call.callback
+        if callback is None:  # It was abandoned together with an earlier call.
             continue
         endpoint.caller.abandon(call)
         role, _, rank = call.target.rpartition("-")
-        waiter(call, None, PeerLostError(f"{call!r}: {cause}", "", role, int(rank), "", cause))
-    return late
+        error = PeerLostError(f"{call!r}: {cause}", role=role, rank=int(rank), cause=cause)
+        callback(call, None, error)
+    return late_calls
 
 
 def describe_calls(calls: Collection[OutgoingCall]) -> str:
     """Name the first few of these calls, for a message."""
-    return join_names(sorted({repr(call) for call in calls}), _NAMED_CALLS)
+    return join_names(sorted({repr(call) for call in calls}), _MAX_NAMED_CALLS)
 
 
 def _announce_wait(endpoint: Endpoint, roles: Collection[str], timeout_s: float) -> None:
@@ -84,25 +91,25 @@ def _announce_wait(endpoint: Endpoint, roles: Collection[str], timeout_s: float)
         )
 
 
-def _fail_program_with(call: OutgoingCall, unless: str) -> None:
-    """Let an error of `call` fail the program, unless it is the loss that has this cause."""
-    waiter = call.waiter
-    if waiter is None or call.options.how == messages.CAST:
+def _fail_program_on_error(call: OutgoingCall, expected_cause: str) -> None:
+    """Let an error of `call` fail the program, unless it is a loss with `expected_cause`."""
+    callback = call.callback
+    if callback is None or call.options.kind == messages.CAST:
         return
 
     def note_error(call: OutgoingCall, value: object, error: Exception | None) -> object:
-        is_cut_off = isinstance(error, PeerLostError) and error.cause == unless
+        is_cut_off = isinstance(error, PeerLostError) and error.cause == expected_cause
         if error is not None and not is_cut_off:
             program.fail_at_exit(f"{call!r} has failed after the program's last line: {error}")
-        return waiter(call, value, error)
+        return callback(call, value, error)
 
-    call.waiter = note_error
+    call.callback = note_error
 
 
-def _is_work(call: OutgoingCall) -> bool:
+def _is_worth_waiting_for(call: OutgoingCall) -> bool:
     """Return False for a stream or a read from a queue, which may wait for ever."""
-    if call.options.how == messages.STREAM:
+    if call.options.kind == messages.STREAM:
         return False
-    if call.options.how == messages.CAST:
-        return call.link is None  # once it is sent, nothing more is heard of it
+    if call.options.kind == messages.CAST:
+        return call.link is None  # Once a cast is sent, its end is never reported.
     return call.method == RELAY or not call.method.startswith(RESERVED_PREFIX)

@@ -1,10 +1,12 @@
-"""The event loop of the user's async code: one for the process, apart from the peer loop.
+"""Run the user's async code on an event loop of its own, so that it cannot stall the peer loop.
 
-The loop mostly runs on a thread of its own, which starts with the first work. The main thread
-borrows it for an `async def` entry, `setup`, `run` or `teardown`, and for `run_until_complete`.
-These need the main thread for signals, and for what they leave in thread-local state.
+A process has one such loop. It mostly runs on a thread of its own, which starts with the first
+work. The main thread *borrows* it for a *stage* (an `async def` entry, `setup`, `run` or
+`teardown`), and for `run_until_complete`. These need the main thread for signals, and for their
+thread-local state.
 
-Plain code on other threads may schedule work here, which asyncio's own loops do not allow.
+Sync code on other threads may schedule work here, which asyncio's own loops do not allow. A thread
+is *adopted* if `asyncio.create_task` in its sync code creates the task on this loop.
 `asyncio_patches` has the parts of this that lie outside of the loop's class.
 
 Each service of a pipeline makes a loop of this class for itself, since several may share a process.
@@ -21,7 +23,7 @@ import traceback
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -39,10 +41,15 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 THREAD_NAME = "runtime-user-loop"
+
 _EXECUTOR_THREADS = 32
+"""The most threads that `asyncio.to_thread` uses at once."""
+
 _UNASKED_S = 1.0
 """How long the error of a task may wait for somebody to ask for it before it is logged."""
+
 _Base = asyncio.SelectorEventLoop
+"""The base class of a user loop. Its methods are called directly to bypass the overrides."""
 
 
 class UserLoop(_Base):
@@ -51,29 +58,35 @@ class UserLoop(_Base):
     def __init__(self) -> None:
         super().__init__()
         self.is_inherited = False
-        """Whether this process was forked from the one that made the loop."""
-        self._runner_id: int | None = None
+        """True if this process was forked from the one that made the loop."""
+
+        # The loop's own thread and a borrower take turns to run it.
+        self._running_thread_id: int | None = None
         """The thread whose turn it is to run the loop."""
-        self._turn = threading.Lock()
+        self._turn_lock = threading.Lock()
         self.is_lent = False
-        """Whether another thread has borrowed the loop, or is about to."""
+        """True if another thread has borrowed the loop, or is about to."""
         self._given_back = threading.Event()
         self._given_back.set()
-        self._has_given_way = False
-        self._start_once = threading.Lock()
+        self._has_stopped_for_borrower = False
+        """True if the own thread has stopped the loop for a borrower, and not for the user."""
+        self._thread_start_lock = threading.Lock()
         self._own_thread: threading.Thread | None = None
         self._was_borrowed = False
+        """True if a borrower may have left tasks behind for the own thread to take over."""
         self._is_shut_down = False
         self._stop_waiters: list[threading.Event] = []
+        """The events of the threads that block in `run_forever` until the user calls `stop`."""
 
         self._is_creating_task = False
         self._held_starts: list[Callable[[], object]] = []
+        """The functions that start the tasks which sync code has created. See `create_task`."""
         self._program_tasks = weakref.WeakSet[asyncio.Task[Any]]()
         """The tasks that do not stem from a handler."""
-        self._stages = asyncio.Runner(loop_factory=lambda: self)
+        self._stage_runner = asyncio.Runner(loop_factory=lambda: self)
 
         self._mailbox = Mailbox(self)
-        self._executor = _Executor()
+        self._executor = _UserLoopExecutor()
         self.set_default_executor(self._executor)
         # These are set on the instance, since nest_asyncio replaces the methods of the class.
         vars(self).update(
@@ -91,23 +104,23 @@ class UserLoop(_Base):
         self._mailbox.post(work, *args)
 
     def is_current(self) -> bool:
-        """Tell whether the calling thread is the one that runs the loop."""
-        return threading.get_ident() == self._runner_id
+        """Return whether the calling thread is the one that runs the loop."""
+        return threading.get_ident() == self._running_thread_id
 
     def is_shared(self) -> bool:
-        """Tell whether the loop may be running on a thread other than the calling one."""
-        is_in_use = self._own_thread is not None or self._runner_id is not None
+        """Return whether the loop may be running on a thread other than the calling one."""
+        is_in_use = self._own_thread is not None or self._running_thread_id is not None
         return is_in_use and not self.is_current() and not self.is_inherited
 
     @contextmanager
     def adopt_thread(self) -> Iterator[None]:
-        """Let plain code in the block, on any one thread, create tasks here. They begin after it."""
+        """Adopt the calling thread for the block. Tasks that it creates begin after the block."""
         adopted_before = asyncio_patches.this_thread.loop
         could_create_tasks = asyncio_patches.this_thread.may_create_tasks
-        try:
-            loop_before = asyncio.get_event_loop() if adopted_before else None
-        except RuntimeError:  # `asyncio.run` leaves its thread without a loop.
-            loop_before = None
+        loop_before = None
+        if adopted_before:
+            with suppress(RuntimeError):  # `asyncio.run` leaves its thread without a loop.
+                loop_before = asyncio.get_event_loop()
         asyncio.set_event_loop(self)
         asyncio_patches.this_thread.loop = self
         asyncio_patches.this_thread.may_create_tasks = True
@@ -133,7 +146,7 @@ class UserLoop(_Base):
         asyncio.set_event_loop(self)  # An earlier `asyncio.run` may have removed it.
         with self.borrow():
             try:
-                return self._stages.run(stage)
+                return self._stage_runner.run(stage)
             except BaseException:
                 # A signal handler may have raised anywhere, also half way through the mailbox.
                 self.call_soon(self._mailbox._deliver)
@@ -145,7 +158,7 @@ class UserLoop(_Base):
                 gpu.adopt_main_threads_choice()
 
     def start_tasks(self) -> None:
-        """Let the tasks run that plain code on the main thread has created or left behind."""
+        """Let the tasks run that sync code on the main thread has created or left behind."""
         if self._held_starts or self._was_borrowed:
             self._was_borrowed = False
             self._release_held_starts()
@@ -157,7 +170,7 @@ class UserLoop(_Base):
             self.post(gpu.apply_to_thread)
 
     def end_program(self) -> None:
-        """Do what `asyncio.run` does at its end, but for handlers: these may still be called."""
+        """Clean up as `asyncio.run` does at its end, but spare handlers, which may still run."""
         if self.is_inherited:
             return
         # A handler may be blocking the loop, so it is borrowed only if there is a reason.
@@ -182,9 +195,11 @@ class UserLoop(_Base):
         return asyncio.run_coroutine_threadsafe(cancel(), self)
 
     def format_stack(self) -> str:
-        """Say which line the loop's thread is in."""
-        frame = sys._current_frames().get(self._runner_id or 0)
-        return "".join(traceback.format_stack(frame, limit=6)) if frame else ""
+        """Return the innermost frames of the thread that runs the loop, as a traceback's text."""
+        frame = sys._current_frames().get(self._running_thread_id or 0)
+        if frame is None:
+            return ""
+        return "".join(traceback.format_stack(frame, limit=6))
 
     def _is_adopted_thread(self) -> bool:
         return asyncio_patches.this_thread.loop is self
@@ -217,7 +232,7 @@ class UserLoop(_Base):
         try:
             self._given_back.clear()
             self.is_lent = True
-            _Base.call_soon_threadsafe(self, self._give_way)
+            _Base.call_soon_threadsafe(self, self._stop_for_borrower)
             with self._take_turn():
                 yield
         finally:
@@ -227,31 +242,35 @@ class UserLoop(_Base):
 
     @contextmanager
     def _take_turn(self) -> Iterator[None]:
-        with self._turn:
+        with self._turn_lock:
             try:
-                self._runner_id = threading.get_ident()
+                self._running_thread_id = threading.get_ident()
                 yield
             finally:
-                self._runner_id = None
+                self._running_thread_id = None
 
-    def _give_way(self) -> None:
+    def _stop_for_borrower(self) -> None:
         if self.is_lent and threading.current_thread() is self._own_thread:
-            self._has_given_way = True
+            self._has_stopped_for_borrower = True
             self.stop()
 
     def _start_thread(self) -> None:
+        """Start the loop's own thread, unless it has been started."""
         # The lock is kept once the thread runs: only the first thread that comes here gets it.
-        if self.is_inherited or not self._start_once.acquire(blocking=False):
+        if self.is_inherited or not self._thread_start_lock.acquire(blocking=False):
             return
-        self._own_thread = threading.Thread(target=self._serve, name=THREAD_NAME, daemon=True)
+        self._own_thread = threading.Thread(
+            target=self._run_own_thread, name=THREAD_NAME, daemon=True
+        )
         try:
             limits.start_thread(self._own_thread)
         except limits.ThreadLimitError:
             self._own_thread = None
-            self._start_once.release()
+            self._thread_start_lock.release()
             raise
 
-    def _serve(self) -> None:
+    def _run_own_thread(self) -> None:
+        """Run the loop whenever it is not lent, until it is shut down."""
         asyncio.set_event_loop(self)
         while not self._is_shut_down:
             self._given_back.wait()
@@ -260,20 +279,22 @@ class UserLoop(_Base):
                     self._run_one_turn()
 
     def _run_one_turn(self) -> None:
-        self._has_given_way = False
+        """Run the loop until a borrower or the user stops it."""
+        self._has_stopped_for_borrower = False
         try:
             gpu.apply_to_thread()
             type(self).run_forever(self)
         except BaseException as error:  # noqa: BLE001 - `sys.exit()` in a task ends only that task
             logger.error("a task raised %r; the other tasks go on", error)
             return
-        if not self._has_given_way:  # The user has called `stop`.
+        if not self._has_stopped_for_borrower:  # The user has called `stop`.
             while self._stop_waiters:
                 self._stop_waiters.pop().set()
 
     # -- asyncio's interface ------------------------------------------------------------------
 
     def _run_until_complete(self, future: Any) -> Any:
+        """Wait for `future`. An adopted thread runs the loop meanwhile, and any other blocks."""
         if self.is_current() or self._is_adopted_thread():
             with self.borrow():
                 self._release_held_starts()
@@ -286,6 +307,7 @@ class UserLoop(_Base):
         return futures.run(finish(), self)
 
     def _run_forever(self) -> None:
+        """Wait for `stop`. An adopted thread runs the loop meanwhile, and any other blocks."""
         if self.is_current() or self._is_adopted_thread():
             with self.borrow():
                 self._release_held_starts()
@@ -304,7 +326,7 @@ class UserLoop(_Base):
         """Do not warn that the loop was never closed."""
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """Create a task. One that plain code on the main thread creates is held for now.
+        """Create a task. One that sync code on the main thread creates is held for now.
 
         As on any other loop, it begins only when that code has returned or runs the loop. A
         constructor may so set attributes after it has created the task that reads them.
@@ -319,12 +341,13 @@ class UserLoop(_Base):
             finally:
                 self._is_creating_task = False
             task.add_done_callback(_watch_for_unasked_error)
-        # A group's constructor runs in a handler.
+        # A held task belongs to the program even in a handler: a group's constructor runs in one.
         if is_held or current_handler.get() is None:
             self._program_tasks.add(task)
         return task
 
     def _release_held_starts(self) -> None:
+        """Schedule the tasks that `create_task` has held back."""
         starts = self._held_starts
         while starts:
             try:
@@ -336,8 +359,8 @@ class UserLoop(_Base):
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """Schedule a callback from any thread, as a future does when plain code resolves it."""
-        if threading.get_ident() == self._runner_id:
+        """Schedule a callback from any thread, as a future does when sync code resolves it."""
+        if threading.get_ident() == self._running_thread_id:
             return _Base.call_soon(self, callback, *args, context=context)
         schedule = partial(_Base.call_soon_threadsafe, self, callback, *args, context=context)
         if self._is_creating_task and self._is_adopted_thread():
@@ -350,7 +373,7 @@ class UserLoop(_Base):
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """Schedule a callback from any thread, and see to it that the loop runs."""
+        """Schedule a callback from any thread, and make sure that the loop runs."""
         if self._held_starts and self._is_adopted_thread():
             self._release_held_starts()  # The caller may be about to wait for these tasks.
         if self._is_shut_down:
@@ -370,7 +393,7 @@ class UserLoop(_Base):
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         """Set a timer from any thread."""
-        if threading.get_ident() == self._runner_id:
+        if threading.get_ident() == self._running_thread_id:
             return _Base.call_at(self, when, callback, *args, context=context)
         # Only the loop's thread may touch the heap of timers, so the caller gets a stand-in.
         timer = asyncio.TimerHandle(when, callback, args, self, context)
@@ -399,6 +422,7 @@ def _has_unasked_error(task: asyncio.Task[Any]) -> bool:
 
 
 def _log_unasked_error(reference: weakref.ref[asyncio.Task[Any]]) -> None:
+    """Log the error of a task, if the task still exists and nobody has asked for its error."""
     task = reference()
     if task is not None and _has_unasked_error(task):
         name = getattr(task.get_coro(), "__qualname__", task.get_name())
@@ -414,7 +438,7 @@ def _run_unless_cancelled(handle: asyncio.Handle) -> None:
         handle._run()
 
 
-class _Executor(DaemonExecutor):
+class _UserLoopExecutor(DaemonExecutor):
     """The executor of a user loop. It knows which work the program's end has to wait for."""
 
     def __init__(self) -> None:
@@ -433,20 +457,22 @@ class _Executor(DaemonExecutor):
         wait(self._program_work.copy())
 
 
-class _Process:
+class _UserLoopSlot:
+    """The user loop of this process, and the lock under which it is created."""
+
     loop: UserLoop | None = None
     lock = threading.Lock()
 
 
-_process = _Process()
+_slot = _UserLoopSlot()
 
 
 def get() -> UserLoop:
     """Return the user loop of this process, which is made at the first use."""
-    with _process.lock:
-        if _process.loop is None:
-            _process.loop = UserLoop()
-        return _process.loop
+    with _slot.lock:
+        if _slot.loop is None:
+            _slot.loop = UserLoop()
+        return _slot.loop
 
 
 def restore_on_main_thread() -> None:
@@ -460,12 +486,12 @@ def restore_on_main_thread() -> None:
 
 
 def is_running_here() -> bool:
-    """Tell whether the caller is async code on a user loop."""
+    """Return whether the caller is async code on a user loop."""
     return isinstance(asyncio._get_running_loop(), UserLoop)
 
 
 def adopt_main_thread() -> UserLoop:
-    """Make the user loop the one that asyncio gives to plain code on the main thread."""
+    """Make the user loop the one that asyncio gives to sync code on the main thread."""
     loop = get()
     asyncio.set_event_loop(loop)
     asyncio_patches.this_thread.loop = loop
@@ -474,7 +500,7 @@ def adopt_main_thread() -> UserLoop:
 
 @contextmanager
 def refuse_tasks() -> Iterator[None]:
-    """Let `asyncio.create_task` raise in plain code that lasts, where the task would never begin."""
+    """Make `asyncio.create_task` raise in long-running sync code, where no task would begin."""
     asyncio_patches.this_thread.may_create_tasks = False
     try:
         yield
@@ -482,9 +508,10 @@ def refuse_tasks() -> Iterator[None]:
         asyncio_patches.this_thread.may_create_tasks = True
 
 
-def _after_fork() -> None:
-    _process.lock = threading.Lock()
-    _process.loop = None
+def _reset_after_fork() -> None:
+    """Disown the parent's loops in a forked child, which gets a new one at its first use."""
+    _slot.lock = threading.Lock()
+    _slot.loop = None
     # The parent's loops stay listed, so that no destructor touches the parent's selector.
     for loop in asyncio_patches.shared_loops:
         cast(UserLoop, loop).is_inherited = True
@@ -496,4 +523,4 @@ def _after_fork() -> None:
         asyncio.set_event_loop_policy(type(policy)())
 
 
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=_reset_after_fork)

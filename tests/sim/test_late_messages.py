@@ -161,7 +161,7 @@ async def test_no_rollout_goes_back_to_the_weights_of_a_lost_trainer():
 MUTANTS = {
     "a callee refuses nobody": (Fence.find_lost, "sender in self._lost", "False"),
     "a caller names no losses": (
-        Caller._tell_losses,
+        Caller._send_losses,
         "link.traffic_class is not TrafficClass.CONTROL",
         "False",
     ),

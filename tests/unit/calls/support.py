@@ -1,4 +1,4 @@
-"""Processes of a job in one process: endpoints on a memory network, and a directory that tests write to."""
+"""Run the processes of a job in one: endpoints on a memory network, and a fake directory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Directory:
         self.causes: dict[str, str] = {}
         self.gone: dict[str, str] = {}
         self.asked: list[str] = []
-        self.fate_takes = 0.0
+        self.exit_cause_delay_s = 0.0
         self._changed = asyncio.Event()
 
     def roles(self) -> Mapping[str, list[ActorInfo]]:
@@ -65,7 +65,7 @@ class Directory:
         return self.running[name]
 
     async def fetch_exit_cause(self, peer: str) -> str | None:
-        await asyncio.sleep(self.fate_takes)
+        await asyncio.sleep(self.exit_cause_delay_s)
         return self.causes.get(peer)
 
     def _change(self) -> None:

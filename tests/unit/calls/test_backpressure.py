@@ -1,4 +1,4 @@
-"""Threads that send more than a callee takes wait; who must not wait does not. Real threads and time."""
+"""Test that a thread waits for a slow callee, and that others do not. Time is real here."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from runtime.calls import backpressure, future
+from runtime.base import waits
+from runtime.calls import backpressure
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.outgoing import CALL_OVERHEAD_BYTES
 from runtime.calls.routes import SEND_WINDOW_BYTES as WINDOW_BYTES
@@ -36,7 +37,7 @@ def send(endpoint: Endpoint, count: int, size: int, sent: list[int]) -> None:
     """On a thread: what a cast of a group does."""
     for number in range(count):
         parcel = codec.encode_arguments((number, bytes(size)))
-        endpoint.admit(["b-0"], size, 10)
+        endpoint.wait_for_window(["b-0"], size, 10)
         endpoint.mailbox.post(endpoint.caller.cast, "b-0", "take", parcel)
         sent.append(number)
 
@@ -46,25 +47,26 @@ async def test_a_quick_thread_waits_for_a_slow_receiver_and_nothing_is_lost(size
     count = 40 * MIB // size
     async with world(a=1, b=1) as job:
         receiver = Receiver()
-        a, _ = await job.start("a-0"), await job.start("b-0", take=receiver.take, echo=echo)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", take=receiver.take, echo=echo)
         await a.call("b-0", "echo", (1,))
         sent: list[int] = []
         work = asyncio.get_running_loop().run_in_executor(None, send, a, count, size, sent)
         window = a.caller.routes._routes["b-0"]
-        await until(window.full)
+        await until(window.is_full)
         stuck = -1
         while len(sent) != stuck:
             stuck = len(sent)
             await asyncio.sleep(0.1)
         assert stuck < count, "it goes on and on"
-        ahead = backpressure.AHEAD_BYTES + 2 * (size + CALL_OVERHEAD_BYTES)
-        assert window.on_way + window.waiting <= WINDOW_BYTES + ahead
+        ahead = backpressure.MAX_MAILBOX_BYTES + 2 * (size + CALL_OVERHEAD_BYTES)
+        assert window.bytes_in_flight + window.bytes_waiting <= WINDOW_BYTES + ahead
         for _ in range(count):
             receiver.turns.release()
         await work
         await until(lambda: len(receiver.seen) == count)
         assert receiver.seen == list(range(count))
-        await until(lambda: not window.on_way)
+        await until(lambda: not window.bytes_in_flight)
 
 
 @pytest.mark.parametrize("size", [WINDOW_BYTES - 2 * CALL_OVERHEAD_BYTES, WINDOW_BYTES + MIB])
@@ -79,7 +81,7 @@ async def test_a_large_call_reaches_small_ones_that_wait_for_it(size: int) -> No
         await job.start("b-0", generate=handlers.wait, load=load)
         generating = asyncio.ensure_future(a.call("b-0", "generate", ("prompt",)))
         await until(lambda: handlers.events)
-        await asyncio.to_thread(a.admit, ["b-0"], size, 10)
+        await asyncio.to_thread(a.wait_for_window, ["b-0"], size, 10)
         async with asyncio.timeout(10):
             await a.call("b-0", "load", (bytes(size),))
             assert await generating == "prompt"
@@ -88,30 +90,34 @@ async def test_a_large_call_reaches_small_ones_that_wait_for_it(size: int) -> No
 async def test_waiting_for_room_ends_with_its_time_and_says_for_whom(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(future, "SAY_AFTER_S", 0.05)
+    monkeypatch.setattr(waits, "WARN_AFTER_S", 0.05)
     async with world(a=1, b=1) as job:
         receiver = Receiver()
-        a, _ = await job.start("a-0"), await job.start("b-0", take=receiver.take)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", take=receiver.take)
         for number in range(20):
             a.caller.call("b-0", "take", codec.encode_arguments((number, bytes(MIB))), nobody)
         with (
             caplog.at_level(logging.WARNING),
             pytest.raises(Timeout, match=r"within 0\.2 s: no room for 5 bytes: b-0 behind"),
         ):
-            await asyncio.to_thread(a.admit, ["b-0"], 5, 0.2)
+            await asyncio.to_thread(a.wait_for_window, ["b-0"], 5, 0.2)
         assert caplog.text.count("room for 5 bytes") == 1
         for _ in range(20):
             receiver.turns.release()
-        await asyncio.to_thread(a.admit, ["b-0"], 5, 10)
+        await asyncio.to_thread(a.wait_for_window, ["b-0"], 5, 10)
 
 
 async def test_a_thread_that_waits_goes_on_when_its_callee_dies() -> None:
     async with world(a=1, b=1) as job:
         receiver = Receiver()
-        a, b = await job.start("a-0"), await job.start("b-0", take=receiver.take)
+        a = await job.start("a-0")
+        b = await job.start("b-0", take=receiver.take)
         for number in range(20):
             a.caller.call("b-0", "take", codec.encode_arguments((number, bytes(MIB))), nobody)
-        waiting = asyncio.get_running_loop().run_in_executor(None, a.admit, ["b-0"], MIB, 10)
+        waiting = asyncio.get_running_loop().run_in_executor(
+            None, a.wait_for_window, ["b-0"], MIB, 10
+        )
         await asyncio.sleep(0.1)
         assert not waiting.done()
         await job.kill(b)
@@ -124,22 +130,23 @@ async def test_a_thread_that_waits_goes_on_when_its_callee_dies() -> None:
 async def test_handlers_and_threads_with_a_loop_of_their_own_never_wait() -> None:
     async with world(a=1, b=1) as job:
         receiver = Receiver()
-        a, _ = await job.start("a-0"), await job.start("b-0", take=receiver.take)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", take=receiver.take)
         for number in range(20):
             a.caller.call("b-0", "take", codec.encode_arguments((number, bytes(MIB))), nobody)
 
         def plain() -> str:
-            a.admit(["b-0"], MIB, 10)
+            a.wait_for_window(["b-0"], MIB, 10)
             return "went on"
 
         async def in_a_loop() -> None:
-            a.admit(["b-0"], MIB, 10)
+            a.wait_for_window(["b-0"], MIB, 10)
 
         a.export("plain", plain)
         async with asyncio.timeout(5):
             assert await a.call("a-0", "plain") == "went on"
             await asyncio.to_thread(asyncio.run, in_a_loop())
-            a.admit(["b-0"], MIB, 10)
+            a.wait_for_window(["b-0"], MIB, 10)
         receiver.turns.release(20)
 
 

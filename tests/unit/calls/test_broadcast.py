@@ -1,4 +1,4 @@
-"""Broadcasts: one copy of the bytes for each other host, and one call for each member, whoever dies meanwhile."""
+"""Test that a broadcast sends one copy to each host and calls each member, despite deaths."""
 
 from __future__ import annotations
 
@@ -116,12 +116,10 @@ async def test_calls_start_in_the_order_they_were_made(hosts: Hosts) -> None:
         endpoint.cast("w-0", "who")  # others call as well
     group = RoleGroup("w")
     hosts.got.clear()
-    first, who, second, third = (
-        group.broadcast(weights(), version=1),
-        group[1:6].call("who"),
-        group[2:].broadcast(weights(), version=2),
-        group.call("who"),
-    )
+    first = group.broadcast(weights(), version=1)
+    who = group[1:6].call("who")
+    second = group[2:].broadcast(weights(), version=2)
+    third = group.call("who")
     await asyncio.gather(first, who, second, third)
     for rank in range(2, 6):
         seen = [one if one == "who" else one[1] for one in hosts.got[rank]]
@@ -129,7 +127,8 @@ async def test_calls_start_in_the_order_they_were_made(hosts: Hosts) -> None:
 
 
 async def test_without_shared_memory_one_copy_a_host_travels_too(hosts: Hosts) -> None:
-    hosts.room, before = 0, hosts.sent()
+    hosts.room = 0
+    before = hosts.sent()
     assert await RoleGroup("w").broadcast(weights()) == [n * 10 for n in range(7)]
     assert hosts.loads() == [1] * 7
     assert 4 <= hosts.sent() - before < 4.1

@@ -1,4 +1,4 @@
-"""Plain handlers on their threads, and cycles of handlers that wait for each other. Real time, no sleeps."""
+"""Test sync handlers on their threads, and deadlocks among them. Time is real here."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ async def test_plain_handlers_run_one_at_a_time_in_order_on_one_thread() -> None
         return number
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", note=note)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", note=note)
         calls = [a.call("b-0", "note", (n,)) for n in range(300)]
         assert await asyncio.gather(*calls) == seen == list(range(300))
         assert threads != {threading.get_ident()}
@@ -54,7 +55,8 @@ async def test_concurrency_gives_a_plain_method_threads_of_its_own() -> None:
         return threading.get_ident()
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0")
+        a = await job.start("a-0")
+        b = await job.start("b-0")
         b.export("meet", meet, concurrency=3)
         found = await asyncio.gather(*(a.call("b-0", "meet") for _ in range(6)))
         assert len(set(found)) == 3
@@ -65,12 +67,14 @@ async def test_a_plain_handler_knows_who_calls() -> None:
         return get_current_call().peer
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", who=who)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", who=who)
         assert await a.call("b-0", "who") == a.peer
 
 
 async def test_a_queued_plain_call_that_is_cancelled_or_late_never_starts() -> None:
-    gate, seen = threading.Event(), []
+    gate = threading.Event()
+    seen = []
 
     def hold(name: str) -> str:
         seen.append(name)
@@ -78,7 +82,8 @@ async def test_a_queued_plain_call_that_is_cancelled_or_late_never_starts() -> N
         return name
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hold=hold)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hold=hold)
         first = a.call("b-0", "hold", ("first",))
         late = a.call("b-0", "hold", ("late",), timeout=0.05)
         given_up = a.call("b-0", "hold", ("given up",))
@@ -95,14 +100,16 @@ async def test_a_queued_plain_call_that_is_cancelled_or_late_never_starts() -> N
 
 
 async def test_a_plain_handler_that_was_given_up_runs_to_its_end_and_answers_nobody() -> None:
-    gate, ended = threading.Event(), threading.Event()
+    gate = threading.Event()
+    ended = threading.Event()
 
     def hold() -> None:
         assert gate.wait(FEW_S)
         ended.set()
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hold=hold, echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hold=hold, echo=echo)
         call = a.call("b-0", "hold", timeout=0.05)
         with pytest.raises(Timeout):
             await call
@@ -124,7 +131,8 @@ async def test_a_plain_handler_that_exits_fails_its_call_and_the_thread_goes_on(
         return "here"
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", leave=leave, stay=stay)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", leave=leave, stay=stay)
         with pytest.raises(RemoteError, match=kind.__name__):
             await a.call("b-0", "leave")
         assert await a.call("b-0", "stay") == "here"
@@ -139,7 +147,8 @@ async def test_a_process_may_give_a_runner_of_its_own() -> None:
         return threading.current_thread().name
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", runner=runner, name=name)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", runner=runner, name=name)
         assert await a.call("b-0", "name") == "mine-0"
         assert prepared == ["mine-0"]
     runner.stop()
@@ -172,7 +181,9 @@ async def test_a_thread_whose_preparation_fails_says_so_and_works(
 
 async def test_what_is_queued_when_a_runner_stops_is_not_run() -> None:
     runner = ThreadRunner("short")
-    gate, started, ran = threading.Event(), threading.Event(), []
+    gate = threading.Event()
+    started = threading.Event()
+    ran = []
 
     def hold() -> None:
         started.set()
@@ -356,14 +367,16 @@ async def test_a_group_call_of_a_plain_handler_to_its_own_process_is_a_cycle() -
 
 
 async def test_closing_while_a_plain_handler_runs_does_not_wait_for_it() -> None:
-    gate, ended = threading.Event(), threading.Event()
+    gate = threading.Event()
+    ended = threading.Event()
 
     def hold() -> None:
         gate.wait(FEW_S)
         ended.set()
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hold=hold)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hold=hold)
         call = a.call("b-0", "hold")
         await settle()
         await b.close()

@@ -1,4 +1,4 @@
-"""Calls whose callee dies, whose connection ends, or that are given up: each ends once, and none runs twice. In fake time, by seeds."""
+"""Test that a call ends once and never runs twice, despite deaths, lost links and cancels."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def idempotent(
     endpoint: Endpoint, target: str, method: str, *args: Any, retry: int = 1
 ) -> CallFuture:
     options = CallOptions(retry=retry, idempotent=True)
-    return endpoint.caller.future(target, method, codec.encode_arguments(args), options)
+    return endpoint.caller.call_async(target, method, codec.encode_arguments(args), options)
 
 
 def cut(job: World, *ends: Endpoint) -> None:
@@ -41,7 +41,8 @@ def cut(job: World, *ends: Endpoint) -> None:
 async def test_a_call_whose_connection_ends_fails_and_its_handler_is_cancelled() -> None:
     async with world(a=1, b=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang, echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=handlers.hang, echo=echo)
         call = a.call("b-0", "hang")
         await settle()
         cut(job, a, b)
@@ -55,7 +56,8 @@ async def test_a_call_whose_connection_ends_fails_and_its_handler_is_cancelled()
 async def test_what_had_not_been_sent_when_its_connection_ended_goes_by_the_next() -> None:
     async with world(a=1, b=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang, echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=handlers.hang, echo=echo)
         await a.call("b-0", "echo", (1,))
         first = [a.call("b-0", "hang", (bytes(16 * 1024**2),)) for _ in range(2)]
         later = a.call("b-0", "echo", (2,))
@@ -68,7 +70,8 @@ async def test_what_had_not_been_sent_when_its_connection_ended_goes_by_the_next
 
 async def test_an_idempotent_call_goes_to_the_next_start_of_its_callee() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang)
         again = idempotent(a, "b-0", "hang")
         once = a.call("b-0", "hang")
         await settle()
@@ -85,7 +88,8 @@ async def test_an_idempotent_call_goes_to_the_next_start_of_its_callee() -> None
 
 async def test_an_idempotent_call_is_made_again_as_often_as_was_said() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang)
         call = idempotent(a, "b-0", "hang", retry=2)
         for _ in range(2):
             await asyncio.sleep(1)
@@ -100,7 +104,8 @@ async def test_an_idempotent_call_is_made_again_as_often_as_was_said() -> None:
 
 async def test_an_idempotent_call_to_an_actor_that_is_gone_for_good_fails() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang)
         call = idempotent(a, "b-0", "hang", retry=5)
         await settle()
         await job.kill(b, "exit 1", for_good=True)
@@ -115,7 +120,8 @@ async def test_one_way_calls_are_never_sent_again() -> None:
         seen.append(value)
 
     async with world(NetworkSettings(delay_s=(0.1, 0.1)), a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", note=note, echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", note=note, echo=echo)
         await a.call("b-0", "echo", (0,))
         a.cast("b-0", "note", (1,))
         await asyncio.sleep(0.05)
@@ -137,8 +143,9 @@ async def test_agents_are_spoken_to_on_the_control_lane() -> None:
             a.export("told", echo)
             assert await agent.call(a.address, "told", (2,)) == 2
             for endpoint in (a, agent):
-                lanes = {link.traffic_class for link in endpoint._transport.links}  # type: ignore[attr-defined]
-                assert lanes == {TrafficClass.CONTROL}
+                links = endpoint._transport.links  # type: ignore[attr-defined]
+                traffic_classes = {link.traffic_class for link in links}
+                assert traffic_classes == {TrafficClass.CONTROL}
 
 
 # by seeds
@@ -221,7 +228,7 @@ async def test_whatever_the_network_does_no_call_runs_twice_and_each_ends_once(s
         assert a.statistics().outstanding == b.statistics().running == 0, f"seed {seed}"
         assert a.caller._calls == {}, f"seed {seed}: something is kept"
         route = a.caller.routes._routes["b-0"]
-        assert route.on_way == route.waiting == 0, f"seed {seed}"
+        assert route.bytes_in_flight == route.bytes_waiting == 0, f"seed {seed}"
 
 
 async def test_a_call_that_no_peer_accepts_fails_alone_when_it_had_to_wait(
@@ -232,7 +239,8 @@ async def test_a_call_that_no_peer_accepts_fails_alone_when_it_had_to_wait(
     async with world(a=1, b=1) as job:
         a = await job.start("a-0")
         too_many = [np.zeros(3000, np.uint8) for _ in range(1001)]
-        bad, good = a.call("b-0", "echo", (too_many,)), a.call("b-0", "echo", (1,))
+        bad = a.call("b-0", "echo", (too_many,))
+        good = a.call("b-0", "echo", (1,))
         with pytest.raises(MisuseError, match="method name"):
             a.call("b-0", "x" * 600)
         await job.start("b-0", echo=echo)
@@ -240,4 +248,4 @@ async def test_a_call_that_no_peer_accepts_fails_alone_when_it_had_to_wait(
         with pytest.raises(MisuseError, match="too large"):
             await bad
         call: OutgoingCall = good.call  # type: ignore[attr-defined]
-        assert call.parcel is None, "what was answered holds on to nothing"
+        assert call.payload is None, "what was answered holds on to nothing"

@@ -19,7 +19,8 @@ pytestmark = pytest.mark.looptime
 async def test_a_call_times_out_saying_what_it_waited_for_and_its_handler_is_cancelled() -> None:
     async with world(a=1, b=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=handlers.hang)
         start = asyncio.get_running_loop().time()
         with pytest.raises(Timeout, match=r"b-0\.hang\(\) was not answered within 5 s.*b-0") as e:
             await a.call("b-0", "hang", timeout=5)
@@ -33,11 +34,13 @@ async def test_a_call_times_out_saying_what_it_waited_for_and_its_handler_is_can
 async def test_the_deadline_travels_and_cancels_even_when_no_cancel_arrives() -> None:
     async with world(a=1, b=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=handlers.hang)
         call = a.call("b-0", "hang", timeout=5)
         await asyncio.sleep(1)
         assert b.statistics().running == 1
-        a.caller._timers.forget(call.call)  # type: ignore[attr-defined] - its own timer finds nothing
+        # The caller's own timer is to find nothing.
+        a.caller._timers.forget(call.call)  # type: ignore[attr-defined]
         await asyncio.sleep(4.1)
         assert handlers.events == ["start hang", "cancelled hang"]
         assert not call.done()
@@ -53,7 +56,8 @@ async def test_a_late_answer_is_dropped_and_counted() -> None:
         return "never"
 
     async with world(NetworkSettings(delay_s=(0.5, 0.5)), a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", stubborn=stubborn, echo=echo)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", stubborn=stubborn, echo=echo)
         await a.call("b-0", "echo", (1,))
         with pytest.raises(Timeout):
             await a.call("b-0", "echo", (1,), timeout=0.7)
@@ -68,7 +72,8 @@ async def test_a_late_answer_is_dropped_and_counted() -> None:
 async def test_a_cancelled_caller_cancels_its_handler() -> None:
     async with world(a=1, b=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=handlers.hang)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(1):
                 await a.call("b-0", "hang")
@@ -80,7 +85,8 @@ async def test_a_cancelled_caller_cancels_its_handler() -> None:
 async def test_a_queued_call_whose_time_runs_out_or_that_is_cancelled_never_starts() -> None:
     async with world(a=1, b=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0")
+        a = await job.start("a-0")
+        b = await job.start("b-0")
         b.export("wait", handlers.wait, concurrency=1)
         first = a.call("b-0", "wait", ("first",))
         late = a.call("b-0", "wait", ("late",), timeout=1)
@@ -107,7 +113,8 @@ async def test_concurrency_bounds_how_many_run_at_once() -> None:
         now -= 1
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0")
+        a = await job.start("a-0")
+        b = await job.start("b-0")
         b.export("count", count, concurrency=3)
         await asyncio.gather(*(a.call("b-0", "count") for _ in range(10)))
         assert most == 3
@@ -162,16 +169,18 @@ async def test_a_plain_call_past_its_deadline_does_not_start_even_if_the_loop_ha
             self.work.append(work)
 
     async with world(a=1, b=1) as job:
-        handlers, runner = Handlers(), LateRunner()
-        a, b = await job.start("a-0"), await job.start("b-0", runner=runner, f=handlers.plain)
+        handlers = Handlers()
+        runner = LateRunner()
+        a = await job.start("a-0")
+        b = await job.start("b-0", runner=runner, f=handlers.plain)
         call = a.call("b-0", "f", ("late",), timeout=1)
         await settle()
-        b._serving._timers.close()
+        b._callee._timers.close()
         with pytest.raises(Timeout):
             await call
         # As if neither the cancel nor the timer had been heard of.
         runner.work[0].args[1].state = 0
-        runner.work[0].args[0].queue(runner.work[0].args[1])
+        runner.work[0].args[0].enqueue(runner.work[0].args[1])
         runner.work[0].args[1].deadline = asyncio.get_running_loop().time() - 1
         runner.work[0]()
         await settle()

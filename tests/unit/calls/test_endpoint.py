@@ -36,7 +36,8 @@ async def test_arguments_and_results_travel() -> None:
         return args, kwargs
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", join=join)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", join=join)
         assert await a.call("b-0", "join", (1, "x", b"y", None, [1.5]), {"k": {"d": (1, 2)}}) == (
             (1, "x", b"y", None, [1.5]),
             {"k": {"d": (1, 2)}},
@@ -51,7 +52,8 @@ async def test_a_handler_may_suspend_and_use_timeouts_and_groups_from_its_first_
         return task.result()
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", thorough=thorough)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", thorough=thorough)
         assert await a.call("b-0", "thorough", (7,)) == 7
 
 
@@ -64,7 +66,8 @@ async def test_a_handler_may_use_anyio_as_http_clients_do() -> None:
         return "ok"
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", ask=ask)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", ask=ask)
         assert await a.call("b-0", "ask") == "ok"
 
 
@@ -86,7 +89,8 @@ async def test_a_timeout_inside_of_a_handler_ends_only_what_it_bounds() -> None:
         return "never"
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", x=impatient, y=at_once)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", x=impatient, y=at_once)
         assert await a.call("b-0", "x") == "went on"
         assert await a.call("b-0", "y") == "went on"
 
@@ -104,7 +108,8 @@ async def test_the_context_of_one_handler_is_not_that_of_the_next() -> None:
         return found
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", count=count)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", count=count)
         assert [await a.call("b-0", "count") for _ in range(3)] == [1, 1, 1]
 
 
@@ -122,7 +127,8 @@ async def test_what_a_failed_handler_was_given_is_freed_without_the_garbage_coll
         raises_plainly(value)
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", runner=InlineRunner())
+        a = await job.start("a-0")
+        b = await job.start("b-0", runner=InlineRunner())
         for function in (raises, raises_plainly):
             b.export(function.__name__, function)
         b.export("raises_on_loop", rpc(thread=False)(raises_plainly))
@@ -144,7 +150,8 @@ async def test_a_call_leaves_nothing_for_the_garbage_collector() -> None:
         tasks.append(weakref.ref(asyncio.current_task()))  # type: ignore[arg-type]
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", suspends=suspends)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", suspends=suspends)
         gc.collect()
         gc.disable()
         try:
@@ -167,7 +174,8 @@ async def test_a_handler_knows_who_calls() -> None:
         return before.peer, before.id, before.deadline
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", who=who)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", who=who)
         peer, call_id, deadline = await a.call("b-0", "who", timeout=5)
         assert peer == a.peer
         assert call_id == 1
@@ -206,7 +214,8 @@ async def test_a_type_error_inside_of_a_handler_is_the_handlers() -> None:
         g(1, 2)  # type: ignore[call-arg]
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", runner=InlineRunner(), f=f, g=g)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", runner=InlineRunner(), f=f, g=g)
         for method in ("f", "g"):
             with pytest.raises(TypeError) as caught:
                 await a.call("b-0", method)
@@ -218,7 +227,8 @@ async def test_what_a_handler_raises_is_raised_at_the_caller() -> None:
         raise KeyError("needle")
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", f=f)
+        a = await job.start("a-0")
+        b = await job.start("b-0", f=f)
         with pytest.raises(KeyError) as caught:
             await a.call("b-0", "f")
         error = caught.value
@@ -239,7 +249,8 @@ async def test_no_exception_of_a_handler_ends_more_than_its_call(
         raise kind("out")
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", f=f, echo=echo)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", f=f, echo=echo)
         with pytest.raises(RemoteError, match=kind.__name__) as caught:
             await a.call("b-0", "f")
         assert not isinstance(caught.value, kind)
@@ -248,7 +259,8 @@ async def test_no_exception_of_a_handler_ends_more_than_its_call(
 
 async def test_what_cannot_be_sent_fails_at_the_caller_and_nothing_is_sent() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", echo=echo)
         with pytest.raises(MisuseError, match=r"argument 1.*lock"):
             a.call("b-0", "echo", (1, threading.Lock()))
         with pytest.raises(MisuseError, match=r"argument 'value'.*lock"):
@@ -275,7 +287,8 @@ async def test_a_result_that_cannot_be_sent_fails_that_call_only() -> None:
 
 async def test_a_method_may_refuse_pickled_arguments() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0")
+        a = await job.start("a-0")
+        b = await job.start("b-0")
         b.export("safe", echo, pickle=False)
         assert await a.call("b-0", "safe", ({"x": [1]},)) == {"x": [1]}
         with pytest.raises(ArgumentError, match=r"b-0\.safe\(\): its arguments cannot be read"):
@@ -289,7 +302,8 @@ async def test_a_method_without_pickle_sends_no_pickled_result_and_no_pickled_er
         return PeerAddress("p", "q") if what == "object" else what
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", free=give)
+        a = await job.start("a-0")
+        b = await job.start("b-0", free=give)
         b.export("safe", give, pickle=False)
         assert await a.call("b-0", "free", ("object",)) == PeerAddress("p", "q")
         assert await a.call("b-0", "safe", ("x",)) == "x"
@@ -311,7 +325,8 @@ async def test_a_raw_handler_takes_and_gives_what_is_encoded() -> None:
         return len(parcel.buffers)
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", runner=InlineRunner())
+        a = await job.start("a-0")
+        b = await job.start("b-0", runner=InlineRunner())
         b.export("forward", forward, raw=True)
         b.export("measure", measure, raw=True)
         big = bytes(100_000)
@@ -333,7 +348,8 @@ async def test_what_is_staged_is_a_copy_of_all_buffers() -> None:
 
 async def test_statistics_count_what_has_not_left_yet() -> None:
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", echo=echo)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", echo=echo)
         await a.call("b-0", "echo", (1,))
         assert a.statistics().unsent_bytes == 0
         a.cast("b-0", "echo", (bytes(100_000),))
@@ -344,7 +360,8 @@ async def test_statistics_count_what_has_not_left_yet() -> None:
 
 async def test_a_bad_method_name_leaves_no_call_behind() -> None:
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", echo=echo)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", echo=echo)
         await a.call("b-0", "echo", (1,))
         with pytest.raises(MisuseError, match="method name"):
             a.call("b-0", "x" * 600, timeout=5)
@@ -357,7 +374,8 @@ async def test_a_bad_method_name_leaves_no_call_behind() -> None:
 async def test_a_cast_is_answered_by_nobody() -> None:
     async with world(a=1, b=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0", wait=handlers.wait)
+        a = await job.start("a-0")
+        b = await job.start("b-0", wait=handlers.wait)
         handlers.gate.set()
         a.cast("b-0", "wait", ("cast",))
         await asyncio.sleep(0.1)
@@ -370,7 +388,8 @@ async def test_a_cast_that_fails_is_told_to_the_log(caplog: pytest.LogCaptureFix
         raise KeyError("needle")
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", f=f)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", f=f)
         a.cast("b-0", "f")
         a.cast("b-0", "nothing")
         a.cast("c-0", "f")
@@ -384,7 +403,8 @@ async def test_a_cast_that_fails_is_told_to_the_log(caplog: pytest.LogCaptureFix
 
 async def test_a_cast_runs_although_its_caller_has_left() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0")
+        a = await job.start("a-0")
+        b = await job.start("b-0")
         done: list[str] = []
 
         async def slowly() -> None:
@@ -418,8 +438,10 @@ async def test_a_process_calls_itself_and_shares_no_memory_with_itself() -> None
 async def test_closing_fails_what_is_outstanding_and_cancels_what_runs() -> None:
     async with world(a=1, b=1, c=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang)
-        waiting, running = a.call("c-0", "f"), a.call("b-0", "hang")
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=handlers.hang)
+        waiting = a.call("c-0", "f")
+        running = a.call("b-0", "hang")
         out = b.call("a-0", "nothing")
         await asyncio.sleep(1)
         assert isinstance(out.exception(), NotExposedError)
@@ -439,9 +461,11 @@ async def test_closing_fails_what_is_outstanding_and_cancels_what_runs() -> None
 )
 async def test_garbage_ends_the_link_it_came_by_and_nothing_else(header: bytes) -> None:
     async with world(a=2, b=1) as job:
-        a, other = await job.start("a-0"), await job.start("a-1")
+        a = await job.start("a-0")
+        other = await job.start("a-1")
         b = await job.start("b-0", hang=Handlers().hang, echo=echo)
-        call, theirs = a.call("b-0", "hang"), other.call("b-0", "hang")
+        call = a.call("b-0", "hang")
+        theirs = other.call("b-0", "hang")
         await settle()
         call.call.link.send(Record(header))  # type: ignore[attr-defined]
         await asyncio.sleep(10)
@@ -454,10 +478,11 @@ async def test_garbage_ends_the_link_it_came_by_and_nothing_else(header: bytes) 
 
 async def test_an_answer_to_nobody_and_a_cancel_of_nothing_do_no_harm() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang, echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang, echo=echo)
         call = a.call("b-0", "hang")
         await settle()
-        (inbound,) = b._serving._calls
+        (inbound,) = b._callee._calls
         link = call.call.link  # type: ignore[attr-defined]
         inbound.send(messages.encode(messages.ResultRecord(4711, *codec.encode(1))))
         inbound.send(messages.encode(messages.ErrorRecord(4711, b"\xc1")))
@@ -488,8 +513,10 @@ async def test_a_result_that_raises_anything_while_it_is_made_here_fails_that_ca
         return CancelsItsReader()
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", give=give, echo=echo)
-        bad, good = a.call("b-0", "give"), a.call("b-0", "echo", (1,))
+        a = await job.start("a-0")
+        _ = await job.start("b-0", give=give, echo=echo)
+        bad = a.call("b-0", "give")
+        good = a.call("b-0", "echo", (1,))
         with pytest.raises(MisuseError, match=r"cannot be read here: CancelledError"):
             await bad
         assert await good == 1
@@ -511,7 +538,8 @@ async def test_an_endpoint_that_was_not_started_says_so() -> None:
 
 async def test_statistics_count_what_went_through() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", echo=echo)
         for _ in range(3):
             await a.call("b-0", "echo", (1,))
         assert a.statistics()[:4] == (3, 0, 0, 0)

@@ -28,7 +28,7 @@ def call_with_retry(
     caller: Endpoint, method: str, value: str, timeout: float | None = None
 ) -> asyncio.Future[str]:
     options = CallOptions(timeout, retry=1, idempotent=True)
-    return caller.caller.future("b-0", method, codec.encode_arguments((value,)), options)
+    return caller.caller.call_async("b-0", method, codec.encode_arguments((value,)), options)
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
+from runtime.base import waits
 from runtime.calls import context
-from runtime.calls import future as futures
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
 from runtime.calls.mailbox import Mailbox
@@ -150,7 +150,8 @@ async def test_what_a_callback_raises_ends_nothing_else(
         raise error
 
     seen: list[str] = []
-    future, other = RoleGroup("w").call("who"), RoleGroup("w").call("plain", 1)
+    future = RoleGroup("w").call("who")
+    other = RoleGroup("w").call("plain", 1)
     future.add_done_callback(end)
     future.add_done_callback(lambda _: seen.append("next"))
     changed = future.then(end)
@@ -168,13 +169,14 @@ async def test_what_a_callback_raises_ends_nothing_else(
 async def test_a_long_wait_says_once_what_it_waits_for(
     job: World, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(futures, "SAY_AFTER_S", 0.02)
+    monkeypatch.setattr(waits, "WARN_AFTER_S", 0.02)
     future = RoleGroup("w").call("hang")
     with pytest.raises(Timeout):
         await blocking(future.result, 0.1)
-    said = [r for r in caplog.records if "waiting for 0.02 s" in r.getMessage()]
+    said = [r for r in caplog.records if "still waiting after 0.02 s" in r.getMessage()]
     assert len(said) == 1
     assert "hang() of role w: no answer yet from w-0" in said[0].getMessage()
+    assert not waits._open_waits
     future.cancel()
 
 
@@ -186,8 +188,10 @@ async def test_a_long_await_says_once_what_it_waits_for(
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(25):
             await future
-    (said,) = [r.getMessage() for r in caplog.records if "waiting for" in r.getMessage()]
-    assert "waiting for 10 s for the result of hang() of role w: no answer yet from w-0" in said
+    (said,) = [r.getMessage() for r in caplog.records if "still waiting" in r.getMessage()]
+    assert said.startswith("still waiting after 10 s: the result of hang() of role w: ")
+    assert "no answer yet from w-0" in said
+    assert not waits._open_waits
     caplog.clear()
     assert await RoleGroup("w").call("who") == [0, 1, 2]
     await asyncio.sleep(11)
@@ -265,12 +269,18 @@ def _times_out(future: Future[int]) -> None:
     "use", [_times_out, Future.cancel, Future.cancelled, lambda future: future.then(str)]
 )
 async def test_a_signal_handler_may_wait_for_the_loop_at_any_step_of_its_thread(use: Any) -> None:
-    """Python runs signal handlers where a function begins and after a call of C code. A profile function is called there."""
+    """Stand in for a signal by way of a profile function, which runs at the same places.
+
+    Python runs signal handlers where a function begins, and after a call of C code.
+    """
     mailbox = Mailbox(asyncio.get_running_loop())
 
     def interrupted_at(step: int) -> bool:
         future: Future[int] = Future(mailbox, (), str, lambda _: None)
-        steps, loop_goes_on, seen, calls = itertools.count(), threading.Event(), [], []
+        steps = itertools.count()
+        loop_goes_on = threading.Event()
+        seen = []
+        calls = []
 
         def handler(frame: Any, event: str, argument: Any) -> None:
             if event in ("call", "c_return") and next(steps) == step:
@@ -301,7 +311,8 @@ async def test_a_signal_handler_may_wait_for_the_loop_at_any_step_of_its_thread(
 async def test_no_code_that_could_swallow_ctrl_c_runs_when_a_good_future_goes(job: World) -> None:
     future: Future[int] = Future(job._open[0].mailbox, (), str, lambda _: None)
     future.settle(1)
-    gone, events = weakref.ref(future), []
+    gone = weakref.ref(future)
+    events = []
     gc.disable()  # the collector would run the destructors of others
     sys.setprofile(lambda frame, event, argument: events.append(event))
     del future

@@ -196,7 +196,8 @@ async def test_weights_are_broadcast_as_they_are_now(job: World) -> None:
 
 
 async def test_what_is_called_after_a_broadcast_finds_its_weights(job: World) -> None:
-    loading, version = threading.Event(), [0]
+    loading = threading.Event()
+    version = [0]
 
     def load_weights(state_dict: dict[str, Any]) -> None:  # on a thread
         loading.wait(FEW_S)
@@ -209,7 +210,8 @@ async def test_what_is_called_after_a_broadcast_finds_its_weights(job: World) ->
         worker(job, rank).export("load_weights", load_weights)
         worker(job, rank).export("generate", generate)
     group = RoleGroup("w")
-    broadcast, first = group.broadcast({"version": 1}), group[0].call("generate")
+    broadcast = group.broadcast({"version": 1})
+    first = group[0].call("generate")
     given_up = group[0].call("generate")
     given_up.cancel()
     await settle()

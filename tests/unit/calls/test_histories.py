@@ -1,4 +1,4 @@
-"""What is called after a broadcast waits for it, and for nothing else: whatever links, callers and other calls do."""
+"""Test that a call after a broadcast waits for that and nothing else, in random histories."""
 
 from __future__ import annotations
 
@@ -29,8 +29,9 @@ def broadcast(endpoint: Endpoint, *args: Any, timeout: float | None = None) -> C
     """Of `load` to b-0."""
     future = CallFuture(loop=asyncio.get_running_loop())
     future.caller = endpoint.caller
-    parcel, options = codec.encode_arguments(args), CallOptions(timeout, first=True)
-    future.call = endpoint.caller.call("b-0", "load", parcel, future.told, options)
+    parcel = codec.encode_arguments(args)
+    options = CallOptions(timeout, is_broadcast=True)
+    future.call = endpoint.caller.call("b-0", "load", parcel, future.on_answer, options)
     return future
 
 
@@ -43,7 +44,8 @@ def cut(job: World, *ends: Endpoint) -> None:
 @pytest.mark.parametrize("way", ["call", "cast"])
 async def test_what_the_broadcast_itself_waits_for_does_not_wait(way: str) -> None:
     async with world(a=1, b=1) as job:
-        go, ready = asyncio.Event(), asyncio.Event()
+        go = asyncio.Event()
+        ready = asyncio.Event()
 
         async def load() -> str:
             await go.wait()
@@ -72,7 +74,8 @@ async def test_what_the_broadcast_itself_waits_for_does_not_wait(way: str) -> No
 
 async def test_a_broadcast_that_is_lost_again_and_again_holds_up_nobody() -> None:
     async with world(NetworkSettings(delay_s=(0.05, 0.05)), a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", load=echo, echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", load=echo, echo=echo)
         await a.call("b-0", "echo", (1,))
         call = broadcast(a, 1)
         while not call.done():
@@ -93,7 +96,7 @@ async def test_who_waits_for_room_goes_on_when_all_before_was_given_up() -> None
         first = broadcast(a, 1)
         later = [a.call("b-0", "echo", (bytes(LARGE),)) for _ in range(2)]
         await settle()
-        waits = asyncio.create_task(asyncio.to_thread(a.admit, ["b-0"], LARGE))
+        waits = asyncio.create_task(asyncio.to_thread(a.wait_for_window, ["b-0"], LARGE))
         await settle()
         for call in (*later, first):
             call.cancel()
@@ -120,7 +123,8 @@ async def _random_run(chance: random.Random, cuts: bool) -> list[str]:
             started.append(number)
             await asyncio.sleep(chance.random() * 0.003)
 
-        a, b = await job.start("a-0"), await job.start("b-0", load=load, take=take)
+        a = await job.start("a-0")
+        b = await job.start("b-0", load=load, take=take)
         await a.call("b-0", "take", (-1,))
         calls: list[asyncio.Future[Any]] = []
         for number in range(25):
@@ -151,5 +155,5 @@ async def _random_run(chance: random.Random, cuts: bool) -> list[str]:
         except TimeoutError:
             wrong.append("a new call has no answer")
         window = a.caller.routes._routes["b-0"]
-        wrong += [str(window)] if window.waiting or window.on_way else []
+        wrong += [str(window)] if window.bytes_waiting or window.bytes_in_flight else []
         return wrong + ([f"started {started}"] if started != sorted(started) else [])

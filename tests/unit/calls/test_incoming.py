@@ -1,4 +1,4 @@
-"""Lanes: what bounds how many handlers run at once."""
+"""Test the limit on how many handlers run at once."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ def incoming(id: int = 1) -> IncomingCall:
     return IncomingCall(nothing, id, nothing, 0, None, nothing)
 
 
-def test_a_lane_starts_in_order_and_no_more_than_its_limit() -> None:
-    lane = ConcurrencyLimit(2)
+def test_a_limit_starts_in_order_and_no_more_than_it_allows() -> None:
+    limit = ConcurrencyLimit(2)
     calls = [incoming() for _ in range(3)]
     for call in calls:
-        lane.queue(call)
+        limit.enqueue(call)
     for call in calls[:2]:
-        assert lane.next() is call
-        assert lane.start(call)
-    assert lane.next() is None
-    lane.finish(calls[0])
-    assert lane.next() is calls[2]
-    assert len(lane) == 1
+        assert limit.find_startable() is call
+        assert limit.start(call)
+    assert limit.find_startable() is None
+    limit.finish(calls[0])
+    assert limit.find_startable() is calls[2]
+    assert len(limit) == 1
 
 
 def test_a_call_is_claimed_by_one_only() -> None:
-    lane = ConcurrencyLimit(1)
+    limit = ConcurrencyLimit(1)
     call = incoming()
-    lane.queue(call)
-    assert lane.claim(call)
-    assert not lane.start(call)
-    assert not lane.claim(call)
-    assert lane.holder is None
-    assert lane.next() is None
+    limit.enqueue(call)
+    assert limit.claim(call)
+    assert not limit.start(call)
+    assert not limit.claim(call)
+    assert limit.holder is None
+    assert limit.find_startable() is None

@@ -63,14 +63,16 @@ async def test_a_directory_that_breaks_fails_its_calls_and_no_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with world(a=1, b=1, c=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang, echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang, echo=echo)
         call = a.call("b-0", "hang")
         await settle()
 
         async def broken(name: str) -> Any:
             raise ZeroDivisionError(name)
 
-        job.directory.resolve = job.directory.fetch_exit_cause = broken  # type: ignore[method-assign]
+        job.directory.resolve = broken  # type: ignore[method-assign]
+        job.directory.fetch_exit_cause = broken  # type: ignore[method-assign]
         with pytest.raises(RuntimeFault, match=r"cannot look up 'c-0': ZeroDivisionError"):
             await a.call("c-0", "echo")
         assert await a.call("b-0", "echo", (1,)) == 1
@@ -94,7 +96,8 @@ async def test_without_a_directory_only_addresses_can_be_called() -> None:
 
 async def test_a_callee_that_dies_in_mid_call_is_told_with_its_cause() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang)
         call = a.call("b-0", "hang")
         await asyncio.sleep(1)
         start = asyncio.get_running_loop().time()
@@ -108,8 +111,9 @@ async def test_a_callee_that_dies_in_mid_call_is_told_with_its_cause() -> None:
 
 async def test_an_unknown_fate_is_a_lost_connection_after_two_seconds_at_most() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
-        job.directory.fate_takes = 60
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang)
+        job.directory.exit_cause_delay_s = 60
         call = a.call("b-0", "hang")
         await asyncio.sleep(1)
         start = asyncio.get_running_loop().time()
@@ -121,8 +125,9 @@ async def test_an_unknown_fate_is_a_lost_connection_after_two_seconds_at_most() 
 
 async def test_membership_settles_calls_at_once_while_the_fate_is_still_asked() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
-        job.directory.fate_takes = 60
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang)
+        job.directory.exit_cause_delay_s = 60
         call = a.call("b-0", "hang")
         await asyncio.sleep(1)
         await job.kill(b)
@@ -135,7 +140,8 @@ async def test_membership_settles_calls_at_once_while_the_fate_is_still_asked() 
 
 async def test_membership_may_know_before_the_link_breaks() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang)
         call = a.call("b-0", "hang")
         await asyncio.sleep(1)
         a.mark_dead(b.peer, "host unreachable")
@@ -146,7 +152,8 @@ async def test_membership_may_know_before_the_link_breaks() -> None:
 
 async def test_after_a_restart_the_same_name_reaches_the_new_process() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang)
         call = a.call("b-0", "hang")
         await asyncio.sleep(1)
         await job.kill(b)
@@ -160,7 +167,8 @@ async def test_after_a_restart_the_same_name_reaches_the_new_process() -> None:
 
 async def test_a_directory_that_lags_behind_does_not_lead_calls_to_the_dead() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", echo=echo)
         await a.call("b-0", "echo", (1,))
         stale = job.directory.running["b-0"]
         job.directory.causes[b.peer] = "SIGKILL"
@@ -175,7 +183,8 @@ async def test_a_directory_that_lags_behind_does_not_lead_calls_to_the_dead() ->
 
 async def test_a_parted_peer_that_lives_is_reached_again_after_the_network_heals() -> None:
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", hang=Handlers().hang, echo=echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=Handlers().hang, echo=echo)
         call = a.call("b-0", "hang")
         await asyncio.sleep(1)
         job.network.part([a.peer], [b.peer])
@@ -188,7 +197,8 @@ async def test_a_parted_peer_that_lives_is_reached_again_after_the_network_heals
 async def test_a_lost_caller_cancels_its_handlers_and_empties_its_place_in_the_queue() -> None:
     async with world(a=2, b=1) as job:
         handlers = Handlers()
-        a, other = await job.start("a-0"), await job.start("a-1")
+        a = await job.start("a-0")
+        other = await job.start("a-1")
         b = await job.start("b-0", hang=handlers.hang)
         b.export("wait", handlers.wait, concurrency=1)
         calls = [
@@ -218,7 +228,8 @@ async def test_a_lost_caller_cancels_its_handlers_and_empties_its_place_in_the_q
 async def test_a_caller_that_membership_calls_dead_is_lost_too() -> None:
     async with world(a=1, b=1) as job:
         handlers = Handlers()
-        a, b = await job.start("a-0"), await job.start("b-0", hang=handlers.hang)
+        a = await job.start("a-0")
+        b = await job.start("b-0", hang=handlers.hang)
         call = a.call("b-0", "hang")
         await settle()
         b.mark_dead(a.peer, "host unreachable")
@@ -236,7 +247,8 @@ async def test_whenever_the_callee_dies_the_call_ends_and_the_next_start_answers
         return value
 
     async with world(SLOW_WIRE, a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", echo=slow_echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", echo=slow_echo)
         calls = [a.call("b-0", "echo", (n,), timeout=60) for n in range(20)]
         await asyncio.sleep(after)
         await job.kill(b)
@@ -256,7 +268,8 @@ async def test_whenever_the_caller_cancels_nothing_is_left(after: float) -> None
         return value
 
     async with world(SLOW_WIRE, a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", echo=slow_echo)
+        a = await job.start("a-0")
+        b = await job.start("b-0", echo=slow_echo)
         calls = [a.call("b-0", "echo", (n,)) for n in range(20)]
         await asyncio.sleep(after)
         for call in calls:

@@ -14,7 +14,9 @@ from runtime.transport.base import Link, Record
 
 
 async def test_messages_of_a_thread_come_in_order_with_one_wake_up_for_many() -> None:
-    mailbox, seen, done = Mailbox(asyncio.get_running_loop()), [], asyncio.Event()
+    mailbox = Mailbox(asyncio.get_running_loop())
+    seen = []
+    done = asyncio.Event()
     wakes: list[int] = []
     deliver = mailbox._deliver
 
@@ -38,7 +40,8 @@ async def test_messages_of_a_thread_come_in_order_with_one_wake_up_for_many() ->
 
 
 async def test_many_threads_lose_nothing() -> None:
-    mailbox, seen = Mailbox(asyncio.get_running_loop()), []
+    mailbox = Mailbox(asyncio.get_running_loop())
+    seen = []
 
     def talk(name: int) -> None:
         for number in range(500):
@@ -51,7 +54,8 @@ async def test_many_threads_lose_nothing() -> None:
 
 
 async def test_a_message_that_fails_keeps_no_other_back(caplog: pytest.LogCaptureFixture) -> None:
-    mailbox, seen = Mailbox(asyncio.get_running_loop()), []
+    mailbox = Mailbox(asyncio.get_running_loop())
+    seen = []
     mailbox.post(lambda: 1 / 0)  # type: ignore[arg-type,return-value]
     mailbox.post(seen.append, 1)
     await asyncio.sleep(0.01)
@@ -60,7 +64,8 @@ async def test_a_message_that_fails_keeps_no_other_back(caplog: pytest.LogCaptur
 
 
 async def test_what_is_posted_while_delivering_waits_for_the_next_pass() -> None:
-    mailbox, seen = Mailbox(asyncio.get_running_loop()), []
+    mailbox = Mailbox(asyncio.get_running_loop())
+    seen = []
 
     def again() -> None:
         seen.append("x")
@@ -98,7 +103,7 @@ async def test_records_to_oneself_go_round_by_the_loop_and_are_copied() -> None:
     seen: list[tuple[Link, Record]] = []
     loop = asyncio.get_running_loop()
     out = Loopback("a-0.1", loop, lambda link, record: seen.append((link, record)), print)
-    into = out._other
+    into = out._other_end
     mine = bytearray(b"mine")
     out.send(Record(b"1", [mine]))
     out.send(Record(b"2"))

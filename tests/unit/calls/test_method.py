@@ -11,25 +11,24 @@ import pytest
 
 from runtime.calls import method as methods
 from runtime.calls.method import (
-    Exports,
-    check_arguments,
     find_rpc_methods,
     get_rpc_name,
     list_rpc_functions,
     rpc,
 )
+from runtime.calls.method_table import MethodTable, find_argument_error
 from runtime.errors import ArgumentError, MisuseError, NotExposedError
 
 
 @pytest.fixture
 def heard() -> Iterator[list[Any]]:
-    before = list(methods._declared.functions)
+    before = list(methods._auto_exports.functions)
     functions: list[Any] = []
     methods.set_export_listener(functions.append)
     functions.clear()
     yield functions
     methods.set_export_listener(None)
-    methods._declared.functions[:] = before
+    methods._auto_exports.functions[:] = before
 
 
 def test_every_form_of_rpc_records_what_was_said() -> None:
@@ -207,7 +206,7 @@ def test_a_method_is_named_by_text_or_function() -> None:
 
 
 def test_the_same_function_twice_is_once_and_another_is_refused() -> None:
-    exports = Exports("a-0")
+    exports = MethodTable("a-0")
     thing = Base()
     first = exports.add("f", thing.kept)
     assert exports.add("f", thing.kept) is first
@@ -223,17 +222,17 @@ def test_options_of_export_beat_those_of_rpc() -> None:
     @rpc(concurrency=2, pickle=False)
     async def f() -> None: ...
 
-    exports = Exports("a-0")
+    exports = MethodTable("a-0")
     assert exports.add("f", f)[2:5] == (True, 2, False)
     assert exports.add("g", f, concurrency=5, pickle=True)[2:5] == (True, 5, True)
 
 
 def test_what_cannot_be_exported_is_refused() -> None:
     with pytest.raises(MisuseError, match="not callable"):
-        Exports("a-0").add("f", 3)  # type: ignore[arg-type]
+        MethodTable("a-0").add("f", 3)  # type: ignore[arg-type]
     for name in ("", 3, None):
         with pytest.raises(MisuseError, match=f"{name!r} is no name to export by"):
-            Exports("a-0").add(name, not_marked)  # type: ignore[arg-type]
+            MethodTable("a-0").add(name, not_marked)  # type: ignore[arg-type]
 
 
 def test_generators_are_known_as_such_and_where_they_run() -> None:
@@ -246,9 +245,9 @@ def test_generators_are_known_as_such_and_where_they_run() -> None:
     @rpc(thread=False)
     def quick() -> None: ...
 
-    exports = Exports("a-0")
+    exports = MethodTable("a-0")
     kinds = [exports.add(f.__name__, f) for f in (numbers, numbers_async, quick, not_marked)]
-    assert [(e.stream, e.is_async, e.thread) for e in kinds] == [
+    assert [(e.is_generator, e.is_async, e.thread) for e in kinds] == [
         (True, False, True),
         (True, True, True),
         (False, False, False),
@@ -260,11 +259,11 @@ def test_an_object_with_an_async_call_is_async() -> None:
     class Asynchronous:
         async def __call__(self) -> None: ...
 
-    assert Exports("a-0").add("f", Asynchronous()).is_async
+    assert MethodTable("a-0").add("f", Asynchronous()).is_async
 
 
 def test_an_unknown_method_lists_what_there_is_and_suggests_the_nearest() -> None:
-    exports = Exports("eval-0")
+    exports = MethodTable("eval-0")
     for name in ("evaluate", "load", "runtime.ping", "control.told"):
         exports.add(name, not_marked)
     with pytest.raises(NotExposedError) as caught:
@@ -275,11 +274,11 @@ def test_an_unknown_method_lists_what_there_is_and_suggests_the_nearest() -> Non
         "Mark a function with @rpc to expose it"
     )
     with pytest.raises(NotExposedError, match="nothing yet"):
-        Exports("b-0").find("x")
+        MethodTable("b-0").find("x")
 
 
 def test_a_long_list_of_methods_is_cut() -> None:
-    exports = Exports("a-0")
+    exports = MethodTable("a-0")
     for number in range(50):
         exports.add(f"m{number:02}", not_marked)
     with pytest.raises(NotExposedError, match=r"m39 and 10 more\. ") as caught:
@@ -290,14 +289,14 @@ def test_a_long_list_of_methods_is_cut() -> None:
 def test_arguments_that_do_not_fit_are_told_with_the_signature() -> None:
     def f(x: int, *, y: int = 1) -> None: ...
 
-    exported = Exports("a-0").add("f", f)
-    error = check_arguments("a-0", exported, (), {"z": 1})
+    exported = MethodTable("a-0").add("f", f)
+    error = find_argument_error("a-0", exported, (), {"z": 1})
     assert isinstance(error, ArgumentError)
     assert isinstance(error, TypeError)
     assert "a-0.f(): missing a required argument: 'x'" in str(error)
     assert "f(x: 'int', *, y: 'int' = 1)" in str(error)
-    assert check_arguments("a-0", exported, (1,), {"y": 2}) is None
+    assert find_argument_error("a-0", exported, (1,), {"y": 2}) is None
 
 
 def test_a_builtin_without_signature_speaks_for_itself() -> None:
-    assert check_arguments("a-0", Exports("a-0").add("g", type), (), {}) is None
+    assert find_argument_error("a-0", MethodTable("a-0").add("g", type), (), {}) is None

@@ -1,4 +1,4 @@
-"""How much may be on the way to a callee: what is beyond it waits at the caller, and goes on when there is room."""
+"""Test the send window: calls beyond it wait at the caller, and go on when it opens."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ async def slow_pair(job: World) -> tuple[Endpoint, Endpoint, Slow]:
 
 def queued_at(callee: Endpoint) -> int:
     """Bytes of calls that have come in and not begun."""
-    lanes = callee._serving._execution._lanes.values()
-    return sum(len(call.parcel[1][0]) for lane in lanes for call in lane._queue)
+    lanes = callee._callee._executor._limits.values()
+    return sum(len(call.payload[1][0]) for lane in lanes for call in lane._queue)
 
 
 def on_way(caller: Endpoint, name: str = "b-0") -> int:
-    return caller.caller.routes._routes[name].on_way
+    return caller.caller.routes._routes[name].bytes_in_flight
 
 
 @pytest.mark.looptime
@@ -62,8 +62,10 @@ async def test_what_queues_at_a_slow_receiver_stays_within_the_window(cast: bool
     async with world(a=1, b=1) as job:
         a, b, slow = await slow_pair(job)
         await a.call("b-0", "echo", (1,))
-        calls, refused = [], 0
-        data, count = bytes(MIB), 60
+        calls = []
+        refused = 0
+        data = bytes(MIB)
+        count = 60
         for number in range(count):
             if not cast:
                 calls.append(a.call("b-0", "one", (number, data)))
@@ -125,7 +127,7 @@ async def test_what_was_cancelled_or_timed_out_gives_its_credit_back() -> None:
         assert all(isinstance(one, (Timeout, asyncio.CancelledError)) for one in found)
         await asyncio.sleep(1)
         route = a.caller.routes._routes["b-0"]
-        assert (route.on_way, route.waiting) == (0, 0)
+        assert (route.bytes_in_flight, route.bytes_waiting) == (0, 0)
         slow.gate.set()
         assert await a.call("b-0", "hold", (99, bytes(MIB))) == 99
 
@@ -138,7 +140,8 @@ async def test_a_call_given_up_while_it_waits_for_room_is_never_sent() -> None:
         calls = [a.call("b-0", "hold", (n, bytes(4 * MIB))) for n in range(8)]
         await settle()
         late = calls[-1]
-        assert "is behind with what it was sent" in a.caller.why(late.call)  # type: ignore[attr-defined]
+        reason = a.caller.explain_delay(late.call)  # type: ignore[attr-defined]
+        assert "is behind with what it was sent" in reason
         late.cancel()
         slow.gate.set()
         assert await asyncio.gather(*calls[:-1]) == list(range(7))
@@ -188,7 +191,7 @@ async def test_calls_to_and_fro_go_on_although_both_windows_are_full() -> None:
         ]
         await asyncio.sleep(1)
         for me, other in (("a-0", "b-0"), ("b-0", "a-0")):
-            assert ends[me].caller.routes.full([other])
+            assert ends[me].caller.routes.list_full([other])
         outside = ends["a-0"].call("a-0", "bounce", (1,))  # to itself: its own window is free
         await asyncio.sleep(1)
         assert outside.done(), "what a handler calls is not held back"

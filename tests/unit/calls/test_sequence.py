@@ -271,7 +271,7 @@ async def test_a_long_wait_for_any_piece_says_whom_it_waits_for(
     doublers[2].gate.clear()
     arriving = RoleGroup("w").call_batch("double", 3, [1, 2, 3]).as_completed()
     assert [await anext(arriving), await anext(arriving)] == [(0, 2), (1, 4)]
-    assert "no answer yet from w-2: " in arriving._feed.describe()
+    assert "no answer yet from w-2: " in arriving._buffer.describe()
     arriving.close()
     assert doublers[2].seen, "to stop looking is not to give up the calls"
     await settle()

@@ -30,7 +30,7 @@ from tests.sim.network import NetworkSettings
 from tests.unit.calls.support import InlineRunner, echo, settle, until, world
 
 MOST = 3 * ITEMS
-"""So many items are made at most while nobody takes any: some here, some there, and some on their way."""
+"""The most items that are made while nobody takes any, at both ends and in between."""
 
 
 class Sink:
@@ -56,7 +56,7 @@ class Sink:
     @property
     def items(self) -> list[Any]:
         """Taken, or here to be taken."""
-        return [*self.taken, *(source.read(item)[0] for item, source, _ in self.feed._items)]
+        return [*self.taken, *(source.decode_item(item)[0] for item, source, _ in self.feed._items)]
 
     async def take(self, count: int) -> None:
         for _ in range(count):
@@ -351,7 +351,8 @@ async def test_other_plain_handlers_have_their_turn_between_the_items_of_a_plain
         return name
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", numbers=numbers, note=note)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", numbers=numbers, note=note)
         sink = open_stream(a, "numbers", eager=False)
         await until(lambda: len(sink.items) >= ITEMS // 2)
         assert await a.call("b-0", "note", ("between",)) == "between"
@@ -376,7 +377,8 @@ async def test_a_plain_generator_knows_who_calls_in_each_step_and_is_closed_on_i
             closed.append(threading.get_ident())
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", numbers=numbers)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", numbers=numbers)
         sink = open_stream(a, "numbers", eager=False)
         await until(lambda: len(sink.items) >= ITEMS // 2)
         threads = set(sink.items)
@@ -387,7 +389,9 @@ async def test_a_plain_generator_knows_who_calls_in_each_step_and_is_closed_on_i
 
 
 async def test_a_plain_generator_that_is_given_up_while_it_runs_is_closed_after_its_step() -> None:
-    gate, running, closed = threading.Event(), threading.Event(), threading.Event()
+    gate = threading.Event()
+    running = threading.Event()
+    closed = threading.Event()
 
     def stuck() -> Iterator[int]:
         try:
@@ -398,7 +402,8 @@ async def test_a_plain_generator_that_is_given_up_while_it_runs_is_closed_after_
             closed.set()
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0", stuck=stuck)
+        a = await job.start("a-0")
+        b = await job.start("b-0", stuck=stuck)
         sink = open_stream(a, "stuck")
         assert await asyncio.to_thread(running.wait, 10)
         sink.stream.close()
@@ -420,7 +425,8 @@ async def test_a_generator_that_fails_when_it_is_closed_is_told_to_the_log(
             raise OSError("cannot let go")
 
     async with world(a=1, b=1) as job:
-        a, _ = await job.start("a-0"), await job.start("b-0", bad=bad)
+        a = await job.start("a-0")
+        _ = await job.start("b-0", bad=bad)
         sink = open_stream(a, "bad", eager=False)
         await until(lambda: len(sink.items) >= ITEMS // 2)
         sink.stream.close()
@@ -436,7 +442,8 @@ async def test_many_streams_share_one_process() -> None:
         return numbers
 
     async with world(a=1, b=1) as job:
-        a, b = await job.start("a-0"), await job.start("b-0")
+        a = await job.start("a-0")
+        b = await job.start("b-0")
         for rank in range(20):
             b.export(f"n{rank}", make(rank), concurrency=2 if rank % 2 else None)
         sinks = [open_stream(a, f"n{rank}") for rank in range(20)]

@@ -1,4 +1,4 @@
-"""A small job for tests of what users call: three workers that serve, and plain code in a thread."""
+"""Provide a small job for tests of the public calls: three workers and a calling thread."""
 
 from __future__ import annotations
 

@@ -86,14 +86,6 @@ def use(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterat
             end_if_unused(sys.exception())
 
 
-def ask(op: str, *, timeout: float | None = None, **values: Any) -> Any:
-    """Send a request to the master's membership, and wait for the answer."""
-    message = {"op": op, **values}
-    return run_with_client(
-        lambda client: client.ask("membership", message, timeout), "asyncio.to_thread"
-    )
-
-
 def get_agent_address(node: JobNode) -> PeerAddress:
     """Return where the agent of one of the job's hosts takes calls."""
     return PeerAddress(node.agent, node.address, "@agent", host=node.name)

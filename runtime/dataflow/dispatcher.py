@@ -24,6 +24,8 @@ from typing import Any, NamedTuple, Protocol
 from runtime.api import implicit_job
 from runtime.base import alarms, gpu
 from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.control.membership.messages import ListActors
+from runtime.control.public import ask_sync
 from runtime.dataflow import remote
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.contexts import Wiring
@@ -417,19 +419,19 @@ class Dispatcher:
     def _check_for_deaths(self) -> None:
         """Raise `DataflowError` if a replica has died and the master will not restart it."""
         names_by_role = {role: name for name, role in self._roles.items()}
-        for member in implicit_job.ask("members"):
-            if member["role"] not in names_by_role or member["state"] not in ("failed", "exited"):
+        for actor in ask_sync(ListActors()):
+            if actor.role not in names_by_role or actor.state not in ("failed", "exited"):
                 continue
             # Its last report may say that it has finished, or why it has failed.
             for report in self._reports.get_queue().get_nowait(self._reports.maxsize):
                 self._handle_report(report)
-            name = names_by_role[member["role"]]
-            replica = member["rank"]
+            name = names_by_role[actor.role]
+            replica = actor.rank
             if self._states[name, replica] != "finished":
                 self._states[name, replica] = "failed"
                 text = (
-                    f"{name} (replica {replica}) has ended on {member['host']} "
-                    f"after {member['incarnation']} restarts: {member['cause']}"
+                    f"{name} (replica {replica}) has ended on {actor.host} "
+                    f"after {actor.incarnation} restarts: {actor.cause}"
                 )
                 raise DataflowError(text, name, replica)
 

@@ -15,11 +15,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from runtime.api import implicit_job
 from runtime.api.roles import build_add_request
+from runtime.base.messages import decode
 from runtime.calls.actor import RoleActor
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
+from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
+from runtime.control.public import ask_sync
 from runtime.dataflow.contexts import Wiring
 from runtime.dataflow.factory import TaskFactory, make_task
 from runtime.dataflow.service_calls import ServiceRequest
@@ -119,10 +121,10 @@ def make_role_name(node_name: str, suffix: str) -> str:
 
 def add_role(role: str, wiring: Wiring, factory: TaskFactory) -> None:
     """Ask the master to start one process for each replica of a node."""
-    implicit_job.ask(**build_role_request(role, wiring, factory))
+    ask_sync(build_role_request(role, wiring, factory))
 
 
-def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> dict[str, Any]:
+def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> AddRoles:
     """Return the request that adds a role for the node of `wiring` to the job."""
     node = wiring.node
     preload: tuple[str, ...] = (__name__,)
@@ -142,14 +144,18 @@ def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> dict[
     try:
         # Pickling the operator finds out whether workers can import its module.
         shipping.pickle_for_workers(node.operator)
-        return build_add_request(JobSpec(role, {role: spec}, config=(wiring, factory)))
+        job = JobSpec(role, {role: spec}, config=(wiring, factory))
+        return decode(build_add_request(job), AddRoles)
     except ValueError as error:
         raise MisuseError(f"{node.name} {error}") from None
 
 
 def remove_roles(roles: Sequence[str]) -> None:
     """Remove `roles` from the job, and wait until their processes are gone."""
-    for op in ("remove", "removed"):
-        for role in roles:
-            with suppress(RuntimeFault):  # It was never added, or the job has ended.
-                implicit_job.ask(op, role=role, grace_s=_STOP_GRACE_S)
+    # A request fails if its role was never added, or if the job has ended.
+    for role in roles:
+        with suppress(RuntimeFault):
+            ask_sync(RemoveRole(role, grace_s=_STOP_GRACE_S))
+    for role in roles:
+        with suppress(RuntimeFault):
+            ask_sync(WaitForRemoval(role))

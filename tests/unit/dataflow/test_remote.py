@@ -5,6 +5,7 @@ import threading
 import pytest
 
 from runtime import MisuseError
+from runtime.base.messages import encode
 from runtime.dataflow import remote
 from runtime.dataflow.contexts import Wiring
 from tests.unit.dataflow.support import make_queue
@@ -13,9 +14,8 @@ from tests.unit.dataflow.support import make_queue
 def request_role(env, name):
     node = env.graph.nodes[name]
     wiring = Wiring(node, [make_queue()], 1, [], make_queue(), {}, [])
-    (role,) = remote.build_role_request(
-        remote.make_role_name(name, "a1"), wiring, env.task_factory
-    )["roles"]
+    request = remote.build_role_request(remote.make_role_name(name, "a1"), wiring, env.task_factory)
+    (role,) = encode(request)["roles"]
     return role
 
 

@@ -1,4 +1,4 @@
-"""How much shared memory there is: the bound itself. What is done within it has `test_shared_memory`."""
+"""The bound on shared memory. `test_shared_memory` covers what is done within it."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Both ways of a host in one transport: the contract with both (with one, `test_zmq_transport` has it), and who is
-reached how."""
+"""The transport contract with unix sockets and ZeroMQ together, and which peer takes which way."""
 
 from __future__ import annotations
 
@@ -58,7 +57,8 @@ async def peers(directory: Path) -> AsyncIterator[Peers]:
 async def test_within_a_host_calls_and_control_have_a_unix_socket_each(peers: Peers) -> None:
     a, _ = await peers.start("a.1")
     b, inbox = await peers.start("b.1")
-    rpc, control = a.connect("b.1", b.address), a.connect("b.1", b.address, TrafficClass.CONTROL)
+    rpc = a.connect("b.1", b.address)
+    control = a.connect("b.1", b.address, TrafficClass.CONTROL)
     assert isinstance(rpc, UnixLink)
     assert isinstance(control, UnixLink)
     rpc.send(Record(b"x"))
@@ -84,7 +84,8 @@ async def test_without_a_unix_socket_there_is_no_socket_for_it(directory: Path) 
 
 
 async def test_one_with_a_unix_socket_and_one_without_reach_each_other(directory: Path) -> None:
-    one, other = Peers(HostNetwork(directory, True)), Peers(HostNetwork(directory, False))
+    one = Peers(HostNetwork(directory, True))
+    other = Peers(HostNetwork(directory, False))
     a, at_a = await one.start("a.1")
     b, at_b = await other.start("b.1")
     a.connect("b.1", b.address).send(Record(b"to b"))
@@ -101,7 +102,8 @@ async def test_another_process_at_the_path_of_a_peer_is_not_told_what_was_meant_
     a, at_a = await peers.start("a.1")
     b, _ = await peers.start("b.1")
     os.unlink(directory / "b.1.u")
-    other, at_other = UnixTransport("b.2", parse(f"ipc://{directory}/b.1")), Inbox()
+    other = UnixTransport("b.2", parse(f"ipc://{directory}/b.1"))
+    at_other = Inbox()
     await other.start(at_other)
     a.connect("b.1", b.address).send(Record(b"for b.1 only"))
     await at_a.until(lambda: at_a.lost)
@@ -148,7 +150,8 @@ async def test_a_peer_of_this_host_is_reached_by_a_unix_socket_and_of_another_on
         made[name] = HostTransport(f"{name}.1", text, settings=settings), Inbox(echo)
         await made[name][0].start(made[name][1])
     (a, _), (b, at_b), (c, at_c) = made.values()
-    near, far = a.connect(b.peer, b.address), a.connect(c.peer, c.address)
+    near = a.connect(b.peer, b.address)
+    far = a.connect(c.peer, c.address)
     assert isinstance(near, UnixLink)
     assert isinstance(far, ZmqLink)
     assert far.endpoint.startswith("tcp://127.0.0.1:")

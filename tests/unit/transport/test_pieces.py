@@ -1,4 +1,4 @@
-"""Large buffers that travel in pieces: what leaves comes together again, whatever is wrong has a name."""
+"""Large buffers leave in pieces and are put together again. Malformed pieces are named."""
 
 from __future__ import annotations
 
@@ -46,8 +46,10 @@ def test_all_records_come_together_and_ordered_ones_in_order(plan: Plan, draw) -
         b"%d" % n: (ordered, Record(b"%d" % n, [data.randbytes(size) for size in sizes]))
         for n, (ordered, sizes) in enumerate(plan)
     }
-    send_queue, reassembler = SendQueue(SETTINGS), Reassembler(LIMITS)
-    waiting, got = list(sent.values()), []
+    send_queue = SendQueue(SETTINGS)
+    reassembler = Reassembler(LIMITS)
+    waiting = list(sent.values())
+    got = []
     while waiting or send_queue.queued_bytes:
         if waiting and (not send_queue.queued_bytes or draw.random() < 0.5):
             ordered, record = waiting.pop(0)
@@ -104,7 +106,8 @@ def test_pieces_go_into_shared_memory_as_long_as_there_is_some(
 
 
 def test_a_small_record_waits_for_one_piece_at_most() -> None:
-    send_queue, reassembler = SendQueue(SETTINGS), Reassembler(LIMITS)
+    send_queue = SendQueue(SETTINGS)
+    reassembler = Reassembler(LIMITS)
     put(send_queue, Record(b"large", [bytes(80)]))
     took = [take(reassembler, send_queue.take_message().parts) for _ in range(3)]
     put(send_queue, Record(b"answer"), ordered=False)
@@ -119,7 +122,8 @@ def test_a_small_record_waits_for_one_piece_at_most() -> None:
 def test_of_garbled_messages_nothing_comes_but_a_wire_error(
     plan: Plan, data: st.DataObject
 ) -> None:
-    send_queue, reassembler = SendQueue(SETTINGS), Reassembler(LIMITS)
+    send_queue = SendQueue(SETTINGS)
+    reassembler = Reassembler(LIMITS)
     for number, (ordered, sizes) in enumerate(plan):
         put(send_queue, Record(b"%d" % number, [bytes(size) for size in sizes]), ordered)
     messages = []

@@ -9,7 +9,8 @@ from runtime.transport.zmq_transport import generate_keys
 
 
 def test_keys_are_new_each_time_and_allow_their_own_owners_only() -> None:
-    keys, others = generate_keys(), generate_keys()
+    keys = generate_keys()
+    others = generate_keys()
     assert len({keys.public, keys.secret, others.public, others.secret}) == 4
     assert {len(key) for key in (keys.public, keys.secret)} == {32}
     assert keys.allowed == {keys.public}

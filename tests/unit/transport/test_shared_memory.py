@@ -1,4 +1,4 @@
-"""Memory that is shared by its descriptor: used again when nobody has it, never while somebody may read it."""
+"""Shared memory is used again when nobody holds it, and never while somebody may read it."""
 
 from __future__ import annotations
 
@@ -58,7 +58,8 @@ def test_what_is_staged_is_a_copy_and_small_buffers_are_not_shared(pool: SharedM
 
 def test_memory_is_used_again_once_nothing_shows_it(pool: SharedMemoryPool) -> None:
     first = pool.stage([bytes(MIB), bytes(MIB)])
-    where, part = address(first[0]), memoryview(first[1])[5:7]
+    where = address(first[0])
+    part = memoryview(first[1])[5:7]
     del first
     other = pool.stage([bytes(2 * MIB)])
     assert address(other[0]) != where
@@ -75,7 +76,8 @@ def test_memory_that_is_used_often_stays_private_to_each_receiver(
     """It lies in huge pages from its second use on, if the kernel has some."""
     for use in range(4):
         staged = pool.stage([bytes([use]) * size])[0]
-        one, other = handed_over(staged, bool), handed_over(staged, bool)
+        one = handed_over(staged, bool)
+        other = handed_over(staged, bool)
         assert address(one) % (2 * MIB) == address(staged) % (2 * MIB) == 0
         assert one[0] == use
         one[-1] = 255
@@ -93,10 +95,8 @@ def test_idle_memory_goes_back_to_the_system(pool: SharedMemoryPool) -> None:
 
 def test_all_processes_have_one_bound_and_a_dead_one_counts_no_more() -> None:
     allowances = ArenaTable(10 * MIB, 2)
-    one, other = (
-        SharedMemoryPool.from_spec(allowances.make_spec(0)),
-        SharedMemoryPool.from_spec(allowances.make_spec(1)),
-    )
+    one = SharedMemoryPool.from_spec(allowances.make_spec(0))
+    other = SharedMemoryPool.from_spec(allowances.make_spec(1))
     assert one is not None
     assert other is not None
     held = one.stage([bytes(8 * MIB)])
@@ -142,7 +142,8 @@ def test_a_private_copy_is_mapped_and_keeps_the_memory_in_use(pool: SharedMemory
 def test_receivers_may_write_and_say_once_that_they_are_done(pool: SharedMemoryPool) -> None:
     told: list[bool] = []
     staged = pool.stage([b"x" * MIB])[0]
-    one, other = handed_over(staged, told.append), handed_over(staged, told.append)
+    one = handed_over(staged, told.append)
+    other = handed_over(staged, told.append)
     one[0] = 0
     assert (other[0], staged[0]) == (ord("x"), ord("x"))
     part = one[7:9]

@@ -1,4 +1,4 @@
-"""Messages on a byte stream: however it is cut, the same messages come out; what is amiss has a fixed phrase."""
+"""A byte stream gives the same messages however it is cut. Each fault has a fixed reason."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ SIZES = st.sampled_from(
 
 def decoded(data: bytes, cuts: list[int], space: memoryview) -> list[tuple[list[bytes], int]]:
     """Every message of `data`, which comes in pieces of these sizes, over and over."""
-    decoder, found, at, turn = StreamDecoder(space, LIMITS), [], 0, 0
+    decoder = StreamDecoder(space, LIMITS)
+    found = []
+    at = 0
+    turn = 0
     while at < len(data):
         room = decoder.get_buffer()
         assert len(room) > 0
@@ -86,7 +89,9 @@ def test_large_parts_are_written_from_where_they_lie_and_received_writable() -> 
     assert [len(chunk) for chunk in chunks] == [12 + 16 + 1, LARGE_PART_BYTES, 1]
     large[0] = 7
     assert chunks[1][0] == 7
-    decoder, data, parts = StreamDecoder(make_scratch(), LIMITS), b"".join(chunks), None
+    decoder = StreamDecoder(make_scratch(), LIMITS)
+    data = b"".join(chunks)
+    parts = None
     while parts is None:
         room = decoder.get_buffer()
         piece, data = data[: len(room)], data[len(room) :]

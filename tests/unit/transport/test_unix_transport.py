@@ -1,4 +1,4 @@
-"""The local traffic_class: the contract over unix sockets, with and without an arena, and what only they do."""
+"""The transport contract over unix sockets, with and without an arena, and what only they do."""
 
 from __future__ import annotations
 
@@ -458,7 +458,8 @@ async def test_whoever_does_not_say_who_he_is_is_turned_away(
     peers: Peers, directory: Path, stranger
 ) -> None:
     b, inbox = await peers.start("b.1")
-    silent, gone = stranger(directory / "b.1.u"), stranger(directory / "b.1.u")
+    silent = stranger(directory / "b.1.u")
+    gone = stranger(directory / "b.1.u")
     gone.socket.close()
     while await silent.read():
         pass
@@ -470,7 +471,8 @@ async def test_a_peer_that_comes_again_has_a_link_beside_the_dying_one(
     peers: Peers, directory: Path, stranger
 ) -> None:
     b, inbox = await peers.start("b.1")
-    first, second = stranger(directory / "b.1.u"), stranger(directory / "b.1.u")
+    first = stranger(directory / "b.1.u")
+    second = stranger(directory / "b.1.u")
     for one in (first, second):
         await one.say(frames.HELLO, *HELLO)
         await one.write(GOOD)
@@ -532,7 +534,8 @@ async def test_a_slow_reader_costs_its_sender_what_was_sent_and_nothing_is_lost(
         answered[0].send(Record(b"small"))
     await asyncio.sleep(0)
     assert 62 * MIB < answered[0].count_queued_bytes() <= 64 * (MIB + 10)
-    decoder, headers = StreamDecoder(make_scratch(), frames.LIMITS), []
+    decoder = StreamDecoder(make_scratch(), frames.LIMITS)
+    headers = []
     while len(headers) < 128:
         room = decoder.get_buffer()
         data = await slow.read(len(room))
@@ -618,8 +621,10 @@ async def test_no_record_of_a_thread_gets_into_what_the_socket_has_taken_half_of
     peers: Peers,
 ) -> None:
     link, _, at_b = await connected(peers)
-    pipe, said = link.connection, []
-    keep, send = pipe._add_to_backlog, pipe._send
+    pipe = link.connection
+    said = []
+    keep = pipe._add_to_backlog
+    send = pipe._send
     thread = threading.Thread(target=lambda: said.append(link.send_now(Record(b"thread"))))
 
     def send_half(data: bytes) -> int:
@@ -634,7 +639,8 @@ async def test_no_record_of_a_thread_gets_into_what_the_socket_has_taken_half_of
         pipe._add_to_backlog = keep
         keep(*what)
 
-    pipe._send, pipe._add_to_backlog = send_half, keep_late
+    pipe._send = send_half
+    pipe._add_to_backlog = keep_late
     await asyncio.sleep(0.001)
     link.send(Record(b"in two parts"))
     await at_b.until_count(2)

@@ -1,4 +1,4 @@
-"""Sockets: the contract over ipc and tcp. What needs other processes or raw bytes is in tests/integration."""
+"""The transport contract over ipc and tcp. Tests with other processes are in `integration`."""
 
 from __future__ import annotations
 
@@ -117,7 +117,8 @@ async def test_one_transport_is_reached_by_ipc_from_its_folder_and_by_tcp_from_e
     for name, text in texts.items():
         made[name] = ZmqTransport(f"{name}.1", text, SETTINGS), Inbox()
         await made[name][0].start(made[name][1])
-    (b, at_b), reached = made["b"], {}
+    (b, at_b) = made["b"]
+    reached = {}
     ipc, tcp = parse_all(b.address)
     assert (str(ipc), tcp.key) == (f"ipc://{directory}/b", KEYS.public)
     for name in ("a", "elsewhere/c"):
@@ -141,7 +142,8 @@ async def test_one_transport_is_reached_by_ipc_from_its_folder_and_by_tcp_from_e
 async def test_a_socket_that_dials_has_encrypted_and_plain_connections_at_once(
     directory: Path,
 ) -> None:
-    a, at_a = ZmqTransport("a.1", f"ipc://{directory}/a", SETTINGS), Inbox()
+    a = ZmqTransport("a.1", f"ipc://{directory}/a", SETTINGS)
+    at_a = Inbox()
     await a.start(at_a)
     others = []
     for number, text in enumerate(
@@ -167,7 +169,7 @@ async def test_a_port_is_one_of_the_range_and_a_full_range_is_named() -> None:
         made = [ZmqTransport(f"a.{n}", "tcp://127.0.0.1:0", settings) for n in range(5)]
         started = 0
         words = rf"cannot bind 127\.0\.0\.1: none of the 4 ports {low} to {low + 3} is free"
-        with pytest.raises(ConfigError, match=words):  # noqa: PT012 - how many are free is not known
+        with pytest.raises(ConfigError, match=words):  # noqa: PT012 - unknown how many are free
             for transport in made:
                 await transport.start(Inbox())
                 started += 1

@@ -133,7 +133,8 @@ def test_other_types_are_pickled_and_keep_their_types(value: Any) -> None:
 
 
 def test_large_bytes_lie_beside_the_body_uncopied() -> None:
-    data, mutable = bytes(70_000), bytearray(70_000)
+    data = bytes(70_000)
+    mutable = bytearray(70_000)
     body, buffers = codec.encode([data, {"k": mutable}])
     assert buffers[0] is data
     assert buffers[1] is mutable
@@ -198,7 +199,8 @@ WRAPS: dict[str, Callable[[Any], Any]] = {
 @pytest.mark.parametrize("pickle", [True, False])
 @pytest.mark.parametrize("wrap", WRAPS.values(), ids=WRAPS)
 def test_deep_values_arrive_or_are_refused_by_the_sender(wrap: Any, pickle: bool) -> None:
-    arrived, refused = set(), []
+    arrived = set()
+    refused = []
     for depth in (3, 15, 16, 17, 40, 100, 220, 300, 480, 700, 1020, 1030, 3000, 20_000):
         value = _nested(depth, wrap)
         try:
@@ -233,7 +235,8 @@ def test_bodies_that_go_too_deep_are_refused() -> None:
 
 
 def test_no_reference_leads_to_what_can_be_hashed_at_length() -> None:
-    pair, again = msgpack.ExtType(2, msgpack.packb([1, 2])), msgpack.ExtType(12, bytes(4))
+    pair = msgpack.ExtType(2, msgpack.packb([1, 2]))
+    again = msgpack.ExtType(12, bytes(4))
     with pytest.raises(WireError, match="a reference to nothing"):
         codec.decode(msgpack.packb([pair, again]))
 
@@ -263,7 +266,8 @@ def test_what_cannot_be_pickled_is_named_with_its_place() -> None:
 
 
 def test_arguments_come_out_as_they_went_in() -> None:
-    args, kwargs = (1, "x", (2,), [3]), {"lr": 0.1}
+    args = (1, "x", (2,), [3])
+    kwargs = {"lr": 0.1}
     body, buffers = codec.encode_arguments(args, kwargs)
     assert codec.decode_arguments(body, buffers) == (list(args), kwargs)
     assert codec.decode_arguments(*codec.encode_arguments(())) == ([], {})

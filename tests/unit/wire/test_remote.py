@@ -63,7 +63,9 @@ class Telling(Exception):
 
     def __init__(self, message: str, reason: object) -> None:
         super().__init__(message)
-        self.message, self.reason, self.rank = message, reason, 77
+        self.message = message
+        self.reason = reason
+        self.rank = 77
 
 
 class Shadowing(Exception):

@@ -169,7 +169,8 @@ def test_arrays_of_objects_and_subclasses_are_pickled() -> None:
 @pytest.mark.parametrize(
     "scalar",
     [numpy.float32(1.5), numpy.float64(2), numpy.int8(-3), numpy.bool_(True), numpy.complex64(1j),
-     numpy.datetime64("2024-01-01"), numpy.timedelta64(5, "s"), numpy.str_("x"), numpy.bytes_(b"y")],
+     numpy.datetime64("2024-01-01"), numpy.timedelta64(5, "s"), numpy.str_("x"),
+     numpy.bytes_(b"y")],
     ids=repr,
 )  # fmt: skip
 def test_numpy_scalars_keep_their_type(scalar: Any) -> None:

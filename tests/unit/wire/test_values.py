@@ -1,4 +1,4 @@
-"""What arrives is what `pickle` would have made of it: types, values, and which parts are one object."""
+"""A value arrives as after `pickle`: the same types and values, and the same shared parts."""
 
 from __future__ import annotations
 
@@ -60,7 +60,8 @@ PARTS = [
 @st.composite
 def shared(draw: st.DrawFn) -> Any:
     """A value in which some parts stand several times, some of them inside of others."""
-    numbers, kinds = st.integers(0, 30), st.sampled_from(PARTS)
+    numbers = st.integers(0, 30)
+    kinds = st.sampled_from(PARTS)
     pool = [draw(kinds)(draw(numbers)) for _ in range(draw(st.integers(1, 3)))]
     for _ in range(draw(st.integers(1, 4))):
         picked = draw(st.lists(st.sampled_from(range(len(pool))), min_size=1, max_size=4))
@@ -71,7 +72,7 @@ def shared(draw: st.DrawFn) -> Any:
 
 
 def _assert_alike(one: Any, other: Any, twins: dict[int, int]) -> None:
-    """Equal in type and value all the way down, and where one is a single object so is the other."""
+    """Compare types and values at every depth, and which parts are one and the same object."""
     assert type(one) is type(other)
     if one is None or isinstance(one, int | float | str | bytes):
         assert one == other

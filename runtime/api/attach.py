@@ -1,7 +1,8 @@
-"""Makes a program (script, REPL, notebook) a peer of a job that runs.
+"""Make a program, such as a script or a notebook, a peer of a running job.
 
-The program asks an agent at the door to be let in, and runs a node with what it is told. It belongs to the job while
-that visit lasts: so the agent hears of its death, and it of the job's end.
+The program asks an agent's admin endpoint for a worker's identity, and runs a node with it. It
+belongs to the job for as long as that connection lasts. So the agent learns of the program's death,
+and the program of the job's end.
 """
 
 from __future__ import annotations
@@ -33,69 +34,81 @@ from runtime.worker.identity import set_identity
 from runtime.worker.node import Node
 from runtime.worker.node_thread import NodeThread
 
-_REACH_S = 5.0
-_EXPORTS_S = 1.0
-"""Calls to a program wait so long, unless it uses the job before: it may export methods in its next lines."""
+_REACH_TIMEOUT_S = 5.0
+_EXPORT_DELAY_S = 1.0
+"""The delay before a program accepts calls, so that it can export methods first.
+
+The delay ends early when the program uses the job.
+"""
 
 
 class Attachment:
-    """This program's part in `job`, on a thread of its own. `owner`: it has started the job as its driver."""
+    """This program's membership in a job, kept up by a thread of its own.
+
+    `owner` is true if the program has started the job as its driver.
+    """
 
     def __init__(self, job: JobRecord, *, owner: bool) -> None:
-        self._job, self._owner = job, owner
-        self._peer = futures.SafeFuture[NodeThread]()
-        self._life = LoopThread(self._live(), "runtime-attachment")
+        self._job = job
+        self._is_owner = owner
+        self._node_thread = futures.SafeFuture[NodeThread]()
+        self._thread = LoopThread(self._stay_attached(), "runtime-attachment")
 
     @property
-    def over(self) -> bool:
-        """The program is no peer any more, or could not become one."""
-        return self._life.future.done()
+    def has_ended(self) -> bool:
+        """Tell whether the program has stopped being a peer, or has failed to become one."""
+        return self._thread.future.done()
 
-    def settle(self) -> None:
-        """Wait until the program is a peer, or cannot be one."""
-        futures.wait_for_any([self._peer, self._life.future])
+    def wait_until_attached(self) -> None:
+        """Wait until the program is a peer, or has failed to become one."""
+        futures.wait_for_any([self._node_thread, self._thread.future])
 
-    def use(self) -> None:
-        """Before the program calls others: `take_calls`, or raise why it is no peer."""
-        self.settle()
-        if self.over:
-            self._life.result()
-        self.take_calls()
+    def prepare_for_calls(self) -> None:
+        """Get ready to call others and to be called. Raise the reason if the program is no peer."""
+        self.wait_until_attached()
+        if self.has_ended:
+            self._thread.result()
+        self.accept_calls()
 
-    def take_calls(self) -> None:
+    def accept_calls(self) -> None:
         """Let others call the program from now on, if it is a peer."""
         with suppress(Closed, TimeoutError):
-            peer = self._peer.result(0)
-            peer.call_soon(peer.node.join_later, 0)
+            node_thread = self._node_thread.result(0)
+            node_thread.call_soon(node_thread.node.join_later, 0)
 
     def close(self) -> None:
-        """Leave the job. What waits for it in this program raises `Closed`."""
-        self._life.cancel()
+        """Leave the job. Whatever waits for the job in this program then raises `Closed`."""
+        self._thread.cancel()
 
-    async def _live(self) -> None:
+    async def _stay_attached(self) -> None:
+        """Attach, stay until the job ends, and then raise why the job can no longer be used."""
         try:
             host = await self._choose_host()
-            if mismatch := self._job.describe_mismatch(host.name):
+            mismatch = self._job.describe_mismatch(host.name)
+            if mismatch:
                 raise MisuseError(mismatch)
-            async with connect_admin(host) as ask:
-                await self._take_part(host, ask)
+            async with connect_admin(host) as admin:
+                await self._run_node(host, admin)
             raise Closed(f"job {self._job.job_id} has ended")
         except Exception as error:
             context.start_on_first_use(None, str(error))
             raise
 
-    async def _take_part(self, host: JobHost, ask: AdminConnection) -> None:
-        """Be a peer for as long as the job has an agent on the visited host."""
+    async def _run_node(self, host: JobHost, admin: AdminConnection) -> None:
+        """Run a node for as long as the job has an agent on `host`."""
         is_here = jobs.is_here(host)
         name = host.name if is_here else socket.gethostname()
-        told = await ask("attach", host=name, owner=self._owner)
-        if "spec" not in told:
+        answer = await admin("attach", host=name, owner=self._is_owner)
+        if "spec" not in answer:
             return
-        spec = pickle.loads(told["spec"])
+        spec = pickle.loads(answer["spec"])
         with ExitStack() as stack:
-            peer = self._start(spec, stack) if is_here else self._start_elsewhere(spec, host, stack)
-            self._peer.set_result(peer)
-            await wait_until_gone(ask)
+            if is_here:
+                node_thread = self._start_node(spec, stack)
+            else:
+                node_thread = self._start_node_off_host(spec, host, stack)
+            self._node_thread.set_result(node_thread)
+            await wait_until_gone(admin)
 
     async def _choose_host(self) -> JobHost:
         """Return the host to attach at: this machine, if it has an agent of the job."""
@@ -103,32 +116,39 @@ class Attachment:
             return await find_admin_host(self._job)  # it tries this machine first
         return next(filter(jobs.is_here, self._job.hosts), self._job.hosts[0])
 
-    def _start(self, spec: WorkerSpec, stack: ExitStack) -> NodeThread:
-        stack.callback(sys.setswitchinterval, sys.getswitchinterval())  # a node changes these two
+    def _start_node(self, spec: WorkerSpec, stack: ExitStack) -> NodeThread:
+        """Start the program's node, and put on `stack` what undoes that."""
+        # A node changes these two settings of the interpreter.
+        stack.callback(sys.setswitchinterval, sys.getswitchinterval())
         stack.callback(gc.set_threshold, *gc.get_threshold())
         by_value.enable(program=True)
         # As in a worker, `env` holds the variables of the start: later groups get what has changed.
         set_identity(replace(spec, env=dict(os.environ)))
         stack.callback(set_identity, None)
-        peer = NodeThread(partial(Node.from_spec, spec))
-        stack.callback(peer.stop, leave=False)
-        peer.start()
-        peer.call_soon(peer.node.join_later, _EXPORTS_S)
-        return peer
+        node_thread = NodeThread(partial(Node.from_spec, spec))
+        stack.callback(node_thread.stop, leave=False)
+        node_thread.start()
+        node_thread.call_soon(node_thread.node.join_later, _EXPORT_DELAY_S)
+        return node_thread
 
-    def _start_elsewhere(self, spec: WorkerSpec, host: JobHost, stack: ExitStack) -> NodeThread:
-        """On a machine that is no host of the job: by TCP alone, if the job lets it in."""
+    def _start_node_off_host(self, spec: WorkerSpec, host: JobHost, stack: ExitStack) -> NodeThread:
+        """Start a node that uses only TCP, on a machine that is no host of the job.
+
+        Raise `MisuseError` if the job does not accept connections from this machine.
+        """
         with suppress(OSError, StopIteration, RuntimeFault):
-            first = next(at for at in parse_all(spec.agent_address) if at.scheme == "tcp")
-            address = find_source_address(first.target)
+            agent_addresses = parse_all(spec.agent_address)
+            tcp_address = next(address for address in agent_addresses if address.scheme == "tcp")
+            address = find_source_address(tcp_address.target)
             if address in spec.accept_from or not spec.accept_from:
                 folder = choose_job_dir(os.urandom(4).hex(), os.environ)
                 make_job_dir(folder)
                 stack.callback(remove_job_dir, folder)
-                own = replace(spec, address=f"ipc://{folder}/0", host_address=address, arena=None)
-                peer = self._start(own, stack)
-                peer.run(peer.node.control.list_members(), _REACH_S)
-                return peer
+                spec = replace(spec, address=f"ipc://{folder}/0", host_address=address, arena=None)
+                node_thread = self._start_node(spec, stack)
+                # A first request shows whether the job can really be reached.
+                node_thread.run(node_thread.node.control.list_members(), _REACH_TIMEOUT_S)
+                return node_thread
         raise MisuseError(
             f"the workers of job {self._job.job_id} cannot be called from this machine; "
             f"run the program on {host.machine}, with runtime.attach({self._job.job_id!r}). "

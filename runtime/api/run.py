@@ -1,7 +1,8 @@
-"""Jobs from Python: `start`, `attach`, `JobSpec.submit`, and the `Run` that they give.
+"""Start jobs and attach to them from Python, and control them through a `Run`.
 
-A `Run` composes three things: the launch, if this program owns the job (`api/start.py`); the program as a peer
-(`api/attach.py`); and the questions that the commands ask, too (`launcher/job_client.py`).
+A `Run` joins three parts. `start.py` runs the launcher, if this program owns the job. `attach.py`
+makes the program a peer that can call workers. `launcher/job_client.py` asks for status and logs,
+as it does for the commands.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 from runtime.api.attach import Attachment
-from runtime.api.start import STOP_REASON, Launching
+from runtime.api.start import STOP_REASON, BackgroundLaunch
 from runtime.base import program
 from runtime.base.loop_thread import LoopThread
 from runtime.calls import context, unfinished
@@ -50,12 +51,12 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_LOOK_S = 0.05
-_LINES_AHEAD = 100_000
+_POLL_S = 0.05
+_MAX_UNREAD_LINES = 100_000
 
 
-class _Slot:
-    """A process has one node, so it is a peer of one job at a time: `run`'s."""
+class _CurrentRun:
+    """The `Run` that has made this process a peer. A process has one node, and so one such job."""
 
     lock = threading.RLock()
     run: Run | None = None
@@ -64,40 +65,46 @@ class _Slot:
 def start(
     job: JobSpec, hosts: str | Sequence[str] | None = None, name: str | None = None, **options: Any
 ) -> Run:
-    """Start the job with this program as its actor `driver-0`. Returns when the workers are being started.
+    """Start a job with this program as its driver, and return its `Run`.
 
-    `hosts`: as `--hosts`, text or list. `options`: the launcher's (`log_dir=`, `timeout=`, `ssh_args=`, …); `output=False`:
-    print nothing; `on_event=`: a callback for each `Event`. The job stays until `wait()`, `stop()`, the end of the `with`
-    block or of the program, unless it fails.
+    The program becomes the actor `driver-0`. The call returns when the workers are being started.
+    The job lasts until it fails, until `wait()` or `stop()`, or until the end of the `with` block
+    or of the program.
 
-    Raises `ConfigError` for a job that cannot be planned, `RuntimeFault` naming hosts that cannot be used, `MisuseError`
-    while this program is a peer of another job.
+    `hosts` is a text as for `--hosts`, or a list. `options` are the launcher's flags, such as
+    `log_dir=`, `timeout=` and `ssh_args=`. `output=False` prints nothing. `on_event=` takes a
+    function that is called for each event.
+
+    Raise `ConfigError` if the job cannot be planned, and `RuntimeFault` if hosts cannot be used.
+    Raise `MisuseError` while this program is a peer of another job.
     """
     if options.get("detach"):
         raise MisuseError(
             "a job that this program drives ends with it; use job.submit(detach=True)"
         )
-    with _Slot.lock:
-        _refuse_second()
+    with _CurrentRun.lock:
+        _refuse_second_job()
         program.watch_exit()
-        launch = Launching(job, name, {"hosts": hosts, **options}, driven=True)
-        run = Run(launch.run.job, launch)
+        launch = BackgroundLaunch(job, name, {"hosts": hosts, **options}, driven=True)
+        run = Run(launch.launcher.job, launch)
         try:
             run._attach()
         except BaseException:
             run.stop(force=True)
             raise
-        atexit.unregister(_at_exit)
-        atexit.register(_at_exit)  # later than the launch's own, so it runs first
+        # Exit handlers run in reverse order, and this one must run before that of the launch.
+        atexit.unregister(_finish_at_exit)
+        atexit.register(_finish_at_exit)
     return run
 
 
 def attach(job_id: str | None = None) -> Run:
-    """Make this program a peer of a job of this user's: by id, the beginning of one, or name; None: the newest that runs.
+    """Make this program a peer of one of the user's jobs, and return its `Run`.
 
-    Raises `MisuseError` when there is no such job, and while this program is a peer of another one.
+    `job_id` is a job's id, the beginning of an id, or a name. None means the newest job that runs.
+    Raise `MisuseError` if there is no such job, or while this program is a peer of another.
     """
-    run = Run(_blocking(job_client.find_job(job_id)))
+    run = Run(_run_blocking(job_client.find_job(job_id)))
     if job_id is None and run.status().exit_code is not None:
         raise MisuseError(f"no job of this user's runs; the newest, {run.job_id}, has ended")
     run._attach()
@@ -107,19 +114,19 @@ def attach(job_id: str | None = None) -> Run:
 async def start_async(
     job: JobSpec, hosts: str | Sequence[str] | None = None, name: str | None = None, **options: Any
 ) -> Run:
-    """`start`, while this event loop goes on. If it is cancelled, the job is stopped."""
-    return await _unless_cancelled(partial(start, job, hosts, name, **options))
+    """Do `start` without blocking the event loop. Cancelling it stops the job."""
+    return await _make_run_on_thread(partial(start, job, hosts, name, **options))
 
 
 async def attach_async(job_id: str | None = None) -> Run:
-    """`attach`, while this event loop goes on."""
-    return await _unless_cancelled(partial(attach, job_id))
+    """Do `attach` without blocking the event loop."""
+    return await _make_run_on_thread(partial(attach, job_id))
 
 
 def submit(job: JobSpec, name: str | None, blocking: bool, **options: Any) -> int | Run:
-    """See `JobSpec.submit`."""
-    launch = Launching(job, name, options, driven=False)
-    run = Run(launch.run.job, None if launch.run.options.detach else launch)
+    """Run a job that this program does not drive. This implements `JobSpec.submit`."""
+    launch = BackgroundLaunch(job, name, options, driven=False)
+    run = Run(launch.launcher.job, None if launch.launcher.options.detach else launch)
     if not blocking:
         return run
     with run:
@@ -135,16 +142,20 @@ def submit(job: JobSpec, name: str | None, blocking: bool, **options: Any) -> in
 
 
 class Run:
-    """A job that runs, or has ended. Any thread may use it; what blocks has an `…_async` twin.
+    """The handle on a job that runs or has ended.
 
-    As a context manager (also `async with`) it stops a job that this program owns, and leaves any other running. It raises
-    `WorkerFailureError` if an own job had failed and neither `wait` nor `stop` has told so.
+    Any thread may use it, and each method that blocks has an `…_async` variant. Leaving its `with`
+    or `async with` block stops a job that this program owns, and leaves any other job running. If
+    an owned job has failed and neither `wait` nor `stop` has returned that, the block raises
+    `WorkerFailureError`.
     """
 
-    def __init__(self, job: JobRecord, launch: Launching | None = None) -> None:
-        self._job, self._launch, self._pid = job, launch, os.getpid()
+    def __init__(self, job: JobRecord, launch: BackgroundLaunch | None = None) -> None:
+        self._job = job
+        self._launch = launch
+        self._pid = os.getpid()
         self._attachment: Attachment | None = None
-        self._told: report.Outcome | None = None
+        self._returned_outcome: report.Outcome | None = None
         """The outcome, once `wait` or `stop` has given it to the program."""
 
     def __repr__(self) -> str:
@@ -152,94 +163,127 @@ class Run:
 
     @property
     def job_id(self) -> str:
-        """For `attach` and the commands."""
+        """Return the job's id, which `attach` and the commands take."""
         return self._job.job_id
 
     @property
     def outcome(self) -> report.Outcome | None:
-        """How the job ended; None while it runs. Of another program's job it is known after `wait` or `stop`."""
-        launch = self._launch
-        return launch.ended.result() if launch and launch.ended.done() else self._told
+        """Return how the job has ended, or None while it runs.
+
+        For a job of another program, this is known only after `wait` or `stop`.
+        """
+        if self._launch is not None and self._launch.ended.done():
+            return self._launch.ended.result()
+        return self._returned_outcome
 
     def group(self, role: str) -> RoleGroup:
-        """The workers of a role, to be called. Raises `MisuseError` where they cannot be reached from, saying where to run
-        the program; after the job's end `WorkerFailureError` or `Closed`."""
+        """Return the workers of a role, so that they can be called.
+
+        Raise `MisuseError` if they cannot be reached from this machine. After the job's end, raise
+        `WorkerFailureError` or `Closed`.
+        """
         self._raise_failure()
         if self.outcome is not None:
             raise Closed(f"job {self.job_id} has ended: {self.outcome.summary}")
-        (self._attachment or self._attach()).use()
+        attachment = self._attachment or self._attach()
+        attachment.prepare_for_calls()
         return RoleGroup(role)
 
     def status(self) -> JobStatus:
-        """The job's stage and, while it runs, its workers."""
-        return _blocking(self.status_async())
+        """Return the job's stage and, while it runs, the state of its workers."""
+        return _run_blocking(self.status_async())
 
     async def status_async(self) -> JobStatus:
-        seen = await job_client.query_state(self._job)
-        if (
-            isinstance(seen, MissingJob) and self.outcome is not None
-        ):  # it could not be written down
-            seen = EndedJob(self.outcome, 0.0)
-        return seen if isinstance(seen, JobStatus) else build_ended_status(self._job, seen)
+        """Do `status` without blocking the event loop."""
+        state = await job_client.query_state(self._job)
+        if isinstance(state, JobStatus):
+            return state
+        if isinstance(state, MissingJob) and self.outcome is not None:
+            # The hosts could not write the outcome down, but this program knows it.
+            state = EndedJob(self.outcome, 0.0)
+        return build_ended_status(self._job, state)
 
     def logs(
         self, role: str | None = None, rank: int | None = None, follow: bool = False
     ) -> Iterator[str]:
-        """The lines that workers have printed, with their prefix; `follow`: until the job ends, as in `wait`. If a host cannot be asked,
-        a `RuntimeFault` follows the lines of the others."""
-        with closing(self._lines(role, rank, follow)) as lines:
+        """Yield the lines that workers have printed, each with its prefix.
+
+        With `follow`, go on until the job ends. If a host cannot be asked, raise `RuntimeFault`
+        after the lines of the other hosts.
+        """
+        _run_blocking(self._check_role(role))
+        with closing(self._poll_lines(role, rank, follow)) as lines:
             for line in lines:
                 if line is None:
-                    time.sleep(_LOOK_S)
+                    time.sleep(_POLL_S)
                 else:
                     yield line
 
     async def logs_async(
         self, role: str | None = None, rank: int | None = None, follow: bool = False
     ) -> AsyncIterator[str]:
-        with closing(self._lines(role, rank, follow)) as lines:
+        """Do `logs` without blocking the event loop."""
+        await self._check_role(role)
+        with closing(self._poll_lines(role, rank, follow)) as lines:
             for line in lines:
-                await asyncio.sleep(_LOOK_S if line is None else 0)
-                if line is not None:
+                if line is None:
+                    await asyncio.sleep(_POLL_S)
+                else:
+                    await asyncio.sleep(0)  # Other tasks run between the lines of a long log.
                     yield line
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for the job's end and give its exit code; the job does not stay for this program meanwhile. One without
-        driver roles runs until it fails or is stopped. Raises `Timeout`; the job goes on then, as it does after Ctrl-C."""
-        return _blocking(self.wait_async(timeout))
+        """Wait until the job has ended, and return its exit code.
+
+        Meanwhile this program does not keep the job alive. A job without driver roles runs until it
+        fails or is stopped. After `Timeout`, and after Ctrl-C, the job goes on.
+        """
+        return _run_blocking(self.wait_async(timeout))
 
     async def wait_async(self, timeout: float | None = None) -> int:
+        """Do `wait` without blocking the event loop."""
         try:
-            with self._awaiting_end():
+            with self._let_job_end():
                 async with asyncio.timeout(timeout):
-                    self._told = self.outcome or await self._end()
+                    self._returned_outcome = self.outcome or await self._wait_for_outcome()
         except TimeoutError:
             raise Timeout(
                 f"job {self.job_id} has not ended within {timeout} s", timeout or 0
             ) from None
         await self._leave()
-        return self._told.code
+        return self._returned_outcome.code
 
     def stop(self, force: bool = False) -> int:
-        """End the job, whoever started it, and give its exit code: 143 unless it had ended. Workers have the shutdown
-        timeout; `force` kills them at once."""
-        return _blocking(self.stop_async(force))
+        """Stop the job, whoever has started it, and return its exit code.
+
+        The code is 143 unless the job had ended before. Workers get the shutdown timeout to end, or
+        are killed at once with `force`.
+        """
+        return _run_blocking(self.stop_async(force))
 
     async def stop_async(self, force: bool = False) -> int:
+        """Do `stop` without blocking the event loop."""
         self._refuse_forked()
         if self._launch is not None:
             self._launch.stop(force=force)
         elif self.outcome is None:
-            left = await job_client.stop(self._job, STOP_REASON, force=force)
-            if lines := [f"{host}: {word}" for host, words in left.items() for word in words]:
+            problems_by_host = await job_client.stop(self._job, STOP_REASON, force=force)
+            lines = []
+            for host, problems in problems_by_host.items():
+                lines += [f"{host}: {problem}" for problem in problems]
+            if lines:
                 raise RuntimeFault("\n".join(lines))
         return await self.wait_async()
 
     def restart(self, role: str | None = None) -> None:
-        """Start the workers of a role (None: of all roles) anew; later calls reach the new ones. It uses up no restart."""
-        _blocking(self.restart_async(role))
+        """Restart the workers of a role, or of all roles.
+
+        Later calls reach the new workers. This does not count against the role's restarts.
+        """
+        _run_blocking(self.restart_async(role))
 
     async def restart_async(self, role: str | None = None) -> None:
+        """Do `restart` without blocking the event loop."""
         await self._check_role(role)
         await job_client.restart(self._job, role)
 
@@ -248,66 +292,74 @@ class Run:
 
     def __exit__(self, *raised: Any) -> None:
         if os.getpid() == self._pid:  # a forked child may leave the block, too
-            _blocking(self.__aexit__(*raised))
+            _run_blocking(self.__aexit__(*raised))
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._launch is None or self._told is not None:
+        if self._launch is None or self._returned_outcome is not None:
             return await self._leave()
         try:
-            # A driver that leaves its block without an error has finished the job, once its calls are.
-            is_finished = self._launch.run.options.driven and not program.is_failure(error)
+            # A driver that leaves its block without an error has finished the job, provided that
+            # its open calls finish, too.
+            is_finished = self._launch.launcher.options.driven and not program.is_failure(error)
             if is_finished and self._is_peer:
                 with suppress(Closed, MisuseError):  # the job has ended meanwhile
                     is_finished = await run_with_client_async(self._finish_calls)
             self._launch.stop(0 if is_finished else STOPPED)
             await self.wait_async()
         finally:
-            self._launch.stop(force=True)  # a second Ctrl-C
-        # An error of the program's own is not replaced.
+            self._launch.stop(force=True)  # This matters only after a second Ctrl-C.
+        # The job's failure explains a failed call better, but must not hide other errors.
         if error is None or (isinstance(error, RuntimeFault) and kind is not WorkerFailureError):
             self._raise_failure()
 
-    # -- inside -------------------------------------------------------------------------------
-
     @property
     def _is_peer(self) -> bool:
-        return self._attachment is not None and not self._attachment.over and self.outcome is None
+        """Tell whether this `Run` connects the program to a job that still runs."""
+        return (
+            self._attachment is not None and not self._attachment.has_ended and self.outcome is None
+        )
 
     async def _finish_calls(self, control: ControlClient, *, at_exit: bool = False) -> bool:
-        """Wait for the program's open calls. If some are cut off, return False and fail the program."""
+        """Await the program's calls. If any is cut off, fail the program and return False."""
         timeout_s = self._job.shutdown_timeout_s
         endpoint = context.get_current().endpoint
         cause = f"the call was cut off, since its job was ended after {timeout_s:g} s"
-        late = await unfinished.finish_calls(
+        cut_off = await unfinished.finish_calls(
             endpoint, control.roles(), timeout_s, cause, at_exit=at_exit
         )
-        if late:
-            calls = unfinished.describe_calls(late)
+        if cut_off:
+            calls = unfinished.describe_calls(cut_off)
             problem = (
                 f"the end of job {self.job_id} has cut off {calls} after {timeout_s:g} s: wait "
                 "for a call's result first, or cancel a call that never ends"
             )
             logger.warning("%s", problem)
             program.fail_at_exit(problem)
-        return not late
+        return not cut_off
 
     def _attach(self) -> Attachment:
-        with _Slot.lock:
-            if (first := self._first)._is_peer:
-                assert first._attachment is not None
-                return first._attachment  # borrowed: only `first` closes it
+        """Make the program a peer of the job, unless it is one already."""
+        with _CurrentRun.lock:
+            attached_run = self._attached_run
+            if attached_run._is_peer:
+                assert attached_run._attachment is not None
+                return attached_run._attachment  # It is borrowed: only that `Run` closes it.
             if self._attachment is None:
-                _refuse_second()
-                owner = self._launch is not None and self._launch.run.options.driven
-                self._attachment, _Slot.run = Attachment(self._job, owner=owner), self
-                self._attachment.settle()
+                _refuse_second_job()
+                owner = self._launch is not None and self._launch.launcher.options.driven
+                self._attachment = Attachment(self._job, owner=owner)
+                _CurrentRun.run = self
+                self._attachment.wait_until_attached()
             return self._attachment
 
     async def _leave(self) -> None:
-        self._first._told = self._told or self._first._told
+        """Stop being a peer of the job, and free the node."""
+        self._attached_run._returned_outcome = (
+            self._returned_outcome or self._attached_run._returned_outcome
+        )
         if self._attachment is not None:
             await asyncio.to_thread(self._attachment.close)
             self._attachment = None
@@ -316,19 +368,23 @@ class Run:
             gc.collect()
 
     @contextmanager
-    def _awaiting_end(self) -> Iterator[None]:
+    def _let_job_end(self) -> Iterator[None]:
+        """Let the job end while the program waits in this block, and accept calls meanwhile."""
         self._refuse_forked()
         if self._attachment is not None:
-            self._attachment.take_calls()
-        launch = self._launch or self._first._launch
+            self._attachment.accept_calls()
+        launch = self._launch or self._attached_run._launch
         with launch.let_end() if launch else nullcontext():
             yield
 
     @property
-    def _first(self) -> Run:
-        """A program may attach to a job whose peer it is already: this is the `Run` that made it one."""
-        first = _Slot.run
-        if first and first._job.peer == self._job.peer and first._pid == self._pid:
+    def _attached_run(self) -> Run:
+        """Return the `Run` that has made the program a peer of this job, or else this one.
+
+        They differ if the program attaches to a job of which it is a peer already.
+        """
+        attached_run = _CurrentRun.run
+        if first and attached_run._job.peer == self._job.peer and attached_run._pid == self._pid:
             return first
         return self
 
@@ -338,84 +394,102 @@ class Run:
                 f"this Run belongs to process {self._pid}, from which this one was forked"
             )
 
-    async def _end(self) -> report.Outcome:
-        if self._launch and (outcome := await asyncio.wrap_future(self._launch.ended)):
-            return outcome
+    async def _wait_for_outcome(self) -> report.Outcome:
+        """Wait for the outcome: from our own launcher if there is one, else from the hosts."""
+        if self._launch is not None:
+            outcome = await asyncio.wrap_future(self._launch.ended)
+            if outcome is not None:
+                return outcome
         end = await job_client.wait_for_end(self._job)
         if isinstance(end, EndedJob):
             return end.outcome
-        return report.Outcome(HOST_LOST, "lost a host", self.job_id, detail=end.reason)
+        return report.Outcome(
+            HOST_LOST, "lost a host", self.job_id, detail=end.reason, quorum_lost=end.quorum_lost
+        )
 
     def _raise_failure(self) -> None:
-        end = self.outcome
-        if end is not None and end.detail.startswith("QuorumLost"):
-            raise QuorumLost(f"job {self.job_id}: {end.detail}")
-        if end is not None and (end.failures or end.code not in (0, STOPPED)):
-            failures = [
-                Failure(f.role, f.rank, f.host, f.cause, tuple(f.last_lines)) for f in end.failures
-            ]
-            trace = end.failures[0].error.get("traceback", "") if end.failures else ""
-            raise WorkerFailureError(
-                f"job {self.job_id} {end.summary}: {end.reason}\n{trace}".rstrip(), failures
-            )
+        """Raise `QuorumLost` or `WorkerFailureError` if the job is known to have failed."""
+        outcome = self.outcome
+        if outcome is None:
+            return
+        if outcome.quorum_lost:
+            raise QuorumLost(f"job {self.job_id}: {outcome.detail}")
+        if not outcome.failures and outcome.code in (0, STOPPED):
+            return
+
+        failures = [
+            Failure(death.role, death.rank, death.host, death.cause, tuple(death.last_lines))
+            for death in outcome.failures
+        ]
+        message = f"job {self.job_id} {outcome.summary}: {outcome.reason}"
+        if outcome.failures:
+            message += "\n" + outcome.failures[0].error.get("traceback", "")
+        raise WorkerFailureError(message.rstrip(), failures)
 
     async def _check_role(self, role: str | None) -> None:
+        """Raise `MisuseError` if the job has no such role."""
         if role is None or role in self._job.roles:
             return
         self._job = await job_client.refresh_record(self._job)  # it may have been added
-        if role not in (roles := {*self._job.roles, *(await self.status_async()).roles}):
+        status = await self.status_async()
+        roles = {*self._job.roles, *status.roles}
+        if role not in roles:
             raise MisuseError(
-                f"the job has no role {role!r}{suggest_name(role, roles)}; it has {', '.join(sorted(roles))}"
+                f"the job has no role {role!r}{suggest_name(role, roles)}; "
+                f"it has {', '.join(sorted(roles))}"
             )
 
-    def _lines(
+    def _poll_lines(
         self, role: str | None, rank: int | None, follow: bool
     ) -> Generator[str | None, None, None]:
-        """None: there is no line at the moment."""
-        _blocking(self._check_role(role))
+        """Yield log lines without ever blocking, and None whenever no line is ready."""
         lines: deque[bytes] = deque()
-        reading = LoopThread(
-            _read(self._job, LogQuery(role, rank, lines=None), follow, lines), "runtime-logs"
-        )
+        query = LogQuery(role, rank, lines=None)
+        reader = LoopThread(_read_logs(self._job, query, follow, lines), "runtime-logs")
         try:
-            with self._awaiting_end() if follow else nullcontext():
-                while not reading.future.done() or lines:
-                    yield lines.popleft().decode(errors="backslashreplace") if lines else None
-            reading.result()
+            with self._let_job_end() if follow else nullcontext():
+                while not reader.future.done() or lines:
+                    if lines:
+                        yield lines.popleft().decode(errors="backslashreplace")
+                    else:
+                        yield None
+            reader.result()
         finally:
-            reading.cancel()
+            reader.cancel()
 
 
 JobHandle = Run
 
 
-async def _read(job: JobRecord, query: LogQuery, follow: bool, lines: deque[bytes]) -> None:
+async def _read_logs(job: JobRecord, query: LogQuery, follow: bool, lines: deque[bytes]) -> None:
+    """Append the job's log lines to `lines`, and pause while too many are unread."""
     printer = LogPrinter(
         lambda text: lines.extend(text.splitlines()), several_hosts=len(job.hosts) > 1
     )
-    silent = []
+    unreachable = []
 
     async def show(host: str, item: LogPiece | RuntimeFault) -> None:
         if isinstance(item, RuntimeFault):
-            silent.append(f"no output of {host}: {item}")
+            unreachable.append(f"no output of {host}: {item}")
         else:
             printer.show(host, item)
-        while len(lines) > _LINES_AHEAD:  # noqa: ASYNC110 - the reader is on another thread
-            await asyncio.sleep(_LOOK_S)
+        while len(lines) > _MAX_UNREAD_LINES:  # noqa: ASYNC110 - the reader is on another thread
+            await asyncio.sleep(_POLL_S)
 
     await job_client.read_logs(job, query, show, follow=follow)
     printer.end()
-    if silent:
-        raise RuntimeFault("\n".join(silent))
+    if unreachable:
+        raise RuntimeFault("\n".join(unreachable))
 
 
-def _blocking(work: Coroutine[Any, Any, T]) -> T:
+def _run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Run `work` on a thread of its own, since the caller may be inside an event loop."""
     return LoopThread(work, "runtime-question").result()
 
 
-def _at_exit() -> None:
+def _finish_at_exit() -> None:
     """Let the calls of a program that has not failed finish, before its job is stopped."""
-    run = _Slot.run
+    run = _CurrentRun.run
     if run is None or run._launch is None or run._pid != os.getpid() or not run._is_peer:
         return
     code = program.find_exit_code()
@@ -424,28 +498,32 @@ def _at_exit() -> None:
     with suppress(Closed, MisuseError):  # the job has ended meanwhile
         run_with_client(partial(run._finish_calls, at_exit=True), "asyncio.to_thread")
     # A job of groups or pipelines has no work but the program's. Any other is stopped unfinished.
-    is_the_programs = isinstance(run._launch.run.options.job, OpenJob)
-    if is_the_programs and code == 0 and program.get_failure() is None:
+    has_no_work_of_its_own = isinstance(run._launch.launcher.options.job, OpenJob)
+    if has_no_work_of_its_own and code == 0 and program.get_failure() is None:
         run._launch.stop(0)
 
 
-def _refuse_second() -> None:
-    if (run := _Slot.run) is not None and run._pid == os.getpid():
+def _refuse_second_job() -> None:
+    """Raise `MisuseError` if this process is a peer or a worker of a job already."""
+    run = _CurrentRun.run
+    if run is not None and run._pid == os.getpid():
         if run._is_peer:
             raise MisuseError(
-                f"this program is a peer of job {run.job_id} ({run._job.name}), and can be of one at a time: "
-                f"leave its `with` block, or end it with runtime.attach({run.job_id!r}).stop()"
+                f"this program is a peer of job {run.job_id} ({run._job.name}), and can be of one "
+                "at a time: leave its `with` block, or end it with "
+                f"runtime.attach({run.job_id!r}).stop()"
             )
         if run._attachment is not None:
             run._attachment.close()
     if context.get_installed() is not None or context.get_unclaimed_spec() is not None:
         raise MisuseError(
-            "this process is a worker of a job already; if its module starts a job when it is imported, put that "
-            'under `if __name__ == "__main__":`'
+            "this process is a worker of a job already; if its module starts a job when it is "
+            'imported, put that under `if __name__ == "__main__":`'
         )
 
 
-async def _unless_cancelled(make: Callable[[], Run]) -> Run:
+async def _make_run_on_thread(make: Callable[[], Run]) -> Run:
+    """Call `make` on a thread. If the caller is cancelled, close the `Run` that it returns."""
     making = asyncio.get_running_loop().run_in_executor(None, make)
     try:
         return await asyncio.shield(making)

@@ -1,4 +1,4 @@
-"""A launch that a program owns: a `Launcher` on a thread of its own, which prints as the program does."""
+"""Run a launcher on a thread of the program that owns the job, and print what the job prints."""
 
 from __future__ import annotations
 
@@ -6,23 +6,20 @@ import asyncio
 import atexit
 import logging
 import os
-import shlex
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from runtime.api.keywords import parse_keywords
 from runtime.base import futures, program
 from runtime.base.loop_thread import LoopThread
 from runtime.control.failures import STOPPED, USAGE
-from runtime.errors import ConfigError, MisuseError, RuntimeFault, suggest_name
-from runtime.job import JobSpec, raise_problems
-from runtime.launcher import per_node, slurm
+from runtime.errors import ConfigError, MisuseError, RuntimeFault
+from runtime.job import JobSpec
 from runtime.launcher.facts import gather_facts
-from runtime.launcher.flags import FLAGS_BY_NAME, Flag
-from runtime.launcher.options import PER_ROLE_FLAGS, LaunchOptions, parse_options
 from runtime.launcher.run import Launcher
 from runtime.launcher.session import LaunchEvent
 from runtime.plan import shipping
@@ -32,102 +29,108 @@ logger = logging.getLogger(__name__)
 
 STOP_REASON = "stopped by a program"
 _UNNAMED = "job"
-"""What a builder calls its job."""
-_NOT_FROM_PYTHON = (
-    "help",
-    "dry_run",
-    "json",
-    "stdin",
-    "job_file",
-    "entry_text",
-    "module",
-    "no_python",
-    "nnodes",
-    *PER_ROLE_FLAGS,
-)
+"""The name of a job that its builder has not named."""
+_FAILURE_BOX_WIDTH = 100
 
 
-class Launching:
-    """Starts the job, and returns when its workers are being started. The job ends with this process at the latest.
+class BackgroundLaunch:
+    """A job that this process has launched. It ends with this process at the latest.
 
-    `given`: `output`, `on_event` and the launcher's options, as `runtime.start` takes them.
+    The constructor returns when the workers are being started. `keywords` are those of
+    `runtime.start`. With `driven`, this program is the job's driver.
     """
 
     def __init__(
-        self, job: JobSpec, name: str | None, given: dict[str, Any], *, driven: bool
+        self, job: JobSpec, name: str | None, keywords: dict[str, Any], *, driven: bool
     ) -> None:
-        self._output: bool = given.pop("output", True)
-        self._on_event: Callable[[LaunchEvent], object] | None = given.pop("on_event", None)
-        options = replace(_options(given), job=_packed(job, name), driven=driven)
+        self._prints_output: bool = keywords.pop("output", True)
+        self._on_event: Callable[[LaunchEvent], object] | None = keywords.pop("on_event", None)
+        options = replace(parse_keywords(keywords), job=_prepare_job(job, name), driven=driven)
         facts = gather_facts(options)
-        self.run = Launcher(replace(options, path=shipping.get_import_path()), facts)
-        self._pid, self._begun, self._waiting = os.getpid(), False, 0
-        self._settled = futures.SafeFuture[None]()
-        self._aside = LoopThread(self._live(), "runtime-launch")
-        self.ended = self._aside.future
-        """Gives the outcome, or None when the job has been detached."""
-        atexit.register(self._at_exit)
-        self.ended.add_done_callback(lambda _: atexit.unregister(self._at_exit))
-        self.ended.add_done_callback(lambda _: self._settled.settle())
+        self.launcher = Launcher(replace(options, path=shipping.get_import_path()), facts)
+
+        self._pid = os.getpid()
+        self._has_begun = False
+        self._waiter_count = 0
+        self._begun_or_ended = futures.SafeFuture[None]()
+        self._thread = LoopThread(self._run_launcher(), "runtime-launch")
+        self.ended = self._thread.future
+        """Its result is the job's outcome, or None if the job has been detached."""
+        atexit.register(self._stop_at_exit)
+        self.ended.add_done_callback(lambda _: atexit.unregister(self._stop_at_exit))
+        self.ended.add_done_callback(lambda _: self._begun_or_ended.settle())
+        self._wait_until_begun()
+
+    def stop(self, code: int = STOPPED, *, force: bool = False) -> None:
+        """Ask the job to stop, from any thread. `ended` is done a bounded time later."""
+        self._thread.call_soon(partial(self.launcher.stop, STOP_REASON, code, force=force))
+
+    @contextmanager
+    def let_end(self) -> Iterator[None]:
+        """Let the job end without this program, for as long as any thread is in this block."""
+
+        def count_waiters(change: int) -> None:
+            self._waiter_count += change
+            self.launcher.hold(self.launcher.options.driven and not self._waiter_count)
+
+        self._thread.call_soon(partial(count_waiters, 1))
         try:
-            self._settled.result()
+            yield
+        finally:
+            self._thread.call_soon(partial(count_waiters, -1))
+
+    def _wait_until_begun(self) -> None:
+        """Wait until workers are being started, or raise the reason why none will be."""
+        try:
+            self._begun_or_ended.result()
         except BaseException:
             self.stop(force=True)
             self.ended.exception()
             raise
-        if not self._begun and (outcome := self.ended.result()):
-            raise (ConfigError if outcome.code == USAGE else RuntimeFault)(outcome.reason)
+        if self._has_begun:
+            return
+        outcome = self.ended.result()
+        if outcome is None:
+            return
+        if outcome.code == USAGE:
+            raise ConfigError(outcome.reason)
+        raise RuntimeFault(outcome.reason)
 
-    def stop(self, code: int = STOPPED, *, force: bool = False) -> None:
-        """From any thread; `ended` follows in a bounded time."""
-        self._aside.call_soon(partial(self.run.stop, STOP_REASON, code, force=force))
-
-    @contextmanager
-    def let_end(self) -> Iterator[None]:
-        """While any thread is in this block, the job may end when its own drivers have returned."""
-
-        def count(more: int) -> None:
-            self._waiting += more
-            self.run.hold(self.run.options.driven and not self._waiting)
-
-        self._aside.call_soon(partial(count, 1))
-        try:
-            yield
-        finally:
-            self._aside.call_soon(partial(count, -1))
-
-    def _at_exit(self) -> None:
+    def _stop_at_exit(self) -> None:
+        """Stop the job and wait for its end, unless this is a forked child of its owner."""
         if os.getpid() != self._pid:
             return
-        if self._begun and not self.run.options.driven:
+        if self._has_begun and not self.launcher.options.driven:
             logger.warning(
                 "job %s is stopped unfinished, since its program ends: call wait(), or "
                 "submit(detach=True)",
-                self.run.job.job_id,
+                self.launcher.job.job_id,
             )
         self.stop()
         self.ended.exception()
 
-    async def _live(self) -> Outcome | None:
-        outcome = await self.run.run(self._take)
-        if self._output and self._begun and outcome and outcome.summary != STOP_REASON:
-            _print("stderr", format_failure_box(outcome, 100))
+    async def _run_launcher(self) -> Outcome | None:
+        outcome = await self.launcher.run(self._handle_event)
+        if self._prints_output and self._has_begun and outcome and outcome.summary != STOP_REASON:
+            _print("stderr", format_failure_box(outcome, _FAILURE_BOX_WIDTH))
         return outcome
 
-    async def _take(self, event: LaunchEvent) -> None:
+    async def _handle_event(self, event: LaunchEvent) -> None:
+        """Show an event on another thread, since printing and the user's callback may block."""
         if event.kind == "begun":
-            self._begun = True
-            if not self.run.options.detach:
-                self._settled.settle()
+            self._has_begun = True
+            if not self.launcher.options.detach:
+                self._begun_or_ended.settle()
         try:
-            await asyncio.to_thread(self._show, event)
-        except RuntimeError:  # no new threads while the interpreter exits
-            self._show(event)
+            await asyncio.to_thread(self._show_event, event)
+        except RuntimeError:  # No thread can be started while the interpreter exits.
+            self._show_event(event)
 
-    def _show(self, event: LaunchEvent) -> None:
-        if self._output and event.data:
+    def _show_event(self, event: LaunchEvent) -> None:
+        """Print an event, and pass it to the user's `on_event`."""
+        if self._prints_output and event.data:
             _print(event.kind, event.data.decode(errors="backslashreplace"))
-        elif self._output and event.kind in ("message", "restarting"):
+        elif self._prints_output and event.kind in ("message", "restarting"):
             _print("stderr", f"runtime: {event.text}\n")
         try:
             if self._on_event is not None:
@@ -136,24 +139,28 @@ class Launching:
             logger.exception("on_event failed")
 
 
-def _print(name: str, text: str) -> None:
-    """By `sys`, where notebooks and test runners look. Without a reader the job goes on: the log files have it all."""
+def _print(stream_name: str, text: str) -> None:
+    """Write to `sys.stdout` or `sys.stderr`, which is where notebooks and test runners look."""
+    # The job goes on if nobody reads the stream, since the log files have all the output.
     with suppress(OSError, ValueError, AttributeError):
-        stream = getattr(sys, name)
+        stream = getattr(sys, stream_name)
         encoding = getattr(stream, "encoding", None) or "utf-8"
         stream.write(text.encode(encoding, "backslashreplace").decode(encoding))
         stream.flush()
 
 
-def _packed(job: object, name: str | None) -> JobSpec:
+def _prepare_job(job: object, name: str | None) -> JobSpec:
+    """Return the job with its final name, and with its config pickled for the workers."""
     if not isinstance(job, JobSpec):
         raise MisuseError(
             f"a job is what JobBuilder.build() or job_from_toml() gives, not {job!r:.60}"
         )
-    if actor := os.environ.get("RUNTIME_ACTOR"):
+    actor = os.environ.get("RUNTIME_ACTOR")
+    if actor:
         raise MisuseError(
-            f"the worker {actor} would start a job itself; if its module does that when it is imported, put "
-            'it under `if __name__ == "__main__":`. On purpose: runtime.add_roles(), or the command `peer-runtime launch`'
+            f"the worker {actor} would start a job itself; if its module does that when it is "
+            'imported, put it under `if __name__ == "__main__":`. '
+            "On purpose: runtime.add_roles(), or the command `peer-runtime launch`"
         )
     if not name:
         name = program.find_name() if job.name == _UNNAMED else job.name
@@ -161,48 +168,3 @@ def _packed(job: object, name: str | None) -> JobSpec:
         return replace(job, name=str(name), config=shipping.pickle_for_workers(job.config))
     except ValueError as error:
         raise ConfigError(f"config: {error}") from error
-
-
-def _options(given: Mapping[str, Any]) -> LaunchOptions:
-    """Keyword arguments, read as the flags of the same names."""
-    flags = {
-        n[2:].replace("-", "_"): f
-        for n, f in FLAGS_BY_NAME.items()
-        if n[:2] == "--" and f.field not in _NOT_FROM_PYTHON
-    }
-    raise_problems(
-        [
-            f"{key}: no option of start() or submit(){suggest_name(key, flags)}"
-            for key in given
-            if key not in flags
-        ]
-    )
-    argv = ["--job=job"]
-    for key, value in given.items():
-        if value is not None and value is not False:
-            argv += [f"--{key}{text}" for text in _texts(flags[key], value)]
-    options = parse_options(
-        argv + ["--no-tag-output"] * (given.get("tag_output") is False), os.environ
-    )
-    if per_node.is_selected(options, os.environ):
-        raise ConfigError(
-            "PET_NNODES (or RUNTIME_NNODES) says that this is one of several nodes, each of which would start a job of its "
-            "own: run `peer-runtime launch` on each, and call runtime.add_roles in a worker; or unset it"
-        )
-    if slurm.needs_submission(options, os.environ):
-        raise ConfigError(
-            'launcher="slurm": run this program inside an allocation (salloc, sbatch)'
-        )
-    return options
-
-
-def _texts(flag: Flag, value: Any) -> list[str]:
-    if isinstance(value, Mapping):
-        value = [f"{key}{'=' if flag.many else ':'}{item}" for key, item in value.items()]
-    if not isinstance(value, list | tuple):
-        return ["" if value is True else f"={value}"]
-    if flag.many:
-        return [f"={item}" for item in value]
-    if flag.metavar == "WORDS":
-        return ["=" + shlex.join(map(str, value))]
-    return ["=" + (":" if flag.metavar == "LOW:HIGH" else ",").join(map(str, value))]

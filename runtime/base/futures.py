@@ -1,4 +1,4 @@
-"""Futures and waits that a signal cannot break.
+"""Provide futures and waits that a signal cannot break.
 
 Python runs a signal handler between any two steps of the main thread. The handler may raise, as for
 Ctrl-C, or wait for an event loop itself. The waits of `concurrent.futures` and `threading` hold a
@@ -25,14 +25,14 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# The keys of `SafeFuture._fate`, and the marks that may stand under them.
+# The keys of `SafeFuture._decisions`, and the marks that may stand under them.
 _START = "start"
 _OUTCOME = "outcome"
 _RUNNING = object()
 _CANCELLED = (None, None)
 """It has the shape of a result of None, and is told from one by identity."""
 
-_PATIENCE_S = 1.0
+_HANDOVER_TIMEOUT_S = 1.0
 """How long a thread waits for another one that should be ready at once."""
 
 
@@ -48,45 +48,50 @@ class SafeFuture(concurrent.futures.Future[T]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._fate: dict[str, Any] = {}
+        self._decisions: dict[str, Any] = {}
         """The first entry for each key decides. The outcome is `_CANCELLED` or (value, error)."""
-        self._sleepers: list[Callable[[Any], object]] = []
+        self._wakers: list[Callable[[Any], object]] = []
         """Functions that wake waiting threads. They may be called more than once."""
 
     def done(self) -> bool:
-        """Tell whether it has a result or an error, or was cancelled."""
-        return _OUTCOME in self._fate
+        """Tell whether the future has a result or an error, or was cancelled."""
+        return _OUTCOME in self._decisions
 
     def cancelled(self) -> bool:
-        """Tell whether it was given up."""
-        return self._fate.get(_OUTCOME) is _CANCELLED
+        """Tell whether the future was cancelled."""
+        return self._decisions.get(_OUTCOME) is _CANCELLED
 
     def running(self) -> bool:
-        """Tell whether an executor has begun it. The future of a call never says so."""
-        return self._fate.get(_START) is _RUNNING and not self.done()
+        """Tell whether an executor has begun the work. For a call's future this is never true."""
+        return self._decisions.get(_START) is _RUNNING and not self.done()
 
     def result(self, timeout: float | None = None) -> T:
-        if _OUTCOME not in self._fate:
+        """Wait for the result and return it, or raise the error."""
+        if _OUTCOME not in self._decisions:
             self._wait(timeout)
-        outcome = self._fate[_OUTCOME]
+        outcome = self._decisions[_OUTCOME]
         if outcome[1] is None and outcome is not _CANCELLED:
             return outcome[0]  # type: ignore[no-any-return]
         try:
             raise self.exception()  # type: ignore[misc]
         finally:
-            del self, outcome  # or the error, by its traceback, would hold on to itself
+            del self, outcome  # The error's traceback would otherwise form a cycle.
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        if _OUTCOME not in self._fate:
+        """Wait until the future is done, and return its error or None."""
+        if _OUTCOME not in self._decisions:
             self._wait(timeout)
         if self.cancelled():
             raise CancelledError
-        return self._fate[_OUTCOME][1]  # type: ignore[no-any-return]
+        return self._decisions[_OUTCOME][1]  # type: ignore[no-any-return]
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        """Call `callback(self)` once it is done: at once if it is, else on the thread that settles
-        it (mostly the peer loop's: be quick). What it raises is logged. Only on the main thread
-        are `SystemExit` and `KeyboardInterrupt` raised, since they may come from a signal."""
+        """Call `callback(future)` when the future is done, or at once if it is done already.
+
+        The callback usually runs on the peer loop's thread, so it must be quick. Its errors are
+        logged. Only on the main thread do `SystemExit` and `KeyboardInterrupt` pass, since they may
+        come from a signal.
+        """
         entry = partial(callback)  # an object of its own, since a callback may be added twice
         if not self.done():
             self._done_callbacks.append(entry)
@@ -99,10 +104,10 @@ class SafeFuture(concurrent.futures.Future[T]):
         self._call_back(entry)
 
     def settle(self, value: Any = None, error: BaseException | None = None) -> bool:
-        """Set the result or the error. False when it was settled (cancelled, mostly) before."""
+        """Set the result or the error. Return False if the future was done or cancelled before."""
         outcome = (value, error)
         try:
-            if self._fate.setdefault(_OUTCOME, outcome) is not outcome:
+            if self._decisions.setdefault(_OUTCOME, outcome) is not outcome:
                 return False
             self._announce()
         except BaseException:  # a signal
@@ -112,28 +117,33 @@ class SafeFuture(concurrent.futures.Future[T]):
         return True
 
     def set_result(self, result: T) -> None:
-        """Settle it with `result`. A call's own answer is then dropped."""
+        """Set the result. If this is a call's future, the real answer is then dropped."""
         if not self.settle(result):
             raise InvalidStateError(f"{self!r} is done already")
 
     def set_exception(self, exception: BaseException | None) -> None:
-        """Settle it with an error. A call's own answer is then dropped."""
+        """Set the error. If this is a call's future, the real answer is then dropped."""
         if not self.settle(error=exception):
             raise InvalidStateError(f"{self!r} is done already")
 
     def set_running_or_notify_cancel(self) -> bool:
-        """For executors: begin it, unless it is cancelled."""
-        if self._fate.setdefault(_START, _RUNNING) is _RUNNING:
+        """Mark the work as begun, as executors do. Return False if it was cancelled."""
+        if self._decisions.setdefault(_START, _RUNNING) is _RUNNING:
             return True
         self._finish_cancel()
         return False
 
     def cancel(self) -> bool:
-        """Give it up, unless it runs or is done. Return whether it is cancelled."""
+        """Cancel the future, unless it runs or is done. Return whether it is cancelled."""
         return cancel_all([self]) or self.cancelled()
 
     def __repr__(self) -> str:
-        state = "cancelled" if self.cancelled() else "done" if self.done() else "pending"
+        if self.cancelled():
+            state = "cancelled"
+        elif self.done():
+            state = "done"
+        else:
+            state = "pending"
         return f"<{type(self).__name__} {state}>"
 
     def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
@@ -178,20 +188,22 @@ class SafeFuture(concurrent.futures.Future[T]):
     # -- inside -------------------------------------------------------------------------------
 
     def _done_within(self, seconds: float | None) -> bool:
+        """Wait at most `seconds`, and return whether the future is done."""
         woken: SimpleQueue[object] = SimpleQueue()
         wake = woken.put
-        self._sleepers.append(wake)
+        self._wakers.append(wake)
         try:
-            if _OUTCOME not in self._fate:
+            if _OUTCOME not in self._decisions:
                 _sleep(woken, seconds)
         finally:
-            self._sleepers.remove(wake)
-        return _OUTCOME in self._fate
+            self._wakers.remove(wake)
+        return _OUTCOME in self._decisions
 
     def _decide_cancel(self) -> bool:
-        if self._fate.setdefault(_START, _CANCELLED) is _RUNNING:
+        """Record the cancellation, unless the work has begun or ended. Return whether it stands."""
+        if self._decisions.setdefault(_START, _CANCELLED) is _RUNNING:
             return False
-        return self._fate.setdefault(_OUTCOME, _CANCELLED) is _CANCELLED
+        return self._decisions.setdefault(_OUTCOME, _CANCELLED) is _CANCELLED
 
     def _finish_cancel(self) -> None:
         if self._decide_cancel():
@@ -199,12 +211,12 @@ class SafeFuture(concurrent.futures.Future[T]):
             self._announce()
 
     def _announce(self) -> None:
-        """Tell all who wait that it is done. It may be called again, also by another thread."""
+        """Wake all waiters and run the callbacks. Any thread may call this again."""
         if self._condition.acquire(blocking=False):
-            self._tell_standard_waiters(has_lock=True)
+            self._notify_standard_waiters(has_lock=True)
         else:
-            _thread.start_new_thread(self._tell_standard_waiters_later, ())
-        for wake in self._sleepers.copy():
+            _thread.start_new_thread(self._notify_standard_waiters_later, ())
+        for wake in self._wakers.copy():
             wake(self)
         while self._done_callbacks:
             try:
@@ -216,30 +228,31 @@ class SafeFuture(concurrent.futures.Future[T]):
     # `concurrent.futures.wait` and `as_completed` read `_state` under `_condition`, and then wait
     # for an event. Where one of their locks is taken, a thread of its own waits for it, not a loop.
 
-    def _tell_standard_waiters_later(self) -> None:
+    def _notify_standard_waiters_later(self) -> None:
         # After this time, a signal has left the lock held.
-        self._tell_standard_waiters(self._condition.acquire(timeout=_PATIENCE_S))
+        self._notify_standard_waiters(self._condition.acquire(timeout=_HANDOVER_TIMEOUT_S))
 
-    def _tell_standard_waiters(self, has_lock: bool) -> None:
+    def _notify_standard_waiters(self, has_lock: bool) -> None:
+        """Wake the threads in `concurrent.futures.wait` and `as_completed`."""
         try:
-            was_told = self._state in (FINISHED, CANCELLED_AND_NOTIFIED)
+            was_notified = self._state in (FINISHED, CANCELLED_AND_NOTIFIED)
             self._state = CANCELLED_AND_NOTIFIED if self.cancelled() else FINISHED
-            waiters: list[Any] = [] if was_told else self._waiters.copy()
+            waiters: list[Any] = [] if was_notified else self._waiters.copy()
         finally:
             if has_lock:
                 self._condition.release()
         for waiter in waiters:
             if self.cancelled():
-                tell = waiter.add_cancelled
-            elif self._fate[_OUTCOME][1] is None:
-                tell = waiter.add_result
+                notify = waiter.add_cancelled
+            elif self._decisions[_OUTCOME][1] is None:
+                notify = waiter.add_result
             else:
-                tell = waiter.add_exception
+                notify = waiter.add_exception
             locks = (waiter.event._cond._lock, getattr(waiter, "lock", None))
             if any(lock is not None and lock.locked() for lock in locks):
-                _thread.start_new_thread(tell, (self,))
+                _thread.start_new_thread(notify, (self,))
             else:
-                tell(self)
+                notify(self)
 
 
 def cancel_all(futures: Sequence[SafeFuture[Any]]) -> bool:
@@ -265,7 +278,7 @@ def cancel_all(futures: Sequence[SafeFuture[Any]]) -> bool:
 
     if is_main_thread() and pending[0]._hand_to_loop(finish):
         decide()
-        _sleep(finished, _PATIENCE_S)  # Callers expect the callbacks to have run.
+        _sleep(finished, _HANDOVER_TIMEOUT_S)  # Callers expect the callbacks to have run.
     else:
         try:
             finish()
@@ -280,7 +293,10 @@ def wait_for_all(
     timeout: float | None = None,
     or_until: Callable[[SafeFuture[Any]], bool] | None = None,
 ) -> bool:
-    """Wait until all are done, or one for which `or_until` is true. False if the time ran out."""
+    """Wait until all futures are done, or one for which `or_until` is true.
+
+    Return False if the time has run out.
+    """
     if not futures:
         return True
     pending = set(futures)
@@ -293,18 +309,18 @@ def wait_for_all(
 
     try:
         for future in futures:
-            future._sleepers.append(note_done)
+            future._wakers.append(note_done)
             if future.done():
                 note_done(future)
         return _sleep(woken, timeout)
     finally:
         for future in futures:
-            if note_done in future._sleepers:
-                future._sleepers.remove(note_done)
+            if note_done in future._wakers:
+                future._wakers.remove(note_done)
 
 
 def wait_for_any(futures: Sequence[SafeFuture[Any]], timeout: float | None = None) -> bool:
-    """Wait until one of them is done. False if the time ran out."""
+    """Wait until one of the futures is done. Return False if the time has run out."""
     return wait_for_all(futures, timeout, or_until=SafeFuture.done)
 
 

@@ -126,7 +126,9 @@ def locate_dtensor(tensor: Any) -> list[Tile]:
 
     # Placements apply from left to right, unless the tensor names another order.
     shard_order = getattr(tensor._spec, "shard_order", None) or ()
-    order = [mesh_dim for entry in shard_order for mesh_dim in entry.mesh_dims]
+    order: list[int] = []
+    for entry in shard_order:
+        order += entry.mesh_dims
     if sorted(order) != list(splits):
         order = list(splits)
     return locate_shard(tensor.shape, [splits[mesh_dim] for mesh_dim in order])
@@ -136,7 +138,8 @@ def find_flaws(region: Box, boxes: Iterable[Box]) -> Iterator[Flaw]:
     """Yield the first element of each part of `region` that `boxes` do not cover exactly once."""
     if not region.size:
         return
-    inside = [common for box in boxes if (common := box.intersect(region)) is not None]
+    overlaps = (box.intersect(region) for box in boxes)
+    inside = [overlap for overlap in overlaps if overlap is not None]
     yield from _sweep(region, inside, ())
 
 

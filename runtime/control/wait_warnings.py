@@ -1,0 +1,71 @@
+"""Let only one rank of a role warn about a long wait that all its ranks share.
+
+`RoleWarningFilter` runs in each worker, and asks the master (`warning_claims.py`) for the right to
+warn. The first rank to ask has that right until its own wait ends. `base/waits.py` has the waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from runtime.base import waits
+from runtime.base.aio import Service
+from runtime.control.client import ControlClient
+from runtime.control.warning_claims import ClaimWarning, ReleaseWarning
+from runtime.errors import Closed, RuntimeFault
+
+_MASTER_TIMEOUT_S = 2.0
+_MAX_SUBJECT_CHARACTERS = 500
+
+
+class RoleWarningFilter(Service):
+    """The filter that drops a warning which another rank of `role` has given."""
+
+    def __init__(self, client: ControlClient, role: str) -> None:
+        super().__init__("wait warnings")
+        self._client = client
+        self._role = role
+
+    async def _on_start(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        waits.add_warning_filter(self._filter_warning)
+
+    async def _on_close(self) -> None:
+        waits.remove_warning_filter(self._filter_warning)
+
+    def _filter_warning(self, wait: waits.Wait, log_warning: Callable[[], None]) -> None:
+        """Hand the decision to the node's loop. This runs on the thread that waits."""
+        has_ended = asyncio.Event()
+        wait.on_end = lambda: self._call_on_loop(has_ended.set)
+        if not wait.is_open:  # Another thread has ended it just now.
+            return
+        subject = str(wait.subject)[:_MAX_SUBJECT_CHARACTERS]
+
+        def start_task() -> None:
+            with suppress(Closed):
+                self.spawn(self._warn_if_first(subject, log_warning, has_ended), "warn")
+
+        self._call_on_loop(start_task)
+
+    def _call_on_loop(self, function: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # The loop has been closed.
+            self._loop.call_soon_threadsafe(function)
+
+    async def _warn_if_first(
+        self, subject: str, log_warning: Callable[[], None], has_ended: asyncio.Event
+    ) -> None:
+        """Log the warning if no other rank has, and hold the claim until the wait ends."""
+        claim = ClaimWarning(self._role, subject)
+        try:
+            is_first = await self._client.ask(claim, _MASTER_TIMEOUT_S, quiet=True)
+        except RuntimeFault:
+            # A silent master may be the very reason for the wait, so the warning must not be lost.
+            is_first = True
+        if not is_first:
+            return
+        log_warning()
+        await has_ended.wait()
+        with suppress(RuntimeFault):
+            await self._client.ask(ReleaseWarning(self._role, subject), quiet=True)

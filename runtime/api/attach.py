@@ -42,7 +42,7 @@ The delay ends early when the program uses the job.
 """
 
 
-class Attachment:
+class AttachedProgram:
     """This program's membership in a job, kept up by a thread of its own.
 
     `owner` is true if the program has started the job as its driver.

@@ -20,7 +20,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
-from runtime.api.attach import Attachment
+from runtime.api.attach import AttachedProgram
 from runtime.api.start import STOP_REASON, BackgroundLaunch
 from runtime.base import program
 from runtime.base.loop_thread import LoopThread
@@ -154,7 +154,7 @@ class Run:
         self._job = job
         self._launch = launch
         self._pid = os.getpid()
-        self._attachment: Attachment | None = None
+        self._attachment: AttachedProgram | None = None
         self._returned_outcome: report.Outcome | None = None
         """The outcome, once `wait` or `stop` has given it to the program."""
 
@@ -340,7 +340,7 @@ class Run:
             program.fail_at_exit(problem)
         return not cut_off
 
-    def _attach(self) -> Attachment:
+    def _attach(self) -> AttachedProgram:
         """Make the program a peer of the job, unless it is one already."""
         with _CurrentRun.lock:
             attached_run = self._attached_run
@@ -350,7 +350,7 @@ class Run:
             if self._attachment is None:
                 _refuse_second_job()
                 owner = self._launch is not None and self._launch.launcher.options.driven
-                self._attachment = Attachment(self._job, owner=owner)
+                self._attachment = AttachedProgram(self._job, owner=owner)
                 _CurrentRun.run = self
                 self._attachment.wait_until_attached()
             return self._attachment
@@ -383,9 +383,9 @@ class Run:
 
         They differ if the program attaches to a job of which it is a peer already.
         """
-        attached_run = _CurrentRun.run
-        if first and attached_run._job.peer == self._job.peer and attached_run._pid == self._pid:
-            return first
+        run = _CurrentRun.run
+        if run is not None and run._job.peer == self._job.peer and run._pid == self._pid:
+            return run
         return self
 
     def _refuse_forked(self) -> None:

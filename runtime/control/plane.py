@@ -49,6 +49,7 @@ from runtime.control.state_machine import (
     StateMachine,
     decode_request,
 )
+from runtime.control.warning_claims import WarningClaims
 from runtime.errors import MisuseError, join_names
 
 _MAX_FENCED = 4096
@@ -65,6 +66,7 @@ def build_state_machines(visitors: str = "") -> dict[str, Any]:
         "directory": NameDirectory(),
         "commits": Commits(),
         "shard_leases": ShardLeases(),
+        "warning_claims": WarningClaims(),
     }
 
 

@@ -18,6 +18,7 @@ from runtime.calls import context
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
+from runtime.control.wait_warnings import RoleWarningFilter
 from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.job import ActorInfo
 from runtime.transport.base import Transport
@@ -93,6 +94,7 @@ class Node(Service):
             unreachable_timeout=heartbeat_timeout_s,
         )
         self.endpoint.directory = self.control
+        self._warning_filter = RoleWarningFilter(self.control, me.role)
 
         self._has_joined = False
         self._context: context.Context | None = None
@@ -224,6 +226,7 @@ class Node(Service):
         if self._own_agent is not None:
             self.control.serve(self.control.follow_master(self._own_agent), "master")
         self.serve(self.control.wait(), "control client")
+        await self._warning_filter.start()
         loop = asyncio.get_running_loop()
         self._context = context.Context(loop, self.endpoint, self.control, self.control)
         context.install(self._context)
@@ -240,5 +243,6 @@ class Node(Service):
                     await self.control.leave()
             except TimeoutError:
                 logger.info("left without being heard")
+        await self._warning_filter.close()
         await self.control.close()
         await self.endpoint.close()
